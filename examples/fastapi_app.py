@@ -62,7 +62,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     ):
         # Bounded, so that the application also starts without its coordinator and answers 503.
         with suppress(TimeoutError):
-            await asyncio.wait_for(server.wait_registered(), timeout=5.0)
+            async with asyncio.timeout(5.0):
+                await server.wait_registered()
         app.state.trypact = client
         yield
 

@@ -54,7 +54,8 @@ class RegistryExchange:
 
     async def _run_once(self) -> None:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._requested.wait(), self._interval_s)
+            async with asyncio.timeout(self._interval_s):
+                await self._requested.wait()
         self._requested.clear()
         current, self._next = self._next, asyncio.get_running_loop().create_future()
         error: CoordinatorError | None = None

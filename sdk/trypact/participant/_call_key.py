@@ -56,7 +56,8 @@ class CallKey:
 
     async def _wait_until_known(self, context: Any) -> None:
         try:
-            await asyncio.wait_for(self._is_known.wait(), REGISTRATION_WAIT_S)
+            async with asyncio.timeout(REGISTRATION_WAIT_S):
+                await self._is_known.wait()
         except TimeoutError:
             message = "the participant is not registered with its coordinator"
             await abort(context, grpc.StatusCode.UNAVAILABLE, message)

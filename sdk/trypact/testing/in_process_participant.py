@@ -75,7 +75,8 @@ class InProcessParticipant:
     async def close(self) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._idle.wait(), SHUTDOWN_GRACE_S)
+            async with asyncio.timeout(SHUTDOWN_GRACE_S):
+                await self._idle.wait()
         if self._idle.is_set() or self.participant.is_async:
             for executor in self._executors:
                 await executor.close()

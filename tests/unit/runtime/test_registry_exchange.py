@@ -1,5 +1,7 @@
 """Registrations and heartbeats that two coordinators of one journal exchange."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.errors import ParticipantUnavailable
@@ -7,6 +9,7 @@ from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.unit.runtime.scripted import SECOND, HandClock, branch
@@ -115,3 +118,21 @@ async def test_coordinators_agree_on_the_key_of_instances_registered_at_the_same
     await coordinators.exchange()
 
     assert coordinators.first.call_key("inventory") == coordinators.second.call_key("inventory")
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_exchange_stops_when_it_is_cancelled_just_after_a_request(turns: int) -> None:
+    async def run_turns(count: int) -> None:
+        for _ in range(count):
+            await asyncio.sleep(0)
+
+    exchange = RegistryExchange(lambda: run_turns(0), 3_600, lambda error: None)
+    running = asyncio.create_task(exchange.run())
+    await run_turns(10)
+    exchange.request()
+    await run_turns(turns)
+
+    running.cancel()
+
+    await run_turns(10)
+    assert running.cancelled()

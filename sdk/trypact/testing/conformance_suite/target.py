@@ -142,7 +142,8 @@ class RemoteTarget:
     async def wait_ready(self, seconds: float) -> None:
         """See Target."""
         try:
-            await asyncio.wait_for(self._channel.channel_ready(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._channel.channel_ready()
         except TimeoutError:
             raise Unreachable(
                 f"no gRPC server accepts connections at {self.endpoint} within {seconds:g} s; "
@@ -205,7 +206,8 @@ class LocalTarget:
         self._in_flight.add(done)
         done.add_done_callback(self._in_flight.discard)
         try:
-            reply = await asyncio.wait_for(done, CALL_TIMEOUT_S)
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                reply = await done
         except TimeoutError:
             return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s")
         if isinstance(reply, CallError):
