@@ -257,7 +257,7 @@ class Draft:
             last = max(trying, key=lambda branch: (not branch.pending, bool(branch.reason)))
             failed_branch_id = "" if last.pending else last.spec.id
             if last.reason:
-                reason = f"{reason}; last of {last.spec.id}: {last.reason}"
+                reason = f"{reason}; last error of {last.spec.id}: {last.reason}"
         reason = shorten(reason, REASON_BYTES_MAX)
         self.decide(Decision.CANCEL, reason, failed_branch_id=failed_branch_id)
 
