@@ -34,9 +34,18 @@ demo: .venv/.shop ## Run the sample application with crashes and recovery
 # ---------------------------------------------------------------- checks
 
 .PHONY: test
-test: .venv/.dev ## Run all tests; installs missing servers (needs root)
+test: .venv/.dev ## Run all but the long tests; installs missing servers (needs root)
 	@tools/servers.sh
-	@$(BIN)/pytest -n $(JOBS) --dist worksteal $(ARGS)
+	@$(BIN)/pytest -n $(JOBS) --dist worksteal -m "not long" $(ARGS)
+
+.PHONY: test-long
+test-long: .venv/.dev ## Run the long tests; CI and `make soak` include them
+	@tools/servers.sh
+	@$(BIN)/pytest -n $(JOBS) --dist worksteal -m long
+
+.PHONY: test-jitter
+test-jitter: ## Run the tests with random delays, to find those that depend on timing
+	@PYTHONPATH=$(CURDIR)/tests/jitter $(MAKE) --no-print-directory test
 
 .PHONY: test-unit
 test-unit: .venv/.dev ## Run only tests without servers and processes
@@ -80,8 +89,7 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 	@$(PYTHON_IN_VENV) -m tests.bench $(ARGS)
 
 .PHONY: soak
-soak: .venv/.dev ## Run load and faults for ten minutes each, and 4,000 seeds of the simulator
-	@tools/servers.sh
+soak: test-long ## Run load and faults for ten minutes each, and 4,000 seeds of the simulator
 	@$(PYTHON_IN_VENV) -m tests.sim --count 4000
 	@$(PYTHON_IN_VENV) -m tests.sim --cluster --count 1000
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600

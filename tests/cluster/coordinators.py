@@ -10,7 +10,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 import psycopg
 
 from tests.cluster.database import ReplicatedDatabase
-from tests.servers.process import OutputNotFound, ServerProcess, free_port, start_coordinator
+from tests.servers.process import (
+    OutputNotFound,
+    ServerProcess,
+    free_address,
+    start_coordinator,
+)
 from tests.servers.proxy import Proxy
 
 ARGUMENTS = ("--lease", "2s")
@@ -40,7 +45,7 @@ class Coordinator:
         self._database = database
         self.proxy = proxy
         self._environment = environment
-        self.address = f"127.0.0.1:{free_port()}"
+        self.address = free_address()
         self.process: ServerProcess | None = None
 
     async def start(self) -> None:

@@ -63,7 +63,8 @@ class Load(ABC):
     async def pause(self, seconds: float) -> None:
         """Wait, but not longer than the orders."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._ended.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._ended.wait()
 
     async def _buy(self, buyer: int) -> None:
         for number in itertools.count(1):

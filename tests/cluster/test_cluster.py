@@ -6,6 +6,8 @@
 import random
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.run import running_orders
 
 FAULTS = (
@@ -20,6 +22,7 @@ FAULTS = (
 TAKEOVER_SECONDS_MAX = 10.0
 
 
+@pytest.mark.long
 async def test_orders_are_atomic_under_faults(tmp_path: Path) -> None:
     async with running_orders(tmp_path, random.Random(1)) as faults:
         for name in FAULTS:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.servers.process import ServerProcess, start_coordinator
+from tests.servers.process import ServerProcess, free_address, start_coordinator
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
@@ -23,7 +23,7 @@ class Coordinators:
 
     def __init__(self, journal: str) -> None:
         self.journal = journal
-        self.address = "127.0.0.1:0"
+        self.address = free_address()
         self._started: list[ServerProcess] = []
 
     async def start(self, failpoint: str = "") -> ServerProcess:

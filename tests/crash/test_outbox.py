@@ -37,7 +37,7 @@ def broker(redis_server: RedisServer) -> str:
 def run(*arguments: str) -> int:
     """Run a process until it exits; return its exit code."""
     command = [sys.executable, "-m", "tests.crash.outbox_processes", *arguments]
-    process = ServerProcess(command, {"PYTHONPATH": str(ROOT)}, ROOT)
+    process = ServerProcess(command, folder=ROOT)
     code = process.wait()
     assert code in (0, KILLED), process.output
     return code

@@ -12,7 +12,7 @@ from trypact.ids import new_xid
 from trypact_coordinator.runtime.failpoints import Failpoint
 
 from tests.crash.counting_participant import Account, participant_of
-from tests.servers.process import ServerProcess, start_coordinator
+from tests.servers.process import ServerProcess, free_address, start_coordinator
 
 # Includes the start of a new connection on a busy machine.
 TAKEOVER_S_MAX = 10
@@ -28,7 +28,7 @@ class Group:
     async def start(self, failpoint: str = "") -> str:
         environment = {"TRYPACT_FAILPOINT": failpoint} if failpoint else {}
         process, address = await asyncio.to_thread(
-            start_coordinator, self._journal, "127.0.0.1:0", environment, ("--lease", "2s")
+            start_coordinator, self._journal, free_address(), environment, ("--lease", "2s")
         )
         self.processes.append(process)
         return address

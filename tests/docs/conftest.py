@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import Block, files
-from tests.servers.process import BIN, SECONDS_MAX, ServerProcess
+from tests.servers.process import BIN, MINIMAL_ENVIRONMENT, ServerProcess, free_address
 
 # The coordinator's address in the pages. The tests use a free port instead.
 SHOWN = "127.0.0.1:7000"
+# Some commands run simulations, which take over 30 s on a busy machine.
+_COMMAND_SECONDS_MAX = 100
 ATTEMPTS_MAX = 50
 
 
@@ -21,7 +23,7 @@ class Sandbox:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.address = "127.0.0.1:0"
+        self.address = free_address()
         # Additional environment variables of all commands.
         self.environment: dict[str, str] = {}
         self._processes: list[ServerProcess] = []
@@ -43,9 +45,7 @@ class Sandbox:
     def start_coordinator(self) -> ServerProcess:
         """Run `trypact dev`, on the same address each time."""
         command = f"trypact dev --listen {self.address} --http-listen off --console-listen off"
-        process = self.terminal(command, r"listening on \S+")
-        self.address = process.wait_for(r"listening on (\S+)")[1]
-        return process
+        return self.terminal(command, r"listening on \S+")
 
     def run(self, line: str) -> str:
         """Run a command that must succeed; return its output."""
@@ -65,11 +65,11 @@ class Sandbox:
         return subprocess.run(
             self._words(line),
             cwd=self.folder,
-            env={"PATH": f"{BIN}:/usr/bin:/bin", **self._environment()},
+            env={**MINIMAL_ENVIRONMENT, **self._environment()},
             capture_output=True,
             text=True,
             check=False,
-            timeout=SECONDS_MAX,
+            timeout=_COMMAND_SECONDS_MAX,
         )
 
     def close(self) -> None:

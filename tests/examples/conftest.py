@@ -10,7 +10,7 @@ import pytest
 from tests.examples.sessions import EXAMPLES, Step
 from tests.servers.mariadb import MariaDbServer
 from tests.servers.nats import NatsServer
-from tests.servers.process import BIN, SECONDS_MAX, ServerProcess
+from tests.servers.process import BIN, MINIMAL_ENVIRONMENT, SECONDS_MAX, ServerProcess
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 
@@ -42,7 +42,7 @@ class Terminal:
         done = subprocess.run(
             self._local(word.replace(f":{PORT_SHOWN}", f":{self._port}") for word in step.words),
             cwd=self._folder,
-            env={"PATH": f"{BIN}:/usr/bin:/bin", **self._environment},
+            env={**MINIMAL_ENVIRONMENT, **self._environment},
             capture_output=True,
             text=True,
             check=False,

@@ -34,6 +34,7 @@ EXTRAS_OF = {
 }
 
 
+@pytest.mark.long
 def test_repository_follows_its_rules() -> None:
     found = complaints()
 
@@ -99,6 +100,7 @@ def imported_modules(tree: ast.Module) -> set[str]:
         "requirements",
     ],
 )
+@pytest.mark.long
 def test_generated_files_are_fresh(tool: str) -> None:
     command = [sys.executable, f"tools/{tool}.py", "--check"]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

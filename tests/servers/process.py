@@ -4,19 +4,30 @@ A process ends with the test run that started it. Tests wait for output or for t
 never for a fixed time.
 """
 
+import os
 import re
 import signal
 import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import cycle, islice
 from pathlib import Path
 
 BIN = Path(sys.executable).parent
+# PYTHONPATH passes the delays of `make test-jitter` on.
+MINIMAL_ENVIRONMENT = {
+    "PATH": f"{BIN}:/usr/bin:/bin",
+    "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
+}
 # The time limit of every wait.
 SECONDS_MAX = 30.0
 _STARTS_MAX = 5
+# Below the ports of the shop's demo and those that the kernel assigns.
+_PORT_BLOCKS = range(10_000, 20_000, 200)
 # An alternative to preexec_fn: Python code between fork and exec sometimes crashes when gRPC has
 # threads.
 DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
@@ -50,7 +61,7 @@ class ServerProcess:
             stderr=subprocess.STDOUT,
             text=True,
             cwd=folder,
-            env={"PATH": f"{BIN}:/usr/bin:/bin", "PYTHONUNBUFFERED": "1", **(environment or {})},
+            env={**MINIMAL_ENVIRONMENT, "PYTHONUNBUFFERED": "1", **(environment or {})},
             start_new_session=True,
         )
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -121,11 +132,12 @@ class ServerProcess:
 
 def start_coordinator(
     journal: str,
-    listen: str = "127.0.0.1:0",
+    listen: str = "",
     environment: Mapping[str, str] | None = None,
     arguments: Sequence[str] = (),
 ) -> tuple[ServerProcess, str]:
     """Start `trypact serve`; return it with its address when it is ready. Raises OutputNotFound."""
+    listen = listen or free_address()
     command = [BIN / "trypact", "serve", "--listen", listen, "--journal", journal, *arguments]
     process = ServerProcess(command, environment)
     try:
@@ -135,12 +147,31 @@ def start_coordinator(
         raise
 
 
+@cache
+def _claim_ports() -> tuple[socket.socket, Iterator[int]]:
+    """Claim a block of ports for this process, with a UDP socket on the first one."""
+    claim = socket.socket(type=socket.SOCK_DGRAM)
+    for first in _PORT_BLOCKS:
+        with suppress(OSError):
+            claim.bind(("127.0.0.1", first))
+            return claim, cycle(range(first + 1, first + _PORT_BLOCKS.step))
+    raise RuntimeError("other test processes have claimed all ports")
+
+
 def free_port() -> int:
-    """Return an unused port of 127.0.0.1."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+    """Return an unused port of 127.0.0.1, which stays free while its server restarts.
+
+    After a bind to port 0, the kernel could assign the port to another socket in that time.
+    """
+    for port in islice(_claim_ports()[1], _PORT_BLOCKS.step):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise RuntimeError("all ports of this test process are in use")
+
+
+def free_address() -> str:
+    """Return HOST:PORT with a port of `free_port`."""
+    return f"127.0.0.1:{free_port()}"
 
 
 def start_on_port(

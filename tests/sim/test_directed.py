@@ -142,7 +142,8 @@ def test_idle_coordinator_detects_a_newer_owner():
     async def scene(setup: Setup) -> None:
         setup.store.crash()
         await MemoryJournal(setup.store).open("another")
-        error = await asyncio.wait_for(setup.coordinator.fatal, 2)
+        async with asyncio.timeout(2):
+            error = await setup.coordinator.fatal
         assert error.reason == "OWNERSHIP_LOST"
 
     run_scenario(scene)
@@ -194,6 +195,7 @@ def test_delayed_message_is_delivered_after_restarts():
     run_scenario(scene)
 
 
+@pytest.mark.long
 def test_delayed_delivery_is_not_kept_in_memory():
     async def scene(setup: Setup) -> None:
         notice = BranchSpec("n", Kind.NOTICE, "shop.do", delay_ms=3_600_000)
@@ -258,10 +260,12 @@ async def keep_confirm_pending(setup: Setup) -> None:
     assert (await setup.coordinator.wait("y", WaitUntil.SETTLED)).state is State.CONFIRMED
 
 
+@pytest.mark.long
 def test_pending_confirm_is_called_at_growing_intervals():
     run_scenario(keep_confirm_pending)
 
 
+@pytest.mark.long
 def test_scenario_detects_pending_polls_without_back_off(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(
         answers, "pending_poll_us", lambda policy, calls: policy.pending_poll_interval_ms * 1000

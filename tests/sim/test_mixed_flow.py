@@ -62,6 +62,7 @@ class Flow(Simulation):
         ("refused", State.CANCELLED, CANCELLED),
     ],
 )
+@pytest.mark.long
 def test_mixed_flow_is_atomic(charge: str, end: State, effects: dict[str, set[str]]) -> None:
     for events in itertools.count(1):
         flow = Flow(charge, events)

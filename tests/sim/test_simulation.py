@@ -30,6 +30,7 @@ def test_simulation_depends_on_the_seed():
     assert len({Simulation(seed).run() for seed in range(1, 6)}) == 5
 
 
+@pytest.mark.long
 def test_simulation_covers_every_fault_and_outcome():
     """Check that the traces contain every fault and every outcome."""
     lines = [line for seed in range(1, 80) for _, line in run_seed(seed).trace]

@@ -40,6 +40,7 @@ def assert_detected(failure: str) -> None:
     detecting_seeds.assert_detected(is_detected, SEEDS)
 
 
+@pytest.mark.long
 def test_transactions_settle_after_a_slowdown_with_few_calls():
     late_answers = sum(Slowdown(seed).run().late_answers for seed in SEEDS)
     assert late_answers > 0
@@ -77,6 +78,7 @@ def test_slowdown_detects_overload_answers_treated_as_responses(monkeypatch: pyt
     assert_detected("idle")
 
 
+@pytest.mark.long
 def test_slowdown_detects_retries_faster_than_the_participant(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(InFlightLimit, "on_timeout", lambda self, in_flight: None)
     assert_detected("queue")

@@ -201,6 +201,7 @@ async def test_conformance_command_names_a_failing_probe(address: str) -> None:
     assert "oh no" in ran.error
 
 
+@pytest.mark.long
 async def test_conformance_command_runs_crash_cases_with_a_restart_command(
     tmp_path: Path,
 ) -> None:

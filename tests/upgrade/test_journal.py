@@ -42,6 +42,8 @@ def settings(journal_url: str) -> Settings:
         backoff_cap_ms=50,
         # The coordinator calls the recorded instance until the participant has registered.
         notice_attempts=1_000,
+        # The retry after that registration may also go to the recorded instance.
+        stuck_retry_interval_ms=1_000,
         shutdown_grace_ms=1,
         # The recorded instance does not report, and deadlines are held until this timeout.
         heartbeat_interval_ms=100,
@@ -128,6 +130,10 @@ async def test_recorded_open_transactions_are_completed(
             assert (await client.wait(xid)).state == "cancelled", xid
         deliveries = {("delivering", branch, "deliver") for branch in ("mail", "sms")}
         await shop.wait_for(lambda: deliveries <= shop.calls)
+        # A handler records its call before the coordinator has the answer.
+        for xid in OPEN - {"frozen"}:
+            while not (await client.decision(xid)).closed:
+                pass
     # Tries and Confirms whose result was recorded are not repeated.
     assert ("trying", "stock", "try") not in shop.calls
     assert ("trying", "money", "try") in shop.calls

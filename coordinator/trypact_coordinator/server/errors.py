@@ -7,8 +7,8 @@ id, under which the log has the traceback. Only this module aborts RPCs.
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncIterable, Awaitable, Callable
+from contextlib import aclosing, suppress
 from typing import Any, NoReturn, TypeAlias
 
 import grpc
@@ -43,6 +43,7 @@ _Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
 _log = structlog.get_logger(__name__)
 
+_FIRST_REQUEST_TIMEOUT_S = 1.0
 _DENIALS = (NotAllowed, Unauthenticated)
 
 
@@ -111,6 +112,17 @@ def _internal_error(method: str, error: Exception) -> status_pb2.Status:
     )
     _add(status, info)
     return status
+
+
+async def _discard_first_request(requests: AsyncIterable[object]) -> None:
+    """Wait briefly for the first request of a denied stream.
+
+    If a stream ends during a write, grpc.aio replaces its status with INTERNAL. The client would
+    then report an unknown outcome instead of its invalid token.
+    """
+    with suppress(TimeoutError, DecodeError):
+        async with asyncio.timeout(_FIRST_REQUEST_TIMEOUT_S):
+            await anext(aiter(requests), None)
 
 
 async def _abort(context: Any, status: status_pb2.Status) -> NoReturn:
@@ -192,12 +204,13 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         """
         serve: Any = handler.stream_stream
 
-        async def wrapped(requests: object, context: Any) -> None:
+        async def wrapped(requests: AsyncIterable[object], context: Any) -> None:
             try:
                 caller = await self._admit(method, context)
             except CoordinatorError as error:
                 if isinstance(error, _DENIALS):
                     self._on_denied(method, context, error)
+                    await _discard_first_request(requests)
                 await _abort(context, status_of(error))
             try:
                 async with (

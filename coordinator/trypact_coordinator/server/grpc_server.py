@@ -104,6 +104,8 @@ class Server:
         self._requires_token = certificate is not None and not is_loopback(listen, host)
         if not insecure and certificate is None:
             require_loopback(listen, host, "payloads and tokens could be read on the network")
+        # gRPC reports no reason if it cannot bind, so bind a plain socket first.
+        bind_socket(host, port).close()
         self._ready = False
         self._secret_keys = secret_keys
         self._transactions: TransactionService | None = None
@@ -119,8 +121,6 @@ class Server:
             maximum_concurrent_rpcs=rpcs_max,
         )
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined]
-        # gRPC reports no reason if it cannot bind, so bind a plain socket first.
-        bind_socket(host, port).close()
         port = self._add_port(f"{bracketed(host)}:{port}")
         if shared_address:
             self._add_port(shared_address)

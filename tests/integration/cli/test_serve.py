@@ -17,9 +17,11 @@ import pytest
 import trypact
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from trypact.enums import Decision
-from trypact.v1 import initiator_pb2, initiator_pb2_grpc
+from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2, registry_pb2_grpc
 
 from tests.integration.cli.process import RunningCoordinator, run, serving, start
+from tests.integration.server.harness import TCC, branch
+from tests.integration.server.scripted_participant import ScriptedParticipant, hangs
 
 
 async def test_serve_stops_on_sigterm_and_keeps_transactions(tmp_path: Path) -> None:
@@ -46,26 +48,32 @@ async def test_serve_stops_on_sigterm_and_keeps_transactions(tmp_path: Path) -> 
 
 
 async def test_second_signal_ends_the_process_immediately(tmp_path: Path) -> None:
+    arguments = ("--shutdown-grace", "1h", "--call-timeout", "5m")
     async with (
-        serving(tmp_path / "journal.db", "--shutdown-grace", "1h") as coordinator,
+        ScriptedParticipant() as participant,
+        serving(tmp_path / "journal.db", *arguments) as coordinator,
         grpc.aio.insecure_channel(coordinator.address) as channel,
     ):
-        transactions = initiator_pb2_grpc.TransactionServiceStub(channel)
-        begin = initiator_pb2.Begin(xid="undecided", name="n", timeout_ms=60_000)
-        await transactions.Begin(initiator_pb2.BeginRequest(begin=begin))
+        registration = registry_pb2.RegisterRequest(
+            participant="inventory",
+            instance="inventory-1",
+            endpoint=participant.endpoint,
+            actions=[registry_pb2.Action(verb="reserve", kinds=[TCC])],
+        )
+        await registry_pb2_grpc.RegistryServiceStub(channel).Register(registration)
         watching = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
         assert (await watching.read()).status == 1
-        # A waiting client keeps the coordinator from stopping immediately.
-        waiting = transactions.Wait(initiator_pb2.WaitRequest(xid="undecided"))
-        await transactions.Get(initiator_pb2.GetRequest(xid="undecided"))
+        # A call in flight keeps the coordinator from stopping immediately.
+        participant.on("b", "Try", hangs())
+        begin = initiator_pb2.Begin(xid="undecided", name="n", timeout_ms=600_000)
+        waiting = initiator_pb2_grpc.TransactionServiceStub(channel).Execute(
+            initiator_pb2.ExecuteRequest(begin=begin, branches=[branch()])
+        )
+        await participant.called("b", "Try")
 
         coordinator.process.send_signal(signal.SIGINT)
         assert (await watching.read()).status == 2
-        assert coordinator.process.stderr is not None
-        async for line in coordinator.process.stderr:
-            if b'"stopping"' in line:
-                logged = json.loads(line)
-                break
+        logged = json.loads(await wait_for_log(coordinator, '"stopping"'))
         assert logged["transactions"] == 1
         assert logged["waits"] == "up to 1 hour; a second signal ends it"
         coordinator.process.send_signal(signal.SIGINT)
@@ -310,11 +318,12 @@ async def test_requests_succeed_while_workers_restart_one_after_another(
             await end_of(pid)
 
 
-async def wait_for_log(coordinator: RunningCoordinator, event: str) -> None:
+async def wait_for_log(coordinator: RunningCoordinator, event: str) -> bytes:
     assert coordinator.process.stderr is not None
     async for line in coordinator.process.stderr:
         if event.encode() in line:
-            return
+            return line
+    raise AssertionError(f"the coordinator ended without logging {event}")
 
 
 async def test_invalid_settings_of_workers_are_reported_once(tmp_path: Path) -> None:

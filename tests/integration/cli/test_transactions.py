@@ -108,12 +108,13 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
 
 
 async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) -> None:
-    await place_orders(harness)
     server = harness.server.address
     participant = harness.participant
     participant.on("refusing", "Confirm", refuses("not yet"), ok())
     await harness.execute(branch("refusing"), xid="retried", wait_until=2)
     await participant.called("refusing", "Confirm")
+    # These open the circuit. A later answer closes it, and the coordinator retries stuck branches.
+    await place_orders(harness)
 
     retried = await run("tx", "retry", "retried", "confirmed", "--reason", "back", server=server)
     assert (retried.code, retried.err) == (0, "")
@@ -381,6 +382,6 @@ async def test_tx_show_prints_results_only_on_request(harness: Harness) -> None:
         run("tx", "show", "x", "--results", "-o", "json", server=server),
     )
 
-    assert "217" not in without.out
+    assert "room" not in without.out
     assert 'b       {"room": 217}' in shown.out
     assert json.loads(rows.out)["branches"][0]["result"] == '{"room": 217}'

@@ -3,6 +3,7 @@
 from urllib.parse import quote
 
 import pytest
+from trypact.v1 import initiator_pb2
 
 from tests.integration.console.conftest import Browser, text_of
 from tests.integration.server.harness import Harness, branch
@@ -34,6 +35,7 @@ async def test_every_command_of_an_undecided_transaction_works(
     await harness.begin("y")
     await browser.submit("/command/cancel?xid=y", reason="test")
 
+    await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
     assert "x Confirmed" in await browser.open("/transaction?xid=x")
     assert "y Cancelled Cancelled by ada: test" in await browser.open("/transaction?xid=y")
 

@@ -12,13 +12,12 @@ import pytest
 import pytest_asyncio
 import uvicorn
 from axe_playwright_python.async_playwright import Axe
-from msgspec.structs import replace
 from playwright.async_api import Browser, BrowserContext, Page, async_playwright, expect
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
 
 from tests.integration.console.conftest import execute_until_stuck
-from tests.integration.server.harness import SETTINGS, Harness, branch, run_harness
+from tests.integration.server.harness import Harness, branch, run_harness
 
 # One coordinator and one browser serve all tests.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -35,9 +34,7 @@ Open = Callable[..., Awaitable[Page]]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def coordinator() -> AsyncIterator[Harness]:
-    # The participant sends no heartbeats.
-    settings = replace(SETTINGS, heartbeat_timeout_ms=600_000)
-    async with run_harness(settings=settings) as started:
+    async with run_harness() as started:
         await started.execute(branch(), xid="order-17", labels={"order": "17", "<i>": SCRIPT})
         yield started
 
@@ -118,6 +115,8 @@ async def test_stuck_transaction_is_settled_in_a_dialog(
 
     await page.keyboard.press("j")
     await page.keyboard.press("Enter")
+    # The link opens a dialog only after the page's script has loaded.
+    await page.wait_for_url(lambda url: "/transaction?" in url, wait_until="load")
     await page.get_by_role("link", name="Skip branch money").click()
     dialog = page.get_by_role("dialog", name="Skip branch money")
     await expect(dialog.get_by_label("Reason")).to_be_focused()
@@ -221,6 +220,7 @@ async def test_foreign_page_can_neither_send_forms_nor_embed_the_console(
 
 
 @pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.long
 async def test_pages_are_accessible_and_fit_the_window(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:

@@ -85,9 +85,11 @@ const operations = {
 // The coordinator sends this key with each call. It is null before the registration, and undefined
 // if the participant runs without a coordinator, for tests.
 let callKey = coordinator ? null : undefined;
+// Resolves when Register has ended. The first call can arrive before its response with the key.
+let registration = Promise.resolve();
 
 function serve(name) {
-  return ({ request: { call }, metadata }, answer) => {
+  const handle = ({ request: { call }, metadata }, answer) => {
     if (metadata.get("trypact-call-key")[0] !== callKey) {
       return answer({ code: grpc.status.UNAUTHENTICATED, details: "the call key is wrong" });
     }
@@ -99,6 +101,7 @@ function serve(name) {
     console.log(`${name} ${key}: ${Object.keys(result)[0]}, ${free} free`);
     answer(null, { answer: result });
   };
+  return (rpc, answer) => registration.then(() => handle(rpc, answer)).catch(answer);
 }
 
 // The coordinator calls only registered participants. Registrations expire unless renewed.
@@ -110,11 +113,14 @@ let intervalMs = 1000;
 function register(endpoint) {
   const actions = [{ verb: "book", kinds: ["BRANCH_KIND_TCC"] }];
   const options = { deadline: Date.now() + 5000 };
+  let ended;
+  registration = new Promise((resolve) => (ended = resolve));
   registry.Register({ ...instance, endpoint, actions }, options, (error, reply) => {
     if (!error) {
       callKey = reply.call_key;
       console.log(`stalls is registered with the coordinator, ${free} free`);
     }
+    ended();
     intervalMs = error ? 1000 : reply.heartbeat_interval_ms;
     setTimeout(error ? register : renew, intervalMs, endpoint);
   });

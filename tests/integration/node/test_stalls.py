@@ -2,11 +2,15 @@
 
 import asyncio
 import json
+from pathlib import Path
+from typing import Any
 
+import grpc
 import pytest
 import trypact
+from trypact.v1 import participant_pb2, participant_pb2_grpc, registry_pb2, registry_pb2_grpc
 
-from tests.integration.node.conftest import HERE, REGISTERED, Setup
+from tests.integration.node.conftest import HERE, REGISTERED, Setup, start_stalls
 from tests.integration.server.metrics_client import scrape
 from tests.repo_rules.repository import ROOT
 
@@ -78,6 +82,40 @@ async def test_node_participant_killed_after_try_is_confirmed_after_restart(
     assert await setup.wait_for_output(REGISTERED) == "8"
     assert (await outcome).state is trypact.State.CONFIRMED
     assert await setup.wait_for_output(r"Confirm play stalls: ok, (\d+) free") == "8"
+
+
+class DelayedRegistry(registry_pb2_grpc.RegistryServiceServicer):
+    """Responds to a registration when `respond` is set."""
+
+    def __init__(self) -> None:
+        self.endpoints = asyncio.Queue[str]()
+        self.respond = asyncio.Event()
+
+    async def Register(self, request: Any, context: Any) -> Any:  # noqa: N802
+        self.endpoints.put_nowait(request.endpoint)
+        await self.respond.wait()
+        return registry_pb2.RegisterResponse(call_key="key", heartbeat_interval_ms=600_000)
+
+
+async def test_node_participant_accepts_a_call_that_arrives_before_its_key(tmp_path: Path) -> None:
+    registry, server = DelayedRegistry(), grpc.aio.server()
+    registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    stalls = start_stalls(tmp_path, f"127.0.0.1:{port}")
+    try:
+        async with grpc.aio.insecure_channel(await registry.endpoints.get()) as channel:
+            stub = participant_pb2_grpc.ParticipantServiceStub(channel)
+            request = participant_pb2.CancelRequest(call={"xid": "play", "branch_id": "stalls"})
+            cancel = stub.Cancel(request, metadata=(("trypact-call-key", "key"),))
+            # The Cancel arrives during these calls of a method that is not implemented.
+            for _ in range(3):
+                await stub.Deliver(participant_pb2.DeliverRequest()).code()
+            registry.respond.set()
+            assert (await cancel).answer.HasField("ok")
+    finally:
+        stalls.kill()
+        await server.stop(None)
 
 
 async def test_participant_without_call_stream_gets_unary_calls_only(

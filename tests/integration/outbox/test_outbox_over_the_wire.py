@@ -22,13 +22,15 @@ from trypact_coordinator.bootstrap import running
 from trypact_coordinator.core.events import SkipCommand
 from trypact_coordinator.settings import Settings
 
+from tests.servers.process import free_address
+
 FAST = {"backoff_base_ms": 10, "backoff_cap_ms": 50, "shutdown_grace_ms": 1}
 
 
 async def test_branch_publisher_returns_sent_while_the_participant_is_away(
     tmp_path: Path,
 ) -> None:
-    settings: dict[str, Any] = {"listen": "127.0.0.1:0", "journal": f"sqlite:///{tmp_path}/j.db"}
+    settings: dict[str, Any] = {"listen": free_address(), "journal": f"sqlite:///{tmp_path}/j.db"}
     fence = SqlAlchemyFence(sqlite_engine(tmp_path / "members.db"))
     fence.create_tables()
     member = trypact.Participant("member", fence=fence)
@@ -58,7 +60,7 @@ async def test_branch_publisher_returns_sent_while_the_participant_is_away(
 async def test_branch_publisher_returns_delivered_after_the_acknowledgement(
     tmp_path: Path,
 ) -> None:
-    settings: dict[str, Any] = {"listen": "127.0.0.1:0", "journal": f"sqlite:///{tmp_path}/j.db"}
+    settings: dict[str, Any] = {"listen": free_address(), "journal": f"sqlite:///{tmp_path}/j.db"}
     fence = SqlAlchemyFence(sqlite_engine(tmp_path / "members.db"))
     fence.create_tables()
     member, willing = trypact.Participant("member", fence=fence), asyncio.Event()
@@ -124,7 +126,7 @@ async def test_relay_starts_transactions_that_were_committed_with_business_rows(
             assert outbox.add(connection, order(xid, pieces)) == xid
     with engine.connect() as connection:
         outbox.add(connection, order("rolled-back", 1))
-    settings: dict[str, Any] = {"listen": "127.0.0.1:0", "journal": f"sqlite:///{tmp_path}/j.db"}
+    settings: dict[str, Any] = {"listen": free_address(), "journal": f"sqlite:///{tmp_path}/j.db"}
     async with (
         running(Settings(**settings, **FAST)) as coordinator,
         trypact.Client(coordinator.address) as client,

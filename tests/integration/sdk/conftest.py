@@ -10,9 +10,14 @@ from typing import Any
 import pytest
 import trypact
 from sqlalchemy import Connection, Engine, text
+from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact_coordinator.bootstrap import RunningServer, running
+from trypact_coordinator.core.events import TimerFired
+from trypact_coordinator.core.transaction import Branch
 from trypact_coordinator.settings import Settings
+
+from tests.servers.process import free_address
 
 FAST = {
     "backoff_base_ms": 10,
@@ -110,7 +115,7 @@ class World:
 
     def __init__(self, folder: Path) -> None:
         self.settings: dict[str, Any] = {
-            "listen": "127.0.0.1:0",
+            "listen": free_address(),
             "journal": f"sqlite:///{folder / 'journal.db'}",
             **FAST,
         }
@@ -133,6 +138,30 @@ class World:
         if self._running is not None:
             await self._running.aclose()
             self._running = None
+
+    async def until_branch(self, xid: str, branch_id: str, holds: Callable[[Branch], bool]) -> None:
+        """Wait until the coordinator's state of a branch fulfils a condition."""
+        assert self.coordinator is not None
+        await self.coordinator.coordinator._driver.wait(
+            xid, lambda tx: (branch := tx.branch(branch_id)) is not None and holds(branch)
+        )
+
+    async def skip_time(self, xid: str, seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Set the journal's clock ahead of the real time, and fire the timer of a transaction.
+
+        A short real deadline could pass before the step that a test needs.
+        """
+        assert self.coordinator is not None
+        coordinator = self.coordinator.coordinator
+
+        def ahead_us() -> int:
+            return now_us() + seconds * 1_000_000
+
+        monkeypatch.setattr("trypact_coordinator.journal.sqlite.journal.wall_clock_us", ahead_us)
+        coordinator.clock.observe(ahead_us())
+        # After this read, an older reply of the journal cannot set the clock back.
+        coordinator.clock.now()
+        await coordinator._driver.request(xid, TimerFired())
 
 
 @pytest.fixture

@@ -188,7 +188,7 @@ async def test_participant_stop_cancels_async_handler_after_grace(
 async def test_async_handler_continues_when_coordinator_disconnects(
     till: Till, world: World, server: ParticipantServer
 ) -> None:
-    async with trypact.Client(world.endpoint, request_timeout=0.5) as client:
+    async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
         executed = asyncio.create_task(
             client.execute("order", [tcc("till.take", {"hold": True})], xid="17")
         )

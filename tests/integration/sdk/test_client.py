@@ -2,7 +2,6 @@
 
 import asyncio
 import dataclasses
-import socket
 
 import pytest
 import trypact
@@ -11,6 +10,7 @@ from trypact.enums import BranchState, Decision, State
 from trypact.http import status_of
 
 from tests.integration.sdk.conftest import World
+from tests.servers.process import free_address
 
 
 @dataclasses.dataclass(frozen=True)
@@ -20,13 +20,6 @@ class Frozen:
 
 def freeze(amount: int, **fields: object) -> dict[str, object]:
     return {"amount": amount, **fields}
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-    return port
 
 
 # ---------------------------------------------------------------- one-shot transactions
@@ -96,21 +89,30 @@ async def test_client_execute_can_return_at_the_decision(
 
 
 async def test_transaction_of_a_failing_handler_is_failed_at_its_deadline(
-    world: World, client: trypact.Client
+    world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     branches = [tcc("bank.freeze", {})]
+    await client.execute("order", branches, xid="17", timeout=5.0, wait_until="begun")
+    await world.until_branch("17", "freeze", lambda branch: branch.failures > 0)
+    await world.skip_time("17", 5, monkeypatch)
+
     with pytest.raises(trypact.TransactionFailed, match="the handler raised KeyError") as caught:
-        await client.execute("order", branches, timeout=0.2, wait_until="decided")
+        await client.execute("order", branches, xid="17", timeout=5.0, wait_until="decided")
 
     assert caught.value.failed_branch_id == "freeze"
     assert status_of(caught.value).status == 503
 
 
 async def test_transaction_of_a_pending_try_is_cancelled_at_its_deadline(
-    world: World, client: trypact.Client
+    world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    branches = [tcc("bank.freeze", freeze(1, pending=True))]
+    await client.execute("order", branches, xid="17", timeout=5.0, wait_until="begun")
+    await world.until_branch("17", "freeze", lambda branch: branch.pending)
+    await world.skip_time("17", 5, monkeypatch)
+
     with pytest.raises(trypact.TransactionCancelled) as caught:
-        await client.execute("order", [tcc("bank.freeze", freeze(1, pending=True))], timeout=0.2)
+        await client.execute("order", branches, xid="17", timeout=5.0)
 
     assert type(caught.value) is trypact.TransactionCancelled
     assert status_of(caught.value) == (409, "cancelled", {})
@@ -216,7 +218,7 @@ async def test_client_xid_cancelled_while_unknown_cannot_start(
 
 
 async def test_client_without_coordinator_raises_unknown_or_unavailable() -> None:
-    endpoint = f"127.0.0.1:{free_port()}"
+    endpoint = free_address()
     async with trypact.Client(endpoint, request_timeout=0.05) as client:
         with pytest.raises(trypact.OutcomeUnknown, match=endpoint) as caught:
             await client.execute("order", [tcc("bank.freeze")], xid="17")
@@ -251,19 +253,22 @@ async def test_client_execute_survives_coordinator_restart(
     assert world.bank.account == (70, 0)
 
 
-async def test_client_gets_outcome_by_xid_after_request_timeout(world: World) -> None:
+async def test_client_gets_outcome_by_xid_after_request_timeout(
+    world: World, client: trypact.Client
+) -> None:
     branches = [tcc("bank.freeze", freeze(30, hold=True))]
-    async with trypact.Client(world.endpoint, request_timeout=0.3) as client:
+    await client.execute("order", branches, xid="17", wait_until="begun")
+    async with trypact.Client(world.endpoint, request_timeout=0.3) as hasty:
         pattern = (
             r"17 is undecided after [\d.]+ s: branch freeze \(bank\.freeze\) has no answer yet"
         )
         with pytest.raises(trypact.OutcomeUnknown, match=pattern):
-            await client.execute("order", branches, xid="17")
+            await hasty.execute("order", branches, xid="17")
         with pytest.raises(trypact.OutcomeUnknown):
-            await client.wait("17")
+            await hasty.wait("17")
         world.bank.release.set()
 
-        assert (await client.wait("17", request_timeout=10.0)).confirmed
+        assert (await hasty.wait("17", request_timeout=10.0)).confirmed
         assert (await client.execute("order", branches, xid="17")).confirmed
 
 

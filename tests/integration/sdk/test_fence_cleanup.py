@@ -51,7 +51,7 @@ async def test_cleanup_follows_transaction_state_of_coordinator(
             pass
         while not (await client.decision("settled")).settled:
             pass
-        while len(rows(world)) < 5:
+        while len(await asyncio.to_thread(rows, world)) < 5:
             pass
         assert not (await client.decision("settled")).closed
 

@@ -244,11 +244,12 @@ async def test_interactive_block_does_not_roll_back_a_foreign_transaction(
 
 
 async def test_interactive_block_after_its_deadline_raises_cancelled(
-    world: World, client: trypact.Client
+    world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(trypact.TransactionCancelled) as caught:
-        async with client.transaction("order", xid="17", timeout=0.05) as tx:
+        async with client.transaction("order", xid="17", timeout=5.0) as tx:
             await tx.try_("bank.freeze", freeze(30))
+            await world.skip_time("17", 5, monkeypatch)
             await world.bank.until(lambda: ("cancel", "freeze") in world.bank.calls)
 
     assert "deadline" in caught.value.reason
@@ -270,11 +271,13 @@ async def test_interactive_block_with_swallowed_refusal_is_rolled_back(
 
 
 async def test_interactive_commit_without_answer_raises_outcome_unknown(world: World) -> None:
-    async with trypact.Client(world.endpoint, request_timeout=0.3) as client:
+    async with trypact.Client(world.endpoint) as client:
         with pytest.raises(trypact.OutcomeUnknown) as caught:
             async with client.transaction("order", xid="17") as tx:
                 await tx.try_("bank.freeze", freeze(30))
                 await world.stop()
+                # Only the Commit may time out.
+                tx._request_timeout = 0.3
     await world.start()
 
     assert caught.value.xid == "17"

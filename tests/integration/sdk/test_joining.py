@@ -261,7 +261,7 @@ async def test_block_with_unanswered_call_is_rolled_back(
             async with client.transaction("order", xid="17") as tx:
                 await tx.try_("bank.freeze", {"amount": 1})
                 with pytest.raises(grpc.aio.AioRpcError):
-                    await call(amount(1), timeout=0.2)
+                    await call(amount(1), timeout=2.0)
 
     assert called.is_set()
     assert (await client.wait("17")).decision is Decision.CANCEL

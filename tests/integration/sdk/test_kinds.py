@@ -92,11 +92,14 @@ async def test_saga_is_compensated_when_pivot_refuses(
 
 
 async def test_saga_pivot_decides_after_the_deadline(
-    client: trypact.Client, office: Office
+    world: World, client: trypact.Client, office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    office.answers["charge"] = [trypact.RetryLater(0.4)]
+    office.answers["charge"] = [trypact.RetryLater(10.0)]
+    await client.execute("trip.book", booking(), xid="17", timeout=5.0, wait_until="begun")
+    await world.until_branch("17", "charge", lambda branch: branch.failures > 0)
 
-    outcome = await client.execute("trip.book", booking(), timeout=0.2)
+    await world.skip_time("17", 10, monkeypatch)
+    outcome = await client.wait("17")
 
     assert outcome.confirmed
     assert office.done == ["rent", "charge", "print", "post"]
@@ -192,6 +195,8 @@ async def test_interactive_transaction_supports_attempts_and_topics(
     async for state in states_of(client, "17", "paid#1", "mail"):
         if state == {BranchState.DELIVERED}:
             break
+    # Deliveries do not wait for the Cancels.
+    await client.wait("17")
 
     assert caught.value.reason == "given up after 2 calls: no cars yet"
     assert office.done == ["paid#1 says none"]

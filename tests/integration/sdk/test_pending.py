@@ -134,9 +134,14 @@ async def test_completer_refusal_rolls_back_effect_and_cancels(
 
 
 async def test_completer_raises_after_cancel(
-    world: World, client: trypact.Client, completer: AsyncPendingCompleter
+    world: World,
+    client: trypact.Client,
+    monkeypatch: pytest.MonkeyPatch,
+    completer: AsyncPendingCompleter,
 ) -> None:
-    executed = await start_pending(world, client, timeout=0.2, wait_until="settled")
+    executed = await start_pending(world, client, timeout=5.0, wait_until="settled")
+    await world.until_branch("17", "charge", lambda branch: branch.pending)
+    await world.skip_time("17", 5, monkeypatch)
     with pytest.raises(trypact.TransactionCancelled, match="deadline"):
         await executed
 
@@ -149,12 +154,15 @@ async def test_completer_raises_after_cancel(
 async def test_cancel_undoes_effect_completed_after_the_decision(
     world: World,
     client: trypact.Client,
+    monkeypatch: pytest.MonkeyPatch,
     completer: AsyncPendingCompleter,
     server: ParticipantServer,
 ) -> None:
     """The participant is stopped when the transaction is cancelled."""
-    executed = await start_pending(world, client, timeout=0.5, wait_until="decided")
+    executed = await start_pending(world, client, timeout=5.0, wait_until="decided")
+    await world.until_branch("17", "charge", lambda branch: branch.pending)
     await server.stop()
+    await world.skip_time("17", 5, monkeypatch)
     with pytest.raises(trypact.TransactionCancelled, match="deadline"):
         await executed
 
@@ -267,15 +275,17 @@ async def test_reserved_result_shortens_the_deadline(
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("reported", [True, False], ids=["by the report", "by the answer"])
 async def test_completed_reserved_result_shortens_the_deadline(
-    world: World, client: trypact.Client, reported: bool
+    world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch, reported: bool
 ) -> None:
     branches = [tcc("bank.charge"), tcc("bank.charge")]
     executed = asyncio.create_task(client.execute("order", branches, xid="17", timeout=600.0))
     await world.bank.until(lambda: len(world.bank.calls) >= 2)
-    reserved = trypact.Reserved({"frozen": 30}, expires_in=0.3)
+    reserved = trypact.Reserved({"frozen": 30}, expires_in=5.0)
     async with trypact.Client(NOWHERE, request_timeout=0.01) as offline:
         completer = world.bank.participant.completer(client if reported else offline)
         await completer.complete("17", "charge", "try", reserved)
+    await world.until_branch("17", "charge", lambda branch: bool(branch.result))
+    await world.skip_time("17", 10, monkeypatch)
 
     with pytest.raises(trypact.TransactionCancelled, match="the deadline passed"):
         await executed

@@ -12,7 +12,8 @@ from trypact.enums import Kind
 from trypact.participant.registration import Registration, registration_request
 
 from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import free_port, freeze
+from tests.integration.sdk.test_client import freeze
+from tests.servers.process import free_address
 from tests.servers.proxy import Proxy
 
 
@@ -21,7 +22,7 @@ class MovingCoordinator(World):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
-        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+        self.addresses = [free_address() for _ in range(2)]
         self.settings["listen"] = self.addresses[0]
 
     async def move(self) -> None:

@@ -12,7 +12,8 @@ from trypact import errors, tcc
 from trypact.enums import Decision
 
 from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import Frozen, free_port, freeze
+from tests.integration.sdk.test_client import Frozen, freeze
+from tests.servers.process import free_address
 
 
 async def run_in_thread(world: World, work: Callable[[trypact.SyncClient], Any]) -> Any:
@@ -83,7 +84,7 @@ async def test_sync_client_without_coordinator_starts_nothing_for_a_new_xid(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def work() -> None:
-        with trypact.SyncClient(f"127.0.0.1:{free_port()}", request_timeout=0.5) as client:
+        with trypact.SyncClient(free_address(), request_timeout=0.5) as client:
             with pytest.raises(trypact.CoordinatorUnavailable, match="was not started"):
                 client.execute("order", [tcc("bank.freeze")])
             with pytest.raises(trypact.OutcomeUnknown, match="xid"):
@@ -96,7 +97,7 @@ async def test_sync_client_without_coordinator_starts_nothing_for_a_new_xid(
 
 
 async def test_sync_client_close_ends_backoff_of_other_threads() -> None:
-    client = trypact.SyncClient(f"127.0.0.1:{free_port()}", request_timeout=60.0)
+    client = trypact.SyncClient(free_address(), request_timeout=60.0)
     started = threading.Event()
 
     def get() -> None:
@@ -108,7 +109,8 @@ async def test_sync_client_close_ends_backoff_of_other_threads() -> None:
     client.close()
 
     with pytest.raises(trypact.CoordinatorUnavailable):
-        await asyncio.wait_for(request, 10)
+        async with asyncio.timeout(10):
+            await request
 
 
 async def test_sync_client_close_during_execute_raises_outcome_unknown() -> None:
@@ -121,7 +123,8 @@ async def test_sync_client_close_during_execute_raises_outcome_unknown() -> None
         with connected:
             client.close()
             with pytest.raises(trypact.OutcomeUnknown, match="closed"):
-                await asyncio.wait_for(request, 10)
+                async with asyncio.timeout(10):
+                    await request
 
 
 async def test_sync_client_closed_in_a_block_does_not_hide_the_exception(world: World) -> None:

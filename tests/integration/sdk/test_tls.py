@@ -23,6 +23,7 @@ from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.settings import BadSetting, Settings
 
 from tests.integration.sdk.conftest import Bank
+from tests.servers.process import free_address
 
 HOSTS = ("localhost", "127.0.0.1")
 
@@ -38,7 +39,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @contextlib.asynccontextmanager
 async def coordinator(folder: Path, **settings: Any) -> AsyncIterator[RunningServer]:
     chosen = {
-        "listen": "127.0.0.1:0",
+        "listen": free_address(),
         "journal": "memory:",
         "shutdown_grace_ms": 1,
         "tls_cert": str(folder / "server.pem"),

@@ -33,14 +33,15 @@ ALL_KINDS = (TCC, SAGA, MESSAGE, NOTICE)
 
 # Short retry delays, and long ones where a test must not see a retry.
 POLICY = Policy(
-    call_timeout_ms=300,
     backoff_base_ms=5,
     backoff_cap_ms=20,
     stuck_retry_interval_ms=60_000,
     attempts_until_stuck=3,
     pending_poll_interval_ms=60_000,
 )
-SETTINGS = RuntimeSettings(sweep_every_ms=10)
+# The participant sends no heartbeats.
+SETTINGS = RuntimeSettings(sweep_every_ms=10, heartbeat_timeout_ms=600_000)
+SHORT_CALL_TIMEOUT_MS = 300
 
 
 class Harness:
@@ -65,18 +66,26 @@ class Harness:
         self.registry: Any = registry_pb2_grpc.RegistryServiceStub(self.channel)
         self.admin: Any = admin_pb2_grpc.AdminServiceStub(self.channel)
 
-    async def register(self, endpoint: str, participant: str = "inventory") -> None:
+    async def register(
+        self, endpoint: str, participant: str = "inventory", call_timeout_ms: int = 0
+    ) -> None:
         await self.registry.Register(
             registry_pb2.RegisterRequest(
                 participant=participant,
                 instance=f"{participant}-1",
                 endpoint=endpoint,
                 actions=[
-                    registry_pb2.Action(verb="reserve", kinds=[TCC, SAGA]),
+                    registry_pb2.Action(
+                        verb="reserve", kinds=[TCC, SAGA], call_timeout_ms=call_timeout_ms
+                    ),
                     registry_pb2.Action(verb="tell", kinds=[MESSAGE, NOTICE]),
                 ],
             )
         )
+
+    async def shorten_call_timeout(self) -> None:
+        """Make calls of `inventory.reserve` time out soon. On a busy machine, any of them may."""
+        await self.register(self.participant.endpoint, call_timeout_ms=SHORT_CALL_TIMEOUT_MS)
 
     async def execute(
         self, *branches: transaction_pb2.Branch, xid: str = "x", wait_until: int = 1, **begin: Any

@@ -10,6 +10,8 @@ from grpc_health.v1 import health, health_pb2_grpc
 from trypact.v1 import participant_pb2 as pb
 from trypact.v1.transaction_pb2 import Answer
 
+from tests.servers.process import free_port
+
 # Returns the answer to a call, or the raw bytes of the response; may abort the context.
 Script = Callable[[Any, grpc.aio.ServicerContext], Awaitable[Answer | bytes]]
 
@@ -94,12 +96,23 @@ class ScriptedParticipant:
         self._server.add_generic_rpc_handlers((generic,))
         self.health = health.aio.HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self._server)
-        self.port = self._server.add_insecure_port(f"127.0.0.1:{port}")
+        self.port = self._server.add_insecure_port(f"127.0.0.1:{port or free_port()}")
         self.endpoint = f"127.0.0.1:{self.port}"
 
     def on(self, branch_id: str, operation: str, *scripts: Script) -> None:
         """Use one script for each of the next calls, and the last one for all further calls."""
         self._scripts[branch_id, operation] = list(scripts)
+
+    def hold(self, branch_id: str, operation: str) -> asyncio.Event:
+        """Delay the OK to a branch's operation until the returned event is set."""
+        release = asyncio.Event()
+
+        async def script(request: Any, context: grpc.aio.ServicerContext) -> Answer:
+            await release.wait()
+            return Answer(ok=Answer.Ok())
+
+        self.on(branch_id, operation, script)
+        return release
 
     async def called(self, branch_id: str, operation: str, times: int = 1) -> None:
         """Return when a branch's operation has been called that many times."""

@@ -267,6 +267,28 @@ async def test_stream_ends_when_its_token_is_revoked(
     await harness.participant.called("b", "Confirm")
 
 
+@pytest.mark.parametrize("first_request", [b"", b"\xff"])
+async def test_stream_is_denied_after_its_first_request(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, first_request: bytes
+) -> None:
+    monkeypatch.setattr("trypact_coordinator.server.errors._FIRST_REQUEST_TIMEOUT_S", 600)
+    await create_token(harness, "root", "admin")
+    stream = harness.channel.stream_stream("/trypact.v1.TransactionService/ExecuteStream")()
+    # An immediate denial would arrive during these calls, and the write would fail.
+    for _ in range(3):
+        with pytest.raises(grpc.aio.AioRpcError):
+            await harness.begin()
+
+    await stream.write(first_request)
+
+    assert await stream.code() is grpc.StatusCode.UNAUTHENTICATED
+
+
+async def test_stream_is_denied_when_it_sends_no_request(harness: Harness) -> None:
+    await create_token(harness, "root", "admin")
+    assert await harness.transactions.ExecuteStream().code() is grpc.StatusCode.UNAUTHENTICATED
+
+
 async def test_rotated_token_is_valid_until_the_end_of_the_overlap(harness: Harness) -> None:
     await create_token(harness, "root", "admin")
     old = await create_token(harness, "shop", "initiator")

@@ -61,6 +61,7 @@ async def test_invalid_answer_is_retried_and_shown(
 
 
 async def test_hanging_participant_is_called_again_after_timeout(harness: Harness) -> None:
+    await harness.shorten_call_timeout()
     harness.participant.on("b", "Confirm", hangs(), ok())
 
     outcome = await harness.execute(branch())
@@ -81,6 +82,7 @@ async def test_answer_after_timeout_is_ignored(harness: Harness) -> None:
             finished.set()
         return Answer(refused=Answer.Refused(reason="too late to matter"))
 
+    await harness.shorten_call_timeout()
     harness.participant.on("b", "Try", late, ok(b"second"))
 
     outcome = await harness.execute(branch())

@@ -67,19 +67,20 @@ async def test_stream_replies_have_the_id_of_their_request(harness: Harness) -> 
 
 
 async def test_slow_transaction_does_not_delay_others_on_stream(harness: Harness) -> None:
-    harness.participant.on("slow", "Try", hangs(), ok())
+    release = harness.participant.hold("slow", "Try")
     stream = harness.transactions.ExecuteStream()
 
     await send(stream, item(1, "x1", "slow"), item(2, "x2", "b"))
 
     assert list(await replies(stream, 1)) == [2]
+    release.set()
     assert list(await replies(stream, 1)) == [1]
 
 
 async def test_draining_coordinator_notifies_streams_and_replies_to_them(
     harness: Harness,
 ) -> None:
-    harness.participant.on("slow", "Try", hangs(), ok())
+    release = harness.participant.hold("slow", "Try")
     before = harness.transactions.ExecuteStream()
     await send(before, item(1, "x1", "slow"))
     await harness.participant.called("slow", "Try")
@@ -90,6 +91,7 @@ async def test_draining_coordinator_notifies_streams_and_replies_to_them(
     assert (await before.read()).draining
     assert (await after.read()).draining
     await before.done_writing()
+    release.set()
     assert list(await replies(before, 1)) == [1]
     assert await before.read() is EOF
 
@@ -179,6 +181,7 @@ async def test_stream_errors_equal_those_of_unary_methods(
 
 
 async def test_try_can_be_rolled_back_after_its_request_timed_out(harness: Harness) -> None:
+    await harness.shorten_call_timeout()
     harness.participant.on("b", "Try", hangs())
     stream = harness.transactions.ExecuteStream()
     request = tried(1, "x", "b")
@@ -198,6 +201,7 @@ async def test_pending_tries_do_not_block_decisions_on_stream(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(execute_stream, "UNSENT_REPLIES_MAX", 2)
+    await harness.shorten_call_timeout()
     harness.participant.on("b", "Try", *[hangs()] * 9)
     stream = harness.transactions.ExecuteStream()
     rollback = initiator_pb2.RollbackRequest(xid="x1", reason="too slow", wait_until=1)
@@ -269,7 +273,7 @@ async def test_full_stream_resets_read_backlog(
 
 
 async def test_transaction_continues_after_its_request_timed_out(harness: Harness) -> None:
-    harness.participant.on("b", "Confirm", hangs(), ok())
+    release = harness.participant.hold("b", "Confirm")
     stream = harness.transactions.ExecuteStream()
     request = item(1, "x", "b")
     request.timeout_ms = 50
@@ -278,11 +282,13 @@ async def test_transaction_continues_after_its_request_timed_out(harness: Harnes
     late = (await replies(stream, 1))[1]
 
     assert status_of(late).code == grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
+    release.set()
     outcome = await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
     assert outcome.outcome.state == CONFIRMED
 
 
 async def test_transactions_continue_after_stream_is_cancelled(harness: Harness) -> None:
+    await harness.shorten_call_timeout()
     harness.participant.on("b", "Try", hangs(), ok())
     stream = harness.transactions.ExecuteStream()
     await send(stream, item(1, "x", "b"))

@@ -44,6 +44,7 @@ async def test_interactive_transaction_continues_at_another_coordinator(pair: Pa
 
 
 async def test_repeated_execute_joins_the_transaction_of_another_coordinator(pair: Pair) -> None:
+    await pair.driving.shorten_call_timeout()
     pair.driving.participant.on("b", "Try", hangs(), ok())
     first = asyncio.create_task(pair.driving.execute(branch("b"), xid="17"))
     await pair.driving.participant.called("b", "Try")

@@ -298,13 +298,14 @@ async def test_try_after_decision_is_rejected(harness: Harness) -> None:
 
 async def test_commit_with_unsettled_try_is_rejected(harness: Harness) -> None:
     await harness.begin()
-    harness.participant.on("b", "Try", hangs(), ok())
+    release = harness.participant.hold("b", "Try")
     trying = asyncio.create_task(harness.try_(branch()))
     await harness.participant.called("b", "Try")
 
     with refused("FAILED_PRECONDITION", "TRY_UNSETTLED"):
         await harness.transactions.Commit(initiator_pb2.CommitRequest(xid="x"))
 
+    release.set()
     assert (await trying).state == 3
     outcome = (await harness.transactions.Commit(initiator_pb2.CommitRequest(xid="x"))).outcome
     assert outcome.state == CONFIRMED
@@ -456,6 +457,7 @@ async def test_invalid_report_is_rejected(
 
 
 async def test_transaction_continues_after_call_is_cancelled(harness: Harness) -> None:
+    await harness.shorten_call_timeout()
     harness.participant.on("b", "Try", hangs(), ok())
     calling = asyncio.create_task(harness.execute(branch()))
     await harness.participant.called("b", "Try")
@@ -468,15 +470,17 @@ async def test_transaction_continues_after_call_is_cancelled(harness: Harness) -
 
 async def test_stopping_coordinator_accepts_branches_of_active_transactions() -> None:
     async with run_harness() as harness:
-        harness.participant.on("a", "Try", hangs(), ok())
+        release = harness.participant.hold("a", "Try")
         await harness.begin()
         first = asyncio.create_task(harness.try_(branch("a")))
         await harness.participant.called("a", "Try")
         stopping = asyncio.create_task(harness.coordinator.stop(10_000))
 
         await harness.try_(branch("b"))
+        release.set()
         await first
-        await asyncio.wait_for(stopping, 5)
+        async with asyncio.timeout(5):
+            await stopping
 
 
 async def test_stopping_coordinator_rejects_new_transactions() -> None:

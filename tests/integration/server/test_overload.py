@@ -16,7 +16,13 @@ from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.server import admin_service, execute_stream
 
-from tests.integration.server.harness import Harness, branch, hold_journal, refused
+from tests.integration.server.harness import (
+    SHORT_CALL_TIMEOUT_MS,
+    Harness,
+    branch,
+    hold_journal,
+    refused,
+)
 from tests.integration.server.scripted_participant import hangs, ok
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
@@ -72,6 +78,7 @@ async def call(stream: Any, request: Item) -> Any:
 
 
 async def test_overloaded_stream_rejects_only_unknown_xids(harness: Harness) -> None:
+    await harness.shorten_call_timeout()
     harness.participant.on("slow", "Try", hangs(), ok())
     stream = harness.transactions.ExecuteStream()
     await call(stream, item(1, "settled"))
@@ -234,7 +241,7 @@ async def test_rejected_requests_are_released_without_garbage_collection(
 async def test_scarce_memory_rejects_only_calls_to_unavailable_participants(
     harness: Harness,
 ) -> None:
-    await harness.register("127.0.0.1:1", "coupon")
+    await harness.register("127.0.0.1:1", "coupon", SHORT_CALL_TIMEOUT_MS)
     for number in range(8):
         request = initiator_pb2.ExecuteRequest(
             begin=initiator_pb2.Begin(xid=f"unavailable{number}", name="test", timeout_ms=1),

@@ -9,7 +9,13 @@ from trypact.v1 import initiator_pb2
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-from tests.integration.server.harness import POLICY, branch, run_harness
+from tests.integration.server.harness import (
+    POLICY,
+    SHORT_CALL_TIMEOUT_MS,
+    Harness,
+    branch,
+    run_harness,
+)
 from tests.integration.server.scripted_participant import ScriptedParticipant, aborts, hangs
 
 CONFIRMED, CANCELLED = 4, 5
@@ -22,9 +28,9 @@ async def turns_until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0)
 
 
-def request_to_hanging(number: int) -> initiator_pb2.ExecuteRequest:
+def request_to_hanging(number: int, timeout_ms: int) -> initiator_pb2.ExecuteRequest:
     return initiator_pb2.ExecuteRequest(
-        begin=initiator_pb2.Begin(xid=f"hanging{number}", name="test", timeout_ms=5_000),
+        begin=initiator_pb2.Begin(xid=f"hanging{number}", name="test", timeout_ms=timeout_ms),
         branches=[branch("hanging", action="coupon.reserve")],
         wait_until=initiator_pb2.WAIT_UNTIL_DECIDED,
     )
@@ -32,13 +38,12 @@ def request_to_hanging(number: int) -> initiator_pb2.ExecuteRequest:
 
 async def test_hanging_participant_does_not_delay_others() -> None:
     concurrency = SETTINGS.participant_concurrency - SETTINGS.participant_reserved
-    # Long enough to have all calls in flight at once, also on a busy machine.
-    policy = replace(POLICY, call_timeout_ms=2_000)
+    policy = replace(POLICY, call_timeout_ms=100_000)
     async with run_harness(policy=policy) as harness, ScriptedParticipant() as hanging:
         await harness.register(hanging.endpoint, "coupon")
-        hanging.on("hanging", "Try", hangs())
+        release = hanging.hold("hanging", "Try")
         waiting = [
-            harness.transactions.Execute(request_to_hanging(number))
+            harness.transactions.Execute(request_to_hanging(number, 100_000))
             for number in range(concurrency + 50)
         ]
         queue_status = harness.coordinator.queue_status
@@ -53,6 +58,19 @@ async def test_hanging_participant_does_not_delay_others() -> None:
             assert (await harness.execute(branch(), xid=f"healthy{number}")).state == CONFIRMED
             assert queue_status("coupon").in_flight <= SETTINGS.participant_concurrency
 
+        release.set()
+        assert not any([(await one).outcome.reason for one in waiting])
+
+
+async def test_hanging_participant_opens_its_circuit(harness: Harness) -> None:
+    async with ScriptedParticipant() as hanging:
+        await harness.register(hanging.endpoint, "coupon", SHORT_CALL_TIMEOUT_MS)
+        hanging.on("hanging", "Try", hangs())
+        waiting = [
+            harness.transactions.Execute(request_to_hanging(number, 5_000))
+            for number in range(SETTINGS.breaker_failures)
+        ]
+        queue_status = harness.coordinator.queue_status
         await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
         outcomes = [(await one).outcome for one in waiting]
         assert {outcome.reason.partition(";")[0] for outcome in outcomes} == {"the deadline passed"}

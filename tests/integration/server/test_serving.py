@@ -146,7 +146,9 @@ async def test_server_rejects_calls_until_coordinator_has_started() -> None:
 async def test_shutdown_answers_waiting_callers_with_unavailable(harness: Harness) -> None:
     await harness.begin()
     waiting = asyncio.ensure_future(harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x")))
-    await harness.transactions.Get(initiator_pb2.GetRequest(xid="x"))
+    # The idle transaction is in memory only while a caller waits for it.
+    while not len(harness.coordinator):  # noqa: ASYNC110 - there is no event to wait for
+        await asyncio.sleep(0)
 
     await harness.coordinator.stop(0)
 

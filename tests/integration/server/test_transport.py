@@ -112,13 +112,17 @@ async def test_answer_after_the_timeout_is_a_late_answer(
     async with ScriptedParticipant(call_stream=True) as participant:
         participant.on("b", "Try", late)
         for attempt in (1, 2, 3):
-            call = a_call(timeout_ms=50 * attempt, attempt=attempt)
+            call = a_call(timeout_ms=60_000, attempt=attempt)
             transport.send(
                 call,
                 Endpoint(participant.endpoint),
                 lambda call, answer: answers.put_nowait((call.attempt, answer)),
             )
         await participant.called("b", "Try", 3)
+        # The calls time out only now, because the stream does not send expired calls.
+        loop = asyncio.get_running_loop()
+        real_time = loop.time
+        monkeypatch.setattr(loop, "time", lambda: real_time() + 60)
         for attempt in (1, 2, 3):
             number, answer = await answers.get()
             assert number == attempt

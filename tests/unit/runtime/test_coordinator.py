@@ -474,7 +474,8 @@ async def test_stopping_coordinator_loads_no_transaction_whose_record_is_pending
     with pytest.raises(ShuttingDown):
         await run
     with pytest.raises(ShuttingDown):
-        await asyncio.wait_for(shop.coordinator.wait("x", WaitUntil.SETTLED), 5)
+        async with asyncio.timeout(5):
+            await shop.coordinator.wait("x", WaitUntil.SETTLED)
     shop.journal.gate.set()
     await stopping
 
@@ -502,7 +503,8 @@ async def test_idle_transaction_is_evicted_and_reloaded_by_sweeper() -> None:
     assert (await shop.coordinator.get("x")).branches[0].stuck
     sent = shop.transport.next_send()
     shop.now_us += 40 * SECOND
-    await asyncio.wait_for(sent, 5)
+    async with asyncio.timeout(5):
+        await sent
     await shop.answer(Ok())
     assert (await shop.coordinator.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
     await shop.coordinator.stop(grace_ms=0)
@@ -515,7 +517,8 @@ async def test_idle_interactive_transaction_is_evicted_with_its_results() -> Non
     trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
-    await asyncio.wait_for(shop.coordinator._driver.wait_until_empty(), 5)
+    async with asyncio.timeout(5):
+        await shop.coordinator._driver.wait_until_empty()
     assert (await shop.coordinator.get("x")).branches[0].result == b"7"
     committing = asyncio.create_task(shop.coordinator.commit("x", (), WaitUntil.SETTLED))
     await shop.answer(Ok())
@@ -568,7 +571,8 @@ async def test_rejected_record_is_recovered_by_next_scan() -> None:
         await run
     sent = shop.transport.next_send()
     shop.now_us += 11 * SECOND
-    await asyncio.wait_for(sent, 5)
+    async with asyncio.timeout(5):
+        await sent
     await shop.answer(Ok(), calls=2)
     assert (await shop.coordinator.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
     await shop.coordinator.stop(grace_ms=0)

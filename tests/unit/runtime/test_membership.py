@@ -90,7 +90,8 @@ async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one
         return len(failed.journal.store.members) == 1
 
     await turns_until(takes_over)
-    await asyncio.wait_for(sent, 5)
+    async with asyncio.timeout(5):
+        await sent
     await successor.answer(Ok(), calls=2)
     settled = await successor.coordinator.wait("x", WaitUntil.SETTLED)
     assert settled.state is State.CONFIRMED

@@ -39,7 +39,8 @@ async def test_sweeper_ignores_outdated_page() -> None:
     shop.now_us += 40 * SECOND
     sent = len(shop.transport.sent)
     shop.journal.due = due  # type: ignore[method-assign]
-    await asyncio.wait_for(taken.wait(), 5)
+    async with asyncio.timeout(5):
+        await taken.wait()
 
     assert (await shop.coordinator.get("x")).state is State.CONFIRMED
     assert await shop.coordinator.decision("x", cancel_if_unknown=False) == (
@@ -127,7 +128,8 @@ async def test_sweeper_resumes_transactions_while_pages_remain_to_be_deleted() -
 
     shop.journal.prune = prune  # type: ignore[method-assign]
     shop.journal.due = due  # type: ignore[method-assign]
-    await asyncio.wait_for(swept.wait(), 20)
+    async with asyncio.timeout(20):
+        await swept.wait()
     await shop.coordinator.stop(grace_ms=0)
 
 
@@ -151,7 +153,8 @@ async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
     shop.journal.prune = prune  # type: ignore[method-assign]
     shop.journal.due = due  # type: ignore[method-assign]
     await shop.open()
-    await asyncio.wait_for(swept.wait(), 5)
+    async with asyncio.timeout(5):
+        await swept.wait()
     await shop.coordinator.stop(grace_ms=0)
 
 
@@ -159,7 +162,8 @@ async def test_idle_coordinator_stops_when_its_lease_has_ended() -> None:
     shop = Shop(replace(SETTINGS, lease_ms=6))
     await shop.open()
     shop.journal.store.members.clear()
-    fatal = await asyncio.wait_for(asyncio.shield(shop.coordinator.fatal), 5)
+    async with asyncio.timeout(5):
+        fatal = await asyncio.shield(shop.coordinator.fatal)
 
     assert isinstance(fatal, OwnershipLost)
     await shop.coordinator.stop(grace_ms=0)
@@ -173,7 +177,8 @@ async def test_bug_in_sweeper_stops_coordinator() -> None:
         raise ZeroDivisionError("a bug")
 
     shop.journal.due = due  # type: ignore[method-assign]
-    fatal = await asyncio.wait_for(asyncio.shield(shop.coordinator.fatal), 5)
+    async with asyncio.timeout(5):
+        fatal = await asyncio.shield(shop.coordinator.fatal)
 
     assert "ZeroDivisionError" in str(fatal)
     await shop.coordinator.stop(grace_ms=0)

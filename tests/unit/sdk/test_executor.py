@@ -361,7 +361,8 @@ async def test_executor_does_not_delay_calls_after_batch_of_one_transaction(
     clock.now_s += 1.0
     await asyncio.gather(first, second)
 
-    assert participant.ran == [["hold", "hold"], ["a"], ["b"]]
+    # The last two batches run on different threads, in any order.
+    assert sorted(participant.ran) == [["a"], ["b"], ["hold", "hold"]]
 
 
 async def test_executor_close_cancels_accumulation(
@@ -398,7 +399,7 @@ async def test_executor_gives_repeated_call_the_answer_of_the_running_one(
 ) -> None:
     participant.workers = 2
     first = submit(xid)
-    await asyncio.sleep(0)
+    await asyncio.to_thread(participant.inside.wait, 10)
     repeated = [submit(xid) for _ in range(5)]
     cancel = submit(xid, Operation.CANCEL)
 

@@ -5,11 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.repo_rules.repository import ROOT
 
 EXPECTED = Path(__file__).with_name("expected_types.py")
 
 
+@pytest.mark.long
 def test_type_checker_infers_results_of_try_and_rejects_other_payloads() -> None:
     command = [sys.executable, "-m", "mypy", "--no-error-summary", str(EXPECTED)]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
