@@ -5,11 +5,17 @@ from enum import StrEnum
 from typing import Any, TypeVar
 
 import click
-from sqlalchemy import Connection, create_engine
+from sqlalchemy import Connection, create_engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 ResultT = TypeVar("ResultT")
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+# The drivers that the extras of trypact install, for URLs that name none.
+_DRIVERS = {
+    "postgresql": "postgresql+psycopg",
+    "mysql": "mysql+pymysql",
+    "mariadb": "mariadb+pymysql",
+}
 
 
 # The exit codes are those of all `trypact` commands.
@@ -71,7 +77,9 @@ def selected_ids(ids: Sequence[str], everything: bool, state: str) -> Sequence[s
 def run_in_transaction(database: str, table: str, work: Callable[[Connection], ResultT]) -> ResultT:
     """Run `work` in one transaction of the database. Raises ClickException for its errors."""
     try:
-        engine = create_engine(database, hide_parameters=True)
+        url = make_url(database)
+        url = url.set(drivername=_DRIVERS.get(url.drivername, url.drivername))
+        engine = create_engine(url, hide_parameters=True)
     except (ArgumentError, NoSuchModuleError, ImportError) as error:
         raise click.UsageError(f"--database: {error}") from error
     try:

@@ -112,3 +112,13 @@ def test_outbox_command_reports_errors(arguments: tuple[str, ...], complaint: st
     done = run(*arguments)
     assert done.exit_code != 0
     assert complaint in done.output
+
+
+@pytest.mark.parametrize(
+    ("scheme", "error"),
+    [("postgresql", "connection failed"), ("mysql", "Can't connect"), ("mariadb", "Can't connect")],
+)
+def test_outbox_command_uses_an_installed_driver_when_the_url_names_none(
+    scheme: str, error: str
+) -> None:
+    assert error in run("list", "--database", f"{scheme}://orders@127.0.0.1:1/orders").output

@@ -26,16 +26,19 @@ from trypact.outbox import (
     JetStreamDelivery,
     JetStreamPublisher,
     Message,
+    Outbox,
     RabbitDelivery,
     RabbitPublisher,
     RabbitSubscription,
     RedisDelivery,
     RedisPublisher,
     RedisSubscription,
+    Relay,
     Unknown,
 )
 from trypact.outbox.redis_streams import _BLOCK_S_MAX
 
+from tests.conformance.outbox.conftest import RecordingPublisher
 from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
@@ -366,3 +369,30 @@ def test_messaging_packages_export_documented_names(package: str) -> None:
     assert [name for name in module.__all__ if getattr(module, name).__doc__ is None] == []
     with pytest.raises(AttributeError, match="has no attribute 'nothing'"):
         module.nothing  # noqa: B018
+
+
+async def test_consumer_moves_a_backlog_into_the_database_once(
+    client: Redis, prefix: str, tmp_path: Path
+) -> None:
+    engine = sqlite_engine(str(tmp_path / "members.db"))
+    inbox, backlog = Inbox("members"), Outbox()
+    with engine.begin() as connection:
+        inbox.create_tables(connection)
+        backlog.create_tables(connection)
+    messages = [Message(TOPIC, number, key="17") for number in range(3)]
+    await RedisPublisher(client, prefix=prefix).publish(messages)
+
+    def store(message: Message, connection: Connection) -> None:
+        backlog.add(connection, message)
+
+    consumer = Consumer(engine, inbox, store)
+    deliveries = aiter(RedisSubscription(client, TOPIC, "members", "members-1", prefix=prefix))
+    for _ in messages:
+        delivery = await anext(deliveries)
+        await consumer.handle(delivery)
+        await consumer.handle(delivery)
+    worker = RecordingPublisher()
+    await Relay(engine, backlog, worker).drain()
+    engine.dispose()
+
+    assert [message for batch in worker.batches for message in batch] == messages
