@@ -100,6 +100,7 @@ services:
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///inventory:7000
       TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_inventory
+      TRYPACT_SHOP_ORDER: order:7000
     ports: ["127.0.0.1:7011:7000"]
 
   coupon:
@@ -140,6 +141,8 @@ services:
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///notification:7000
       TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_notification
+      TRYPACT_SHOP_MEMBER: member:7000
+      TRYPACT_SHOP_SMS: http://payment:7071/sms
     ports: ["127.0.0.1:7015:7000"]
 
   payment:
@@ -162,7 +165,7 @@ services:
   # same for that service and for browsers on this machine.
   gateway:
     <<: *container
-    entrypoint: [python, -m, trypact_shop.gateway]
+    entrypoint: [python, -m, trypact_shop.gateway, --data, /var/lib/trypact]
     network_mode: service:payment
     environment:
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7071
@@ -191,6 +194,7 @@ services:
       TRYPACT_SHOP_ADVERTISE: dns:///checkout:7000
       TRYPACT_SHOP_DATABASE: redis://redis/0
       TRYPACT_SHOP_ORDER: order:7000
+      TRYPACT_SHOP_MEMBER: member:7000
     ports: ["127.0.0.1:7017:7000"]
 
   dispatch:
@@ -213,6 +217,7 @@ services:
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///warehouse:7000
       TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_warehouse
+      TRYPACT_SHOP_EXPRESS: http://payment:7071/express
       TRYPACT_SHOP_ORDER: order:7000
     ports: ["127.0.0.1:7019:7000"]
 

@@ -9,14 +9,18 @@ from dataclasses import dataclass
 from textwrap import fill
 
 from pages import write_or_check
-from trypact import Branch, Kind
+from trypact import Branch, Kind, message
 from trypact_shop.business import GoodsRequest, Sale
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.pay import Pay
 from trypact_shop.flows.receive import Receive
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.flows.refund_payment import RefundPayment
+from trypact_shop.flows.release import Release
+from trypact_shop.flows.reprice import Reprice
+from trypact_shop.flows.return_timer import ReturnTimer
 from trypact_shop.flows.settle import Settle
+from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import Ship
 from trypact_shop.inventory.requests import Line
 from trypact_shop.order import submit
@@ -24,8 +28,11 @@ from trypact_shop.order.requests import (
     Coupon,
     Item,
     ItemRefund,
+    OrderPrice,
     ReceiveRequest,
     RefundRequest,
+    RepriceRequest,
+    ReturnDueRequest,
     SettleRequest,
     ShipRequest,
 )
@@ -87,13 +94,14 @@ class Example:
     branches: Sequence[Branch]
 
 
-def examples() -> list[Example]:
-    """Return one example for each transaction."""
+def order_examples() -> list[Example]:
+    """Return one example for each transaction that changes an order."""
     item = Item(11, 1002, "tea", 2, 2_400, 1_950)
     request = OrderRequest("r", 1, [Line(1002, 2)], [5], 500, False, coins_paid=100, from_cart=True)
     submission = Submission(7, request, PricedOrder([item], [Coupon(5, 0, 500)]))
     sale = Sale(GoodsRequest(7, 1, [Line(1002, 2)]))
     refund = RefundRequest(7, 3, "-", [ItemRefund(2007, 1007, 1, 300)], 100, 100, 100, 1)
+    reprice = RepriceRequest(7, 3, [OrderPrice(1007, 3_800, 100, 3_800, 0, 0)])
     return [
         Example(
             "order.submit",
@@ -112,6 +120,11 @@ def examples() -> list[Example]:
             "The payment is closed at the gateway before anything is released, so a paid order"
             " keeps its goods.",
             Cancel(sale, 3, "-", [5], 500, 100).branches(),
+        ),
+        Example(
+            "order.reprice",
+            "Open payments are closed at the gateway first, so a paid order keeps its price.",
+            Reprice(reprice, 1007, 1).branches(),
         ),
         Example(
             "order.ship",
@@ -137,6 +150,37 @@ def examples() -> list[Example]:
             "The ledger cannot refuse, so a message is enough.",
             Settle(SettleRequest(7, 1007, 3), 1, 11, Settlement(-100, 95, 5)).branches(),
         ),
+    ]
+
+
+def background_examples() -> list[Example]:
+    """Return one example for each of the other transactions, which background jobs start."""
+    return [
+        Example(
+            "order.dispatch",
+            "The warehouse cannot refuse the parcels of new orders, so a message is enough. After a"
+            " payment, a cancellation or a refund, the action is `warehouse.deduct`,"
+            " `warehouse.unlock` or `warehouse.put_back`.",
+            [message("warehouse.lock", {}, id="parcels")],
+        ),
+        Example(
+            "order.return",
+            "A durable timer limits the time for the next answer in a return. It has no effect if"
+            " the return has changed meanwhile.",
+            ReturnTimer(ReturnDueRequest(1, 0), 7, 1).branches(),
+        ),
+        Example(
+            "order.settle_timer",
+            "An order that is delivered with its payment has no `order.receive`. This transaction"
+            " starts the timer for its settlement.",
+            SettleTimer(7, 1, [1007]).branches(),
+        ),
+        Example(
+            "inventory.release",
+            "The periodic stock check releases the stock of a cancelled or missing order. A later"
+            " `order.cancel` succeeds, and does not release it again.",
+            Release(7).branches(),
+        ),
         Example(
             "payment.refund",
             "The refund of a payment that its order has refused.",
@@ -149,7 +193,7 @@ def page() -> str:
     """Return the whole page."""
     sections = (
         f"\n## {each.name}\n\n{fill(each.text, 100)}\n{diagram(each.branches)}"
-        for each in examples()
+        for each in (*order_examples(), *background_examples())
     )
     rows = ("guarantee", "meaning", "used for"), ("---",) * 3, *GUARANTEES
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)

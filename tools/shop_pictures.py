@@ -1,7 +1,7 @@
 """Take the pictures of the sample application and the console: `python tools/shop_pictures.py`.
 
-It needs `trypact dev`, and `trypact shop up` with a new folder, since it orders and ships goods of
-the sample data. An argument is the URL of the shop.
+It needs `trypact shop up` with a new folder, since it orders and ships goods of the sample data.
+An argument is the URL of the shop.
 """
 
 import re
@@ -63,10 +63,12 @@ def main() -> None:
         seller.goto("/office/ship")
         take(seller, "office")
         seller.locator("form.job", has_text="Kiln & Clay").get_by_label("Parcel number").fill("SF1")
-        seller.get_by_role("button", name=re.compile("Ship order")).first.click()
+        seller.get_by_role("button", name=re.compile("Ship shop order")).first.click()
         expect(seller.get_by_role("status")).to_contain_text("is shipped")
         buyer.goto(paid)
+        buyer.set_viewport_size({"width": 1120, "height": 1040})
         take(buyer, "order")
+        buyer.set_viewport_size({"width": 1120, "height": 700})
         buyer.locator("small a").last.click()
         expect(buyer.get_by_role("heading", name="Branches")).to_be_visible()
         take(buyer, "console")

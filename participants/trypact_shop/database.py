@@ -10,29 +10,35 @@ from sqlalchemy import (
     Connection,
     CursorResult,
     Engine,
-    Insert,
     Integer,
+    LargeBinary,
     MetaData,
     Table,
     Text,
     create_engine,
     insert,
     inspect,
+    update,
 )
-from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.dialects import mysql
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.engine.mock import MockConnection
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError
 from trypact import Refuse
 from trypact.fence import postgresql_engine, sqlite_engine
 
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.errors import Invalid
 
 ResultT = TypeVar("ResultT")
 
+# Delay in seconds before a call is retried that another transaction excludes.
+BUSY_RETRY_S = 0.05
+
 # An auto-incremented id; SQLite increments only INTEGER keys.
 COUNTED = BigInteger().with_variant(Integer, "sqlite")
-# MariaDB's TEXT holds only 64 KiB.
+# MariaDB's TEXT and BLOB hold only 64 KiB.
+LONG_BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mariadb")
 LONG_TEXT = Text().with_variant(mysql.MEDIUMTEXT(), "mariadb")
 
 _ALLOWED = "sqlite:///FILE, postgresql://USER@HOST/NAME or mariadb://USER@HOST/NAME"
@@ -137,22 +143,18 @@ def time_s(time: datetime) -> int:
     return int((time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp())
 
 
-def insert_new(engine: Engine, table: Table) -> Insert:
-    """Return an INSERT that skips the rows whose keys exist."""
-    if engine.dialect.name == "sqlite":
-        return sqlite.insert(table).on_conflict_do_nothing()
-    if engine.dialect.name == "postgresql":
-        return postgresql.insert(table).on_conflict_do_nothing()
-    # INSERT IGNORE would take a shared lock, and two transactions with the same key would deadlock.
-    # The update changes nothing. MariaDB would reuse ids if it named the auto-incremented column.
-    column = next(column for column in table.columns if column is not table.autoincrement_column)
-    return mysql.insert(table).on_duplicate_key_update({column.name: column})
-
-
 def insert_numbered(connection: Connection, table: Table, **values: Any) -> int:
     """Insert a row and return its auto-incremented id."""
     key = connection.execute(insert(table).values(values)).inserted_primary_key
     return int(key[0])  # type: ignore[index]
+
+
+def save(connection: Connection, table: Table, row: dict[str, Any]) -> None:
+    """Insert a row, or update the one with its primary key. Concurrent calls do not conflict."""
+    insert_all(connection, table, [row], skip_existing=True)
+    key = (column == row[column.name] for column in table.primary_key)
+    values = {name: value for name, value in row.items() if not table.c[name].primary_key}
+    connection.execute(update(table).where(*key).values(values))
 
 
 def must_change(result: CursorResult[Any], rows: int, what: str) -> None:

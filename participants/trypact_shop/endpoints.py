@@ -33,6 +33,9 @@ GATEWAY_URL = f"http://{GATEWAY}/gateway.do"
 GATEWAY_VARIABLE = "TRYPACT_SHOP_GATEWAY"
 WECHAT_URL = f"http://{GATEWAY}"
 WECHAT_VARIABLE = "TRYPACT_SHOP_WECHAT"
+# The APIs for text messages and for parcel numbers. The sandbox serves both.
+SMS_VARIABLE = "TRYPACT_SHOP_SMS"
+EXPRESS_VARIABLE = "TRYPACT_SHOP_EXPRESS"
 # The folder with the keys of the gateways and the shop.
 KEYS = "shop-data/keys"
 KEYS_VARIABLE = "TRYPACT_SHOP_KEYS"
@@ -57,17 +60,6 @@ EVENTS_VARIABLE = "TRYPACT_SHOP_EVENTS"
 # The Redis server with the counter of order numbers: by default the one of `checkout`.
 REDIS = "embedded:shop-data/checkout"
 REDIS_VARIABLE = "TRYPACT_SHOP_REDIS"
-# `trypact shop up` passes these to its processes.
-PASSED_ON = (
-    ANSWER_WITHIN_VARIABLE,
-    CHECK_STOCK_AFTER_VARIABLE,
-    CONSOLE_VARIABLE,
-    EVENTS_VARIABLE,
-    PAY_WITHIN_VARIABLE,
-    RECEIVED_AFTER_VARIABLE,
-    RETURN_WITHIN_VARIABLE,
-    SHIP_AFTER_VARIABLE,
-)
 
 
 def environment_variable(participant: str) -> str:

@@ -15,6 +15,7 @@ Each has one gRPC status and one stable reason, in a google.rpc.ErrorInfo.
 from typing import ClassVar
 
 import grpc
+from trypact.protocol.text import shorten
 
 
 class ShopError(Exception):
@@ -32,9 +33,10 @@ class Invalid(ShopError, ValueError):
 
     def __init__(self, field: str, why: str, allowed: str) -> None:
         self.field = field
-        self.why = why
+        # It can quote the value, and has to fit into gRPC's metadata.
+        self.why = shorten(why)
         self.allowed = allowed
-        super().__init__(f"{field}: {why}; allowed: {allowed}")
+        super().__init__(f"{field}: {self.why}; allowed: {allowed}")
 
 
 class NotFound(ShopError):

@@ -9,15 +9,26 @@ from contextlib import asynccontextmanager
 import click
 import uvicorn
 from starlette.applications import Starlette
+from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from trypact_shop.errors import Conflict, Invalid, NotAnswering, NotFound, PreconditionFailed
+from trypact_shop.errors import (
+    Conflict,
+    Forbidden,
+    Invalid,
+    NotAnswering,
+    NotFound,
+    PreconditionFailed,
+)
 
+# Larger requests are rejected with the status 413. Forms and callbacks have a few kilobytes.
+BODY_BYTES_MAX = 262_144
 # The time in seconds that requests get to end when the server stops.
 _GRACE_S = 2
 _STATUSES = {
     Invalid: 400,
+    Forbidden: 403,
     NotFound: 404,
     Conflict: 409,
     PreconditionFailed: 409,
@@ -60,7 +71,7 @@ async def serve_until_signal(app: Starlette, bound: socket.socket) -> None:
 async def serve_http(app: Starlette, bound: socket.socket) -> AsyncIterator[None]:
     """Serve an application on a socket, which is closed at the end."""
     config = uvicorn.Config(
-        app,
+        RequestBodyLimitMiddleware(app, max_body_size=BODY_BYTES_MAX),
         loop="none",
         ws="none",
         lifespan="off",

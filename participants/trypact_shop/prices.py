@@ -113,6 +113,10 @@ class RefundableLine:
     quantity: int
     cents: int
 
+    def cents_of(self, pieces: int) -> int:
+        """Return the refund for some of the pieces."""
+        return split(self.cents, [pieces, self.quantity - pieces])[0]
+
 
 class Refundable:
     """The pieces and amounts of a paid order that are not refunded yet.
@@ -162,8 +166,10 @@ class Refundable:
         line = self.lines[line_id]
         if not 0 < pieces <= line.quantity:
             raise ValueError(f"pieces: {pieces} is out of range; allowed: 1 to {line.quantity}")
-        amount, rest = split(line.cents, [pieces, line.quantity - pieces])
-        self.lines[line_id] = RefundableLine(line.shop_id, line.quantity - pieces, rest)
+        amount = line.cents_of(pieces)
+        self.lines[line_id] = RefundableLine(
+            line.shop_id, line.quantity - pieces, line.cents - amount
+        )
         if with_shipping and not self.pieces_of(line.shop_id):
             amount += self.shipping.pop(line.shop_id, 0)
         parts = split(amount, list(self.paid_by.values()))
@@ -187,30 +193,41 @@ class Settlement:
     platform_cents: int
 
 
+@dataclass(frozen=True, slots=True)
+class SoldLine:
+    """A line with its cost after all discounts, and its refunds."""
+
+    quantity: int
+    price_cents: int
+    cost_cents: int
+    refunded_quantity: int
+    refunded_cents: int
+
+
 def settle(
     shop_price_cents: int,
-    costs: Sequence[int],
-    kept: Sequence[int],
+    lines: Sequence[SoldLine],
     shipping_cents: int,
     commission_bp: int,
 ) -> Settlement:
     """Divide the money for a shop's order.
 
-    The platform pays the seller for its own discount, and charges a commission on the price after
-    the shop's discount.
+    The platform pays the seller for its own discount on the pieces that are not refunded. It
+    charges a commission on the price after the shop's discount.
 
     Args:
         shop_price_cents: the price after the shop's discount.
-        costs: the cost of each line after all discounts, in cents.
-        kept: the part of each cost that was not refunded.
+        lines: of the shop's order.
         shipping_cents: the shipping fee, of which the seller pays no commission.
         commission_bp: in basis points; 500 are 5 %.
     """
-    cost, kept_cost = sum(costs), sum(kept)
-    platform_discount = shop_price_cents - cost
-    if cost:
-        platform_discount = split(platform_discount, [kept_cost, cost - kept_cost])[0]
-    price = kept_cost + platform_discount
+    platform_discount = shop_price_cents - sum(line.cost_cents for line in lines)
+    shares = split(platform_discount, [line.price_cents for line in lines])
+    kept_cost = sum(line.cost_cents - line.refunded_cents for line in lines)
+    price = kept_cost + sum(
+        split(share, [line.quantity - line.refunded_quantity, line.refunded_quantity])[0]
+        for line, share in zip(lines, shares, strict=True)
+    )
     seller = price + shipping_cents - (price * commission_bp + 5_000) // 10_000
     buyer = kept_cost + shipping_cents
     return Settlement(-buyer, seller, buyer - seller)

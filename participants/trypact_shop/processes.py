@@ -18,20 +18,22 @@ from queue import SimpleQueue
 from types import TracebackType
 
 from trypact_shop.endpoints import (
+    EXPRESS_VARIABLE,
     GATEWAY_VARIABLE,
     KEYS_VARIABLE,
     PAYMENT_HTTP_VARIABLE,
     REDIS_VARIABLE,
+    SMS_VARIABLE,
     WECHAT_VARIABLE,
 )
 from trypact_shop.exit_with_parent import exit_with_parent
 
 _READY = "listening on "
 # Limits for a child's start and for its end after SIGTERM, in seconds.
-START_TIMEOUT = 60.0
+START_TIMEOUT_S = 60.0
 # The participants that share a process, which saves memory and time to start.
 SHARING = ("member", "notification", "dispatch", "warehouse", "supplier")
-STOP_TIMEOUT = 10.0
+STOP_TIMEOUT_S = 10.0
 
 
 class ChildFailed(Exception):
@@ -96,17 +98,22 @@ class Child:
     def wait_ready(self) -> None:
         """Wait until the process listens, even if it ends right after that.
 
-        Raises ChildFailed if it ends earlier, or after START_TIMEOUT.
+        Raises ChildFailed if it ends earlier, or after START_TIMEOUT_S.
         """
-        in_time = self._ready.wait(START_TIMEOUT)
+        in_time = self._ready.wait(START_TIMEOUT_S)
         if not self.endpoint:
-            why = f"it ended with {self.returncode}" if in_time else "it did not listen in time"
+            why = f"it {self.describe_exit()}" if in_time else "it did not listen in time"
             raise ChildFailed(f"{self.name} did not start: {why}; see {self.log}\n{self.tail()}")
 
     @property
     def returncode(self) -> int | None:
         """The exit code, negative for a signal; None while it runs."""
         return None if self._process is None else self._process.poll()
+
+    def describe_exit(self) -> str:
+        """Return how the process ended, such as "was killed by signal 9"."""
+        code = self.returncode or 0
+        return f"was killed by signal {-code}" if code < 0 else f"ended with {code}"
 
     def wait_killed(self, timeout: float) -> None:
         """Wait until SIGKILL has ended it. Raises ChildFailed if it ends in another way."""
@@ -147,12 +154,12 @@ class Child:
             self._process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
-        """Send SIGTERM; kill it after STOP_TIMEOUT."""
+        """Send SIGTERM; kill it after STOP_TIMEOUT_S."""
         if self._process is None:
             return
         self._process.terminate()
         try:
-            self._process.wait(STOP_TIMEOUT)
+            self._process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
         self._end()
@@ -251,11 +258,16 @@ class Children:
     def add_gateway(self, listen: str, speed: int) -> Child:
         """Add the sandbox of the payment gateways; `speed` divides the delays of its callbacks."""
         command = [sys.executable, "-m", "trypact_shop.gateway", "--speed", str(speed)]
-        return self.add("gateway", [*command, "--keys", str(self._keys)], listen)
+        command += ["--keys", str(self._keys), "--data", str(self.folder)]
+        return self.add("gateway", command, listen)
 
-    def add_storefront(self, listen: str, payment_http: str) -> Child:
+    def add_storefront(
+        self, listen: str, payment_http: str, *, sample_accounts: bool = False
+    ) -> Child:
         """Add the web pages, which lead buyers to the payment participant's HTTP address."""
         command = [sys.executable, "-m", "trypact_shop.storefront"]
+        if sample_accounts:
+            command.append("--sample-accounts")
         return self.add("storefront", [*command, "--payment-url", f"http://{payment_http}"], listen)
 
     def payment_environment(self, gateway: str, http: str) -> dict[str, str]:
@@ -309,3 +321,8 @@ def find_trypact() -> str:
     if found is None:
         raise ChildFailed("the command `trypact` is not installed: pip install trypact[shop]")
     return found
+
+
+def provider_environment(gateway: str) -> dict[str, str]:
+    """Return the settings for text messages and parcel numbers of the sandbox at an address."""
+    return {SMS_VARIABLE: f"http://{gateway}/sms", EXPRESS_VARIABLE: f"http://{gateway}/express"}

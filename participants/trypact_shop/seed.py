@@ -18,7 +18,7 @@ from trypact_shop.v1 import (
     order_pb2_grpc,
 )
 
-TIMEOUT = 10.0
+TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -173,6 +173,8 @@ COINS = 1_000
 PLATFORM = "platform"
 # Above the ids of all buyers, so that new accounts do not take those.
 _PLATFORM_ID = 10_001
+# The number of buyers with an account for the web pages. Hashing a password takes 50 ms.
+ACCOUNTS = 8
 PASSWORD = "tea-shop"  # noqa: S105 (of the sample accounts)
 
 
@@ -183,6 +185,11 @@ class Buyer:
     user_id: int
     money_cents: int
     coupon_ids: tuple[int, ...]
+
+    @property
+    def name(self) -> str:
+        """The name of the buyer's account."""
+        return f"buyer{self.user_id}"
 
 
 def buyers(count: int) -> tuple[Buyer, ...]:
@@ -195,6 +202,12 @@ def buyers(count: int) -> tuple[Buyer, ...]:
         )
         for user_id in range(1, count + 1)
     )
+
+
+def has_goods(inventory: grpc.Channel) -> bool:
+    """Return whether any goods were stocked. Raises grpc.RpcError."""
+    stub = inventory_pb2_grpc.InventoryServiceStub(inventory)
+    return bool(stub.GetStock(inventory_pb2.GetStockRequest(), timeout=TIMEOUT_S).stocks)
 
 
 def stock_goods(inventory: grpc.Channel) -> None:
@@ -211,7 +224,7 @@ def stock_goods(inventory: grpc.Channel) -> None:
                     commission_bp=COMMISSION_BP,
                 )
             ),
-            timeout=TIMEOUT,
+            timeout=TIMEOUT_S,
         )
     for goods in GOODS:
         for warehouse_id, pieces in zip(WAREHOUSES, goods.pieces, strict=False):
@@ -231,7 +244,7 @@ def stock_goods(inventory: grpc.Channel) -> None:
                     warehouse_id=warehouse_id,
                     quantity=pieces,
                 ),
-                timeout=TIMEOUT,
+                timeout=TIMEOUT_S,
             )
 
 
@@ -240,22 +253,21 @@ def register_order_types(order: grpc.Channel) -> None:
     stub = order_pb2_grpc.OrderServiceStub(order)
     for business in ORDER_TYPES:
         request = order_pb2.RegisterOrderBusinessRequest(business=business.message)
-        stub.RegisterOrderBusiness(request, timeout=TIMEOUT)
+        stub.RegisterOrderBusiness(request, timeout=TIMEOUT_S)
 
 
 def register(member: grpc.Channel, buyer: Buyer) -> None:
     """Create a buyer's account for the web pages, with an address. Raises grpc.RpcError."""
     stub = member_pb2_grpc.MemberServiceStub(member)
-    name = f"buyer{buyer.user_id}"
-    account = member_pb2.RegisterRequest(user_id=buyer.user_id, name=name, password=PASSWORD)
-    stub.Register(account, timeout=TIMEOUT)
+    account = member_pb2.RegisterRequest(user_id=buyer.user_id, name=buyer.name, password=PASSWORD)
+    stub.Register(account, timeout=TIMEOUT_S)
     recipient = order_pb2.Recipient(
         name=f"Buyer {buyer.user_id}",
         mobile=f"138 0000 {buyer.user_id:04}",
         address=f"Harbour Road {buyer.user_id}",
     )
     address = member_pb2.Address(user_id=buyer.user_id, recipient=recipient)
-    stub.SaveAddress(member_pb2.SaveAddressRequest(address=address), timeout=TIMEOUT)
+    stub.SaveAddress(member_pb2.SaveAddressRequest(address=address), timeout=TIMEOUT_S)
 
 
 def register_staff(member: grpc.Channel) -> None:
@@ -277,7 +289,7 @@ def register_staff(member: grpc.Channel) -> None:
     stub = member_pb2_grpc.MemberServiceStub(member)
     for request in requests:
         request.password = PASSWORD
-        stub.Register(request, timeout=TIMEOUT)
+        stub.Register(request, timeout=TIMEOUT_S)
 
 
 def open_account(balance: grpc.Channel, buyer: Buyer) -> None:
@@ -286,7 +298,7 @@ def open_account(balance: grpc.Channel, buyer: Buyer) -> None:
         balance_pb2.DepositRequest(
             user_id=buyer.user_id, money_cents=buyer.money_cents, coins=COINS
         ),
-        timeout=TIMEOUT,
+        timeout=TIMEOUT_S,
     )
 
 
@@ -302,5 +314,5 @@ def issue_coupons(coupon: grpc.Channel, buyer: Buyer) -> None:
                 coupon_price_cents=COUPON_CENTS,
                 **applies_to,
             ),
-            timeout=TIMEOUT,
+            timeout=TIMEOUT_S,
         )

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from trypact_shop.database_option import databases_option
 from trypact_shop.endpoints import ENDPOINTS, endpoint_of
 from trypact_shop.service import (
     Service,
@@ -24,24 +25,9 @@ from trypact_shop.service import (
 )
 
 
-def _database(text: str) -> tuple[str, str]:
-    """Read NAME=URL. Raises click.BadParameter."""
-    name, separator, url = text.partition("=")
-    if not separator or name not in ENDPOINTS:
-        raise click.BadParameter(f"{text!r} is not NAME=URL with the name of a participant")
-    return name, url
-
-
 @click.command()
 @click.argument("names", nargs=-1, required=True, type=click.Choice(list(ENDPOINTS)))
-@click.option(
-    "--database",
-    "databases",
-    multiple=True,
-    type=_database,
-    metavar="NAME=URL",
-    help="The database of a participant; may be repeated. By default an embedded one in --data.",
-)
+@databases_option
 @data_option
 @coordinator_option
 def serve(

@@ -9,10 +9,13 @@ from trypact_shop.errors import Invalid
 # order may have) are settings of the participant that owns them.
 ID_MAX = 2**53 - 1
 CENTS_MAX = 10**12
+# The goods of an order before coupons, with shipping. It bounds all payments and settlements.
+ORDER_CENTS_MAX = 10**10
 QUANTITY_MAX = 10_000
 # Pieces added to a warehouse at once.
 STOCK_MAX = 10**7
 LINES_MAX = 50
+PARCEL_NUMBER_CHARACTERS_MAX = 32
 TEXT_CHARACTERS_MAX = 255
 
 
@@ -35,6 +38,11 @@ def cents(field: str, value: int, least: int = 1, most: int = CENTS_MAX) -> None
     if not least <= value <= most:
         allowed = f"{yuan(least)} to {yuan(most)} yuan"
         raise Invalid(field, f"{yuan(value)} yuan is out of range", allowed)
+
+
+def order_total(goods_cents: int, shipping_cents: int) -> None:
+    """Raise Invalid if the goods before coupons and the shipping fees exceed the limit."""
+    cents("total_cents", goods_cents + shipping_cents, 0, ORDER_CENTS_MAX)
 
 
 def quantity(field: str, value: object) -> None:

@@ -83,6 +83,15 @@ def test_compose_participant_has_valid_settings(name: str) -> None:
     assert environment["TRYPACT_SERVER"] == "coordinator:7000"
 
 
+@pytest.mark.parametrize("name", sorted(PARTICIPANTS))
+def test_compose_participant_has_the_address_of_each_service_it_calls(name: str) -> None:
+    source = (ROOT / f"participants/trypact_shop/{name}/__main__.py").read_text()
+    environment = services()[name]["environment"]
+
+    for called in re.findall(r'channel_to\("(\w+)"', source):
+        assert environment.get(f"TRYPACT_SHOP_{called.upper()}") == f"{called}:7000"
+
+
 def test_compose_environment_variables_exist() -> None:
     read = {variable_of(name) for name in FIELDS}
     for path in (ROOT / "participants/trypact_shop").rglob("*.py"):

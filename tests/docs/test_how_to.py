@@ -130,6 +130,7 @@ def _redeem_voucher(sandbox: Sandbox, commands: list[str]) -> None:
     assert "  received  " in sandbox.run(f"trypact shop redeem {code}")
 
 
+@pytest.mark.long
 async def test_sample_application_page_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/how-to/sample-application.md")
     sandbox.start_coordinator()
@@ -176,7 +177,9 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     assert kill == ["pkill -9 -f trypact_shop.balance"]
     kill_child = ["pkill", "-9", "-P", str(shop.pid), "-f", "trypact_shop.balance"]
     await asyncio.to_thread(subprocess.run, kill_child, check=True)
-    message = await asyncio.to_thread(shop.wait_for, r"balance ended .*; restart it with: (.*)")
+    message = await asyncio.to_thread(
+        shop.wait_for, r"balance was killed .*; restart it with: (.*)"
+    )
     assert restart[0].partition(" --coordinator")[0].partition("python ")[2] in message[1]
     ports.close()
 

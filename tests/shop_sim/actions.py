@@ -13,6 +13,7 @@ from typing import NamedTuple
 import grpc
 import httpx
 from trypact_shop.gateway.faults import CallbackFault
+from trypact_shop.order.seller_notes import TAGS_MAX
 from trypact_shop.v1 import (
     order_pb2,
     order_pb2_grpc,
@@ -23,6 +24,7 @@ from trypact_shop.v1 import (
     warehouse_pb2,
     warehouse_pb2_grpc,
 )
+from trypact_shop.validation import TEXT_CHARACTERS_MAX
 
 from tests.shop_sim.shop import Shop
 from tests.unit.shop.payment_sandbox import NOTIFY_URL
@@ -37,6 +39,11 @@ EXPECTED = (
     grpc.StatusCode.NOT_FOUND,
     grpc.StatusCode.INVALID_ARGUMENT,
 )
+
+
+def longest_text(characters: int = TEXT_CHARACTERS_MAX) -> str:
+    """Return a text of the characters that are longest in UTF-8 and in JSON."""
+    return ("🍵\x01" * characters)[:characters]
 
 
 @dataclass
@@ -111,13 +118,13 @@ async def pay_at(purchase: Purchase, page: str, callback: str = CallbackFault.NO
 
 async def cancel(purchase: Purchase) -> None:
     """Cancel the order as its buyer."""
-    request = order_pb2.CancelOrderRequest(order_id=purchase.order_id, reason="by the buyer")
+    request = order_pb2.CancelOrderRequest(order_id=purchase.order_id, reason=longest_text())
     purchase.answers.append((await purchase.orders.CancelOrder(request, timeout=TIMEOUT_S)).order)
 
 
 async def refund(purchase: Purchase) -> None:
     """Refund the whole order."""
-    request = order_pb2.RefundOrderRequest(order_id=purchase.order_id, reason="by the buyer")
+    request = order_pb2.RefundOrderRequest(order_id=purchase.order_id, reason=longest_text())
     purchase.answers.append((await purchase.orders.RefundOrder(request, timeout=TIMEOUT_S)).order)
 
 
@@ -129,7 +136,7 @@ async def refund_a_piece(purchase: Purchase) -> None:
     shop = purchase.rng.choice(order.shops)
     request = order_pb2.RefundOrderRequest(
         order_id=purchase.order_id,
-        reason="by the seller",
+        reason=longest_text(),
         version=order.version,
         shortage=purchase.rng.random() < 0.5,
     )
@@ -148,6 +155,28 @@ async def reprice(purchase: Purchase) -> None:
     purchase.answers.append((await purchase.orders.RepriceOrder(request, timeout=TIMEOUT_S)).order)
 
 
+async def reprice_with_same_total(purchase: Purchase) -> None:
+    """Add 2.00 to both the discount and the shipping fee of one shop."""
+    if (shop := await _draw_shop(purchase)) is None:
+        return
+    request = order_pb2.RepriceOrderRequest(
+        shop_order_id=shop.order_id,
+        shop_discount_cents=shop.promotion_amount_cents + 200,
+        ship_expense_cents=shop.ship_expense_cents + 200,
+    )
+    purchase.answers.append((await purchase.orders.RepriceOrder(request, timeout=TIMEOUT_S)).order)
+
+
+async def write_notes(purchase: Purchase) -> None:
+    """Replace the notes of all sellers."""
+    notes = order_pb2.SellerNotes(
+        comment=longest_text(), tags=[longest_text(32)] * TAGS_MAX, external_id=longest_text(128)
+    )
+    for shop in (await purchase.read()).shops:
+        request = order_pb2.SetSellerNotesRequest(shop_order_id=shop.order_id, notes=notes)
+        await purchase.orders.SetSellerNotes(request, timeout=TIMEOUT_S)
+
+
 async def apply_for_return(purchase: Purchase) -> None:
     """Apply for a return of one shop's order, for any reason."""
     if (shop := await _draw_shop(purchase)) is None:
@@ -155,6 +184,7 @@ async def apply_for_return(purchase: Purchase) -> None:
     request = return_pb2.ApplyForReturnRequest(
         shop_order_id=shop.order_id,
         reason=purchase.rng.choice(return_pb2.ReturnReason.values()[1:]),
+        note=longest_text(),
         keeps_goods=purchase.rng.random() < 0.2,
     )
     if purchase.rng.random() < 0.5:
@@ -173,8 +203,8 @@ async def change_return(purchase: Purchase) -> None:
     request = return_pb2.ChangeReturnRequest(
         return_id=purchase.rng.choice(found).return_id,
         step=step,
-        remark="so",
-        parcel=order_pb2.Parcel(express_company="SF Express", parcel_number="SF9"),
+        remark=longest_text(),
+        parcel=order_pb2.Parcel(express_company=longest_text(), parcel_number=longest_text()),
     )
     await purchase.returns.ChangeReturn(request, timeout=TIMEOUT_S)
 
@@ -197,8 +227,8 @@ async def ship(purchase: Purchase) -> None:
         return
     request = order_pb2.ShipOrderRequest(shop_order_id=shop.order_id)
     if purchase.answers[-1].business.delivery != order_pb2.DELIVERY_BOOKING:
-        request.express_company = "SF Express"
-        request.parcel_number = purchase.rng.choice(("SF1", "SF1", "SF2"))
+        request.express_company = longest_text()
+        request.parcel_number = purchase.rng.choice(("SF1", "SF1", longest_text()))
     purchase.answers.append((await purchase.orders.ShipOrder(request, timeout=TIMEOUT_S)).order)
 
 
@@ -207,7 +237,11 @@ async def pack(purchase: Purchase) -> None:
     warehouse = purchase.shop.stub(warehouse_pb2_grpc.WarehouseServiceStub, "warehouse")
     query = warehouse_pb2.ListShipmentsRequest(order_id=purchase.order_id)
     for parcel in (await warehouse.ListShipments(query, timeout=TIMEOUT_S)).shipments:
-        request = warehouse_pb2.PackShipmentRequest(shipment_id=parcel.shipment_id)
+        request = warehouse_pb2.PackShipmentRequest(
+            shipment_id=parcel.shipment_id,
+            express_company=longest_text(),
+            parcel_number=longest_text(32),
+        )
         await warehouse.PackShipment(request, timeout=TIMEOUT_S)
 
 
@@ -278,6 +312,7 @@ ACTIONS = (
     Action(pay, 60, _CREATED),
     Action(cancel, 8, _CREATED),
     Action(reprice, 6, _CREATED),
+    Action(reprice_with_same_total, 12, _CREATED),
     Action(ship, 30, _PAID),
     Action(pack, 40, _PAID),
     Action(refund, 6, (*_PAID, *_DELIVERED)),
@@ -286,6 +321,7 @@ ACTIONS = (
     Action(redeem, 20, _SHIPPED),
     Action(apply_for_return, 30, _DELIVERED),
     Action(change_return, 50, _DELIVERED),
+    Action(write_notes, 5, (*_CREATED, *_PAID)),
     Action(repeat_callback),
     Action(forge_callback),
 )

@@ -6,7 +6,13 @@ from collections.abc import Sequence
 
 from trypact_shop.demo import invariants
 from trypact_shop.demo.orders import Answers
-from trypact_shop.v1 import order_pb2, payment_pb2, payment_pb2_grpc
+from trypact_shop.v1 import (
+    order_pb2,
+    payment_pb2,
+    payment_pb2_grpc,
+    warehouse_pb2,
+    warehouse_pb2_grpc,
+)
 
 from tests.shop_sim.actions import Purchase
 from tests.shop_sim.databases import Database
@@ -38,6 +44,8 @@ async def wait_settled(shop: Shop, quiet_s: float, seconds_max: float = 1_200.0)
     ends_at, quiet_since = loop.time() + seconds_max, loop.time()
     while loop.time() - quiet_since < quiet_s:
         await asyncio.sleep(5)
+        for database in shop.databases.values():
+            assert not database.overflows, database.overflows[0]
         if left := open_work(shop):
             quiet_since = loop.time()
             assert loop.time() < ends_at, f"after {seconds_max:.0f} s: {left}"
@@ -63,7 +71,11 @@ async def check_shop(shop: Shop, purchases: Sequence[Purchase]) -> int:
     answers = Answers()
     for purchase in purchases:
         answers.add(purchase.request, await purchase.read())
+        await check_parcels(purchase)
         check_history(purchase)
+    # The refund of such a payment balances the books, but the buyer has lost a valid order.
+    lost = [tx.xid for tx in shop.env.transactions() if tx.reason.startswith("not_locked")]
+    assert not lost, f"the stock of an open order was released: {lost}"
     reconciling = shop.stub(payment_pb2_grpc.PaymentServiceStub, "payment").Reconcile
     differences = (await reconciling(payment_pb2.ReconcileRequest())).differences
     assert not differences, f"the gateway's bill differs: {differences}"
@@ -76,6 +88,18 @@ async def check_shop(shop: Shop, purchases: Sequence[Purchase]) -> int:
     ]
     assert not broken, "\n".join(broken)
     return sum(len(section.checks) for section in sections)
+
+
+async def check_parcels(purchase: Purchase) -> None:
+    """Check that only the parcels of paid orders wait in the warehouse."""
+    paid = {shop.order_id for shop in purchase.answers[-1].shops if shop.status == _PAID}
+    waiting = (warehouse_pb2.SHIPMENT_STATE_OPEN, warehouse_pb2.SHIPMENT_STATE_PACKED)
+    warehouse = purchase.shop.stub(warehouse_pb2_grpc.WarehouseServiceStub, "warehouse")
+    query = warehouse_pb2.ListShipmentsRequest(order_id=purchase.order_id)
+    for parcel in (await warehouse.ListShipments(query)).shipments:
+        assert parcel.state not in waiting or parcel.shop_order_id in paid, (
+            f"parcel {parcel.shipment_id} of order {parcel.shop_order_id} stays in the warehouse"
+        )
 
 
 def check_history(purchase: Purchase) -> None:

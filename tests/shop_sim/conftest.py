@@ -9,6 +9,7 @@ import pytest
 from trypact.testing import Environment, assert_atomic
 from trypact_shop.endpoints import (
     ANSWER_WITHIN_VARIABLE,
+    CHECK_STOCK_AFTER_VARIABLE,
     PAY_WITHIN_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
@@ -18,7 +19,7 @@ from trypact_shop.v1 import order_pb2
 
 from tests.shop_sim import checks
 from tests.shop_sim.actions import Purchase, submit
-from tests.shop_sim.databases import participants_of
+from tests.shop_sim.databases import Database, participants_of
 from tests.shop_sim.process import ServiceLoop
 from tests.shop_sim.shop import Shop, virtual_system
 from tests.shop_sim.simulation import Simulator, simulator
@@ -29,6 +30,7 @@ RETURN_WITHIN_S = 30
 # Longer, so that an order is due for its settlement while a return is open.
 ANSWER_WITHIN_S = 60
 QUERY_INTERVAL_S = 10
+CHECK_STOCK_AFTER_S = 3
 
 
 def pytest_asyncio_loop_factories(config: Any, item: Any) -> Mapping[str, Any]:
@@ -74,19 +76,26 @@ class Market(Shop):
 
 
 @pytest.fixture
-async def market(simulated: Simulator) -> AsyncIterator[Market]:
+def databases(simulated: Simulator) -> Mapping[str, Database]:
+    """The databases of `market`."""
+    return simulated.databases
+
+
+@pytest.fixture
+async def market(databases: Mapping[str, Database]) -> AsyncIterator[Market]:
     """A new shop without random faults. Orders must be paid within 30 s."""
     settings = {
         PAY_WITHIN_VARIABLE: str(PAY_WITHIN_S),
         RECEIVED_AFTER_VARIABLE: str(RECEIVED_AFTER_S),
         RETURN_WITHIN_VARIABLE: str(RETURN_WITHIN_S),
         ANSWER_WITHIN_VARIABLE: str(ANSWER_WITHIN_S),
+        CHECK_STOCK_AFTER_VARIABLE: str(CHECK_STOCK_AFTER_S),
         QUERY_INTERVAL_VARIABLE: str(QUERY_INTERVAL_S),
     }
     loop: Any = asyncio.get_running_loop()
     with virtual_system(loop):
-        async with Environment(participants_of(simulated.databases)) as env:
-            opened = Market(simulated.databases, env, settings, 60)
+        async with Environment(participants_of(databases)) as env:
+            opened = Market(databases, env, settings, 60)
             await opened.start()
             yield opened
             await opened.sandbox.gateway.callbacks.close()

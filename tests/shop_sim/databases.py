@@ -1,5 +1,6 @@
 """The databases of the shop's participants, opened once for many runs."""
 
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
@@ -8,11 +9,14 @@ from typing import Any
 
 from sqlalchemy import Engine, delete, event
 from trypact import Participant
+from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence
 from trypact.outbox import Outbox
 from trypact_shop.endpoints import ENDPOINTS
 from trypact_shop.order.tables import order_event
 from trypact_shop.service import Service
+
+from tests.shop_sim.column_lengths import enforce_lengths
 
 # `checkout` needs a Redis server, which cannot be on virtual time.
 PARTICIPANTS = tuple(name for name in ENDPOINTS if name != "checkout")
@@ -25,6 +29,8 @@ class Database:
         self.service, self.engine, self.fence = service, engine, fence
         storage: Any = service.storage
         self._tables = [fence.table, *reversed(storage.tables.sorted_tables)]
+        is_sqlite = engine.dialect.name == "sqlite"
+        self.overflows = enforce_lengths(engine, self._tables) if is_sqlite else []
         module = import_module(f"trypact_shop.{service.name}.tables")
         # Events are published only if there is a broker.
         self.outboxes = [
@@ -35,21 +41,24 @@ class Database:
 
     def clear(self) -> None:
         """Delete all rows."""
+        self.overflows.clear()
         with self.engine.begin() as connection:
             for table in self._tables:
                 connection.execute(delete(table))
 
 
 @contextmanager
-def open_databases(folder: Path) -> Iterator[dict[str, Database]]:
-    """Open the databases of all participants."""
+def open_databases(folder: Path, **urls: str) -> Iterator[dict[str, Database]]:
+    """Open the databases of all participants: those without a URL in the folder."""
     with ExitStack() as stack:
         opened = {}
         for name in PARTICIPANTS:
             service = import_module(f"trypact_shop.{name}.__main__").service()
-            url = f"sqlite:///{folder / name}.db"
+            url = urls.get(name, f"sqlite:///{folder / name}.db")
             engine, fence = stack.enter_context(service.storage.open(url))
-            event.listen(engine, "connect", _never_sync)
+            if name not in urls:
+                event.listen(engine, "connect", _never_sync)
+                event.listen(engine, "connect", _use_virtual_time)
             engine.dispose()
             opened[name] = Database(service, engine, fence)
         yield opened
@@ -60,6 +69,15 @@ def participants_of(databases: Mapping[str, Database]) -> list[Participant]:
     for database in databases.values():
         database.clear()
     return [each.service.participant(each.fence) for each in databases.values()]
+
+
+def _use_virtual_time(connection: Any, record: Any) -> None:
+    """Take the timestamps of rows from `now_us`, since jobs compare them with that clock."""
+
+    def now() -> str:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(now_us() / 1e6))
+
+    connection.create_function("current_timestamp", 0, now)
 
 
 def _never_sync(connection: Any, record: Any) -> None:

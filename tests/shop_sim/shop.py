@@ -21,6 +21,7 @@ from trypact_shop.demo.clients import ShopClients
 from trypact_shop.endpoints import REDIS_VARIABLE
 from trypact_shop.gateway.__main__ import FastClock
 from trypact_shop.payment import __main__ as payment
+from trypact_shop.payment.links import PaymentLinks
 
 from tests.shop_sim.databases import Database
 from tests.shop_sim.network import BlockingChannel, Network, ProcessTransport
@@ -102,7 +103,8 @@ class Shop(ShopClients):
         with mock.patch.dict(os.environ, self._settings), self.network.installed():
             if name == "payment":
                 client, orders = self.network.client(), self.network.channel("order")
-                service = payment.run_service(engine, client, orders, self.sandbox.gateways)
+                links = PaymentLinks(self.sandbox.keys.wechat_secret)
+                service = payment.run_service(engine, client, orders, self.sandbox.gateways, links)
                 add, self._payment_web = await process.start(service)
             else:
                 add = await process.start(self.databases[name].service.services(engine, ""))

@@ -20,6 +20,7 @@ from trypact.testing.simulation import FaultInjector
 from trypact_shop import seed as samples
 from trypact_shop.endpoints import (
     ANSWER_WITHIN_VARIABLE,
+    CHECK_STOCK_AFTER_VARIABLE,
     PAY_WITHIN_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
@@ -29,7 +30,7 @@ from trypact_shop.gateway.faults import ResponseFault
 from trypact_shop.v1 import order_pb2
 
 from tests.shop_sim import checks
-from tests.shop_sim.actions import ACTIONS, Purchase, attempt, decide_appeals, submit
+from tests.shop_sim.actions import ACTIONS, Purchase, attempt, decide_appeals, longest_text, submit
 from tests.shop_sim.databases import Database, open_databases, participants_of
 from tests.shop_sim.process import ServiceLoop
 from tests.shop_sim.shop import BUYERS, Shop, virtual_system
@@ -61,6 +62,7 @@ class Simulation:
             RECEIVED_AFTER_VARIABLE: str(self._timers_s[1]),
             RETURN_WITHIN_VARIABLE: str(self.rng.choice((5, 30))),
             ANSWER_WITHIN_VARIABLE: str(self.rng.choice((5, 30))),
+            CHECK_STOCK_AFTER_VARIABLE: str(self.rng.choice((2, 10, 3_000))),
             QUERY_INTERVAL_VARIABLE: str(_QUERY_INTERVAL_S),
         }
         self.shop = Shop(databases, self.env, settings, _GATEWAY_SPEED)
@@ -85,6 +87,8 @@ class Simulation:
             await self.shop.sandbox.gateway.callbacks.close()
             for purchase in self.purchases:
                 self.events[order_pb2.OrderStatus.Name(purchase.answers[-1].status)] += 1
+            for transaction in self.env.transactions():
+                self.events[f"{transaction.spec.name}: {transaction.decision.name}"] += 1
             self.events["orders"] += len(self.purchases)
             self.events["coordinator crashed"] += self.env.crashes
             self.events["calls with an injected fault"] += self.env.injected_faults
@@ -117,7 +121,12 @@ class Simulation:
             coupon_ids=[each for each in buyer.coupon_ids if self.rng.random() < 0.15],
             coins_paid=self.rng.choice((0, 0, 300)),
             money_paid_cents=self.rng.choice((0, 0, 100, None)),
-            extra="13800138000",
+            extra=self.rng.choice(("13800138000", "13800138000", longest_text())),
+            buyer_comment=longest_text(),
+            invoice_title=longest_text(),
+            recipient=order_pb2.Recipient(
+                name=longest_text(64), mobile=longest_text(32), address=longest_text()
+            ),
             form=self.rng.choice(
                 (order_pb2.SUBMIT_FORM_ONE_SHOT, order_pb2.SUBMIT_FORM_INTERACTIVE)
             ),

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from trypact_shop.dispatch import actions as dispatch
 from trypact_shop.flows import cancel
+from trypact_shop.inventory import __main__ as inventory
 from trypact_shop.member import actions as member
 from trypact_shop.order import actions, marks
 from trypact_shop.order.actions import payment_order, refund
@@ -22,7 +23,8 @@ from trypact_shop.warehouse.tables import shipment
 from tests import detecting_seeds
 from tests.shop_sim.simulation import ShopFailed, Simulator
 
-SEEDS = range(1, 61)
+# Some bugs need a rare order of messages. The recorded seed runs first.
+SEEDS = range(1, 301)
 
 
 def assert_detected(simulated: Simulator, failure: str) -> None:
@@ -101,11 +103,21 @@ def test_simulation_detects_pieces_that_are_locked_after_the_cancellation(
     assert_detected(simulated, "locked = reserved")
 
 
+def test_simulation_detects_a_stock_check_that_releases_open_orders(
+    simulated: Simulator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_cancelled(order_id: int) -> bool:
+        return True
+
+    monkeypatch.setattr(inventory, "cancelled_orders", lambda channel: is_cancelled)
+    assert_detected(simulated, "stock of an open order was released")
+
+
 def test_simulation_detects_a_lost_message_of_a_timer(
     simulated: Simulator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_outbox, "add", do_nothing)
-    assert_detected(simulated, "stays ORDER_STATUS_CREATED")
+    assert_detected(simulated, "stays ORDER_STATUS_(CREATED|SHIPPED|RECEIVED)")
 
 
 def test_simulation_detects_shipped_orders_that_are_never_received(

@@ -5,13 +5,14 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any, ClassVar
 
-from sqlalchemy import Column, Connection, Select, Update, bindparam, func, insert, select, update
+from sqlalchemy import Column, Connection, Select, Update, bindparam, func, select, update
 from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.balance.requests import FreezeRequest, RefundRequest
 from trypact_shop.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
-from trypact_shop.batch_handlers import accepted, change_all, decide_each, execute_all
+from trypact_shop.batch_handlers import accepted, change_all, decide_each
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import must_change
 
 NAME = "balance"
@@ -101,7 +102,7 @@ class Freeze:
             }
             for request in frozen
         )
-        execute_all(connection, insert(charge), charges)
+        insert_all(connection, charge, charges)
         return results
 
     @batch_handler
@@ -240,4 +241,4 @@ def _log_all(
         }
         for request in requests
     )
-    execute_all(connection, insert(wallet.log), rows)
+    insert_all(connection, wallet.log, rows)

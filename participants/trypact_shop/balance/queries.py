@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from sqlalchemy import Engine, Row, func, insert, select, update
+from sqlalchemy import Engine, Row, func, select, update
 
 from trypact_shop import validation as checks
 from trypact_shop.balance.tables import LogType, account, money_log
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import reading
 from trypact_shop.rpc import answering
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc
@@ -28,7 +29,8 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         checks.whole("coins", request.coins, 0, checks.CENTS_MAX)
         money, coins = request.money_cents, request.coins
         with self._engine.begin() as connection:
-            paid_in = connection.execute(
+            insert_all(connection, account, [{"user_id": request.user_id}], skip_existing=True)
+            connection.execute(
                 update(account)
                 .where(account.c.user_id == request.user_id)
                 .values(
@@ -38,16 +40,6 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
                     coins_deposited=account.c.coins_deposited + coins,
                 )
             )
-            if paid_in.rowcount == 0:
-                connection.execute(
-                    insert(account).values(
-                        user_id=request.user_id,
-                        money_available_cents=money,
-                        money_deposited_cents=money,
-                        coins_available=coins,
-                        coins_deposited=coins,
-                    )
-                )
         return balance_pb2.DepositResponse()
 
     @answering

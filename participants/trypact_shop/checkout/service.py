@@ -4,6 +4,7 @@ import hmac
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from grpc import StatusCode
 from grpc.aio import AioRpcError, Channel
 from redis.asyncio import Redis
 from redis.asyncio.client import Pipeline
@@ -34,6 +35,10 @@ from trypact_shop.v1 import (
 PREVIEW_TTL_S = 1_800
 # The time limit of a call to the order service in seconds; longer than a transaction may take.
 TIMEOUT_S = 20.0
+# The time in seconds for which a used token returns its order.
+SUBMISSION_TTL_S = 86_400
+# The order service records nothing for a request that it rejects with these statuses.
+_REJECTED = (StatusCode.INVALID_ARGUMENT, StatusCode.NOT_FOUND, StatusCode.FAILED_PRECONDITION)
 
 
 class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
@@ -102,11 +107,10 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         The token is the order's request id, so concurrent and repeated requests return one order.
         """
         try:
-            order = await self._previewed(request)
-            submitted = await self._order.SubmitOrder(order, timeout=TIMEOUT_S)
+            order = await self._submit(request)
         except (ShopError, RedisError, AioRpcError) as error:
             await _abort(context, error)
-        return checkout_pb2.SubmitResponse(order=submitted.order)
+        return checkout_pb2.SubmitResponse(order=order)
 
     async def _cart(self, buyer_user_id: int) -> list[CartItem]:
         checks.identity("buyer_user_id", buyer_user_id)
@@ -154,61 +158,85 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         priced = await self._order.PriceOrder(
             order_pb2.PriceOrderRequest(order=order), timeout=TIMEOUT_S
         )
+        # Both amounts are fixed, so the balance cannot pay for a later increase of the price.
+        order.money_paid_cents = priced.order.money_paid_cents
         order.pay_amount_cents = priced.order.pay_amount_cents
-        await self._redis.set(
-            _preview_key(request.buyer_user_id), order.SerializeToString(), ex=PREVIEW_TTL_S
+        key = _preview_key(request.buyer_user_id)
+        is_parcel = (
+            not priced.order.HasField("business")
+            or priced.order.business.delivery == order_pb2.DELIVERY_PARCEL
         )
+        if is_parcel:
+            # An empty recipient marks the order as one that needs an address.
+            order.recipient.SetInParent()
+        await self._redis.set(key, order.SerializeToString(), ex=PREVIEW_TTL_S)
         return checkout_pb2.PreviewResponse(order=priced.order, token=order.request_id)
 
-    async def _previewed(self, request: checkout_pb2.SubmitRequest) -> order_pb2.SubmitOrderRequest:
-        """Return the stored order of a token. Raises PreconditionFailed.
+    async def _submit(self, request: checkout_pb2.SubmitRequest) -> order_pb2.Order:
+        """Store the first submission of a token, and send it for each request with the token.
 
-        The first submission is rejected if the cart has changed since the preview. Later ones
-        return the same order, whose items have left the cart.
+        A repetition therefore returns the same order, also after a change of the cart, the
+        preview, the address or the form.
         """
-        buyer_user_id, submitted = request.buyer_user_id, f"submitted:{request.token}"
+        buyer_user_id = request.buyer_user_id
         checks.identity("buyer_user_id", buyer_user_id)
+        key = f"submission:{buyer_user_id}:{request.token}"
         # One transaction, since a concurrent submission can remove the items from the cart.
         async with self._redis.pipeline() as pipeline:
+            pipeline.get(key)
             pipeline.get(_preview_key(buyer_user_id))
-            pipeline.get(submitted)
             pipeline.hgetall(cart_key(buyer_user_id))
-            stored, is_submitted, cart = await pipeline.execute()
-        order = order_pb2.SubmitOrderRequest.FromString(stored or b"")
-        if not hmac.compare_digest(order.request_id.encode(), request.token.encode()) or not stored:
+            stored, preview, cart = await pipeline.execute()
+        if stored is None:
+            new = await self._new_order(request, preview, read_cart(cart))
+            async with self._redis.pipeline() as pipeline:
+                pipeline.set(key, new.SerializeToString(), ex=SUBMISSION_TTL_S, nx=True)
+                pipeline.get(key)
+                _, stored = await pipeline.execute()
+        order = order_pb2.SubmitOrderRequest.FromString(stored)
+        try:
+            return (await self._order.SubmitOrder(order, timeout=TIMEOUT_S)).order
+        except AioRpcError as error:
+            if error.code() in _REJECTED:
+                # The buyer can correct the input and use the token again.
+                await self._redis.delete(key)
+            raise
+
+    async def _new_order(
+        self, request: checkout_pb2.SubmitRequest, preview: bytes | None, cart: list[CartItem]
+    ) -> order_pb2.SubmitOrderRequest:
+        """Return the previewed order with the buyer's input.
+
+        Raises PreconditionFailed if the token or the cart differs from the preview, and the errors
+        of `_recipient`.
+        """
+        order = order_pb2.SubmitOrderRequest.FromString(preview or b"")
+        if not (preview and hmac.compare_digest(order.request_id.encode(), request.token.encode())):
             raise PreconditionFailed(
                 "this preview has expired, or a newer one has replaced it; the order was not placed"
             )
-        if not is_submitted:
-            selected = {item.sku_id: item.quantity for item in read_cart(cart) if item.selected}
-            if selected != {line.sku_id: line.quantity for line in order.lines}:
-                raise PreconditionFailed("the cart has changed, so the order was not placed")
+        selected = {item.sku_id: item.quantity for item in cart if item.selected}
+        if selected != {line.sku_id: line.quantity for line in order.lines}:
+            raise PreconditionFailed("the cart has changed, so the order was not placed")
         order.extra, order.buyer_comment = request.extra, request.buyer_comment
         order.invoice_title, order.client_type = request.invoice_title, request.client_type
-        if request.address_id:
+        if order.HasField("recipient"):
             order.recipient.CopyFrom(await self._recipient(request))
-        await self._redis.set(submitted, 1, ex=PREVIEW_TTL_S)
         return order
 
     async def _recipient(self, request: checkout_pb2.SubmitRequest) -> order_pb2.Recipient:
-        """Return the recipient of the buyer's address at the first submission. Raises NotFound.
+        """Return the recipient of the chosen address, or of the default one.
 
-        A repeated submission is the same order only with the same recipient, also if the buyer has
-        changed or deleted the address meanwhile.
+        Raises NotFound for an unknown address, and PreconditionFailed if the buyer has none.
         """
-        key = f"recipient:{request.token}:{request.address_id}"
-        stored: Any = await self._redis.get(key)
-        if stored is None:
-            query = member_pb2.ListAddressesRequest(user_id=request.buyer_user_id)
-            found = (await self._member.ListAddresses(query, timeout=TIMEOUT_S)).addresses
-            known = {each.address_id: each.recipient for each in found}
-            if request.address_id not in known:
-                raise NotFound(f"the buyer has no address {request.address_id}")
-            recipient = known[request.address_id].SerializeToString()
-            # A concurrent submission may have been first.
-            await self._redis.set(key, recipient, ex=PREVIEW_TTL_S, nx=True)
-            stored = await self._redis.get(key)
-        return order_pb2.Recipient.FromString(stored)
+        query = member_pb2.ListAddressesRequest(user_id=request.buyer_user_id)
+        # The default address is the first one.
+        for address in (await self._member.ListAddresses(query, timeout=TIMEOUT_S)).addresses:
+            if request.address_id in (0, address.address_id):
+                return address.recipient
+        if request.address_id:
+            raise NotFound(f"the buyer has no address {request.address_id}")
+        raise PreconditionFailed("these goods need a delivery address, so the order was not placed")
 
 
 def _preview_key(buyer_user_id: int) -> str:

@@ -7,7 +7,7 @@ from trypact_shop.cli.errors import from_rpc_error
 from trypact_shop.endpoints import endpoint_of
 
 # How long a command waits for an answer, in seconds: longer than a transaction may take.
-TIMEOUT = 60.0
+TIMEOUT_S = 60.0
 
 
 def call(participant: str, method: str, request: Any, what: str, service: str = "") -> Any:
@@ -28,7 +28,7 @@ def call(participant: str, method: str, request: Any, what: str, service: str = 
     with grpc.insecure_channel(endpoint) as channel:
         send: Callable[..., Any] = getattr(_stub(service or participant, channel), method)
         try:
-            return send(request, timeout=TIMEOUT)
+            return send(request, timeout=TIMEOUT_S)
         except grpc.RpcError as error:
             raise from_rpc_error(error, what, participant, endpoint) from None
 

@@ -46,7 +46,12 @@ def cart(items: tuple[tuple[int, int], ...], buyer: int, deselect: bool, as_json
 )
 @click.option("--coins", type=NUMBER, default=0, help="Coins to pay with, 0.01 yuan each.")
 @details
-@click.option("--address", type=NUMBER, default=0, help="Address from `trypact shop addresses`.")
+@click.option(
+    "--address",
+    type=NUMBER,
+    default=0,
+    help="Address from `trypact shop addresses`. [default the first]",
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation of the price.")
 @output
 def checkout(

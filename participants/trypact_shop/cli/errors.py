@@ -61,7 +61,7 @@ _REFUSALS = {
 def from_refusal(order_id: int, participant: str, code: str, reason: str) -> Failure:
     """Return the failure for an order that was refused."""
     return Failure(
-        f"order {order_id} was not placed, and nothing is held for it",
+        f"order {order_id} was not placed",
         f"{participant} refused: {reason}",
         _REFUSALS.get(code, f"`trypact tx explain order-{order_id}` explains why."),
     )
@@ -96,7 +96,11 @@ def from_rpc_error(error: "grpc.RpcError", what: str, participant: str, endpoint
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
     if status == "UNAVAILABLE" and _is_of_the_shop(call):
-        return Failure(what, details, "Run the same command again with the same --request-id.")
+        fix = (
+            "Run the command again with the same --request-id. "
+            "If it has no such option, first check whether it took effect."
+        )
+        return Failure(what, details, fix)
     if status in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         return Failure(
             what,

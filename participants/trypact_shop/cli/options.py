@@ -11,6 +11,8 @@ import click
 NUMBER = click.IntRange(-(2**63), 2**63 - 1)
 # The range of ids.
 ID = click.IntRange(1, 2**53 - 1)
+# Order types have 32 bits.
+ORDER_TYPE = click.IntRange(1, 2**31 - 1)
 
 
 class _Hundredths(click.ParamType[int]):

@@ -3,7 +3,7 @@
 import click
 
 from trypact_shop.cli.calls import call
-from trypact_shop.cli.options import ID, output
+from trypact_shop.cli.options import ORDER_TYPE, output
 from trypact_shop.cli.output import show_json, show_table, word
 
 
@@ -34,7 +34,7 @@ def list_types(as_json: bool) -> None:
 
 
 @click.command("register-type")
-@click.argument("order_type", type=ID)
+@click.argument("order_type", type=ORDER_TYPE)
 @click.option("--name", required=True, help="Name of the type.")
 @click.option("--deliver", default="", help="Action for a paid order, such as member.extend.")
 @click.option("--reserve", default="", help="Action for a new order.")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from trypact_shop.amounts import yuan
-from trypact_shop.cli.calls import TIMEOUT, call
+from trypact_shop.cli.calls import TIMEOUT_S, call
 from trypact_shop.cli.errors import Failure
 from trypact_shop.cli.options import NUMBER, output
 from trypact_shop.cli.orders import print_order
@@ -140,6 +140,8 @@ def reconcile(as_json: bool) -> None:
         ]
         amounts = ("recorded", "bill")
         show_table(("trade", "refund", *amounts, "repaired"), rows, right=amounts)
+    else:
+        click.echo("all payments and refunds match the bills", err=True)
     wrong = sum(not each.repaired for each in answer.differences)
     if wrong:
         raise Failure(what, f"{wrong} differences", "Compare the rows with the gateway's records.")
@@ -151,7 +153,7 @@ def _wait(payment: "payment_pb2.Payment", what: str) -> "payment_pb2.Payment":
 
     undecided = (payment_pb2.PAYMENT_STATUS_OPEN, payment_pb2.PAYMENT_STATUS_RECEIVED)
     request = payment_pb2.ListPaymentsRequest(order_id=payment.order_id)
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + TIMEOUT_S
     pause = threading.Event()
     while time.monotonic() < deadline:
         found: payment_pb2.Payment
@@ -161,6 +163,6 @@ def _wait(payment: "payment_pb2.Payment", what: str) -> "payment_pb2.Payment":
         pause.wait(_PAUSE_S)
     raise Failure(
         what,
-        f"payment {payment.pay_id} is not decided after {TIMEOUT:.0f} s",
+        f"payment {payment.pay_id} is not decided after {TIMEOUT_S:.0f} s",
         f"`trypact shop show {payment.order_id}` shows the order's status.",
     )

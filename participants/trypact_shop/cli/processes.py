@@ -1,6 +1,6 @@
 """Commands that run the shop and add sample data: up, seed."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -9,6 +9,7 @@ import click
 from click.core import ParameterSource
 
 from trypact_shop.cli.errors import Failure, from_rpc_error
+from trypact_shop.database_option import databases_option
 from trypact_shop.endpoints import (
     CONSOLE,
     CONSOLE_VARIABLE,
@@ -20,7 +21,6 @@ from trypact_shop.endpoints import (
     GATEWAY_VARIABLE,
     KEYS,
     KEYS_VARIABLE,
-    PASSED_ON,
     PAYMENT_HTTP,
     PAYMENT_HTTP_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
@@ -43,14 +43,18 @@ if TYPE_CHECKING:
 _PAGES = {"shop": "storefront", "gateway": "gateway"}
 _GATEWAY_LISTEN_VARIABLE = "TRYPACT_SHOP_GATEWAY_LISTEN"
 # How long `up` looks for the coordinator, in seconds.
-_COORDINATOR_TIMEOUT = 2.0
+_COORDINATOR_TIMEOUT_S = 2.0
 # The gateway repeats a callback after 2 s instead of 4 minutes.
 _GATEWAY_SPEED = 120
 _BUYERS = 8
-# The number of buyers with an account for the web pages. Hashing a password takes 50 ms.
-_ACCOUNTS = 8
 # The time in seconds between queries for lost callbacks.
 _QUERY_INTERVAL_S = "5"
+# Settings of a single process, with their replacement in `up`.
+_PER_PROCESS = {
+    "TRYPACT_SHOP_DATABASE": "Use --database NAME=URL for each participant.",
+    "TRYPACT_SHOP_LISTEN": "Use TRYPACT_SHOP_ORDER=HOST:PORT and so on.",
+    "TRYPACT_SHOP_ADVERTISE": "Start each participant with `python -m trypact_shop.NAME`.",
+}
 
 
 @click.command()
@@ -95,13 +99,20 @@ _QUERY_INTERVAL_S = "5"
     default="",
     help="URL of a message broker for the events of orders: redis://..., nats://... or amqp://...",
 )
+@databases_option
 def up(
-    coordinator: str, data: str, gateway: str, payment_http: str, storefront: str, events: str
+    coordinator: str,
+    data: str,
+    gateway: str,
+    payment_http: str,
+    storefront: str,
+    events: str,
+    databases: Sequence[tuple[str, str]],
 ) -> None:
     """Run all participants, a payment gateway and the web pages until interrupted.
 
     Without --coordinator it also runs `trypact dev`, unless a coordinator runs at the default
-    address. An empty folder gets sample data: goods, buyers, sellers and the platform.
+    address. An empty shop gets sample data: goods, buyers, sellers and the platform.
     If a process ends, all other processes keep running, and the command that restarts it is
     printed.
     """
@@ -109,6 +120,7 @@ def up(
 
     from trypact_shop.processes import ChildFailed, Children
 
+    settings = _settings() | {EVENTS_VARIABLE: events}
     source = click.get_current_context().get_parameter_source("coordinator")
     has_coordinator = source is not ParameterSource.DEFAULT or _is_open(coordinator)
     if has_coordinator:
@@ -120,26 +132,21 @@ def up(
         raise KeyboardInterrupt
 
     signal.signal(signal.SIGTERM, interrupted)
-    is_new = not any(Path(data).glob("*.db"))
+    click.echo("starting the shop", err=True)
     with Children(Path(data)) as children:
         try:
             if not has_coordinator:
                 children.add_coordinator(coordinator).start()
-            environment = _start(children, coordinator, gateway, payment_http, storefront, events)
+            environment = _start(
+                children, coordinator, gateway, payment_http, storefront, settings, dict(databases)
+            )
         except ChildFailed as error:
             raise Failure(
                 "the shop did not start",
                 str(error).splitlines()[0],
                 "The end of the log has the cause.",
             ) from None
-        for name, child in children.all.items():
-            click.echo(f"{name:<13} {child.endpoint}  log {child.log}", err=True)
-        if is_new:
-            _seed(_BUYERS, children.endpoint_of)
-        pages = [f"{name} http://{children.all[at].endpoint}" for name, at in _PAGES.items()]
-        if environment.get(CONSOLE_VARIABLE):
-            pages.append(f"console {environment[CONSOLE_VARIABLE]}")
-        click.echo(" · ".join([*pages, "Ctrl-C stops all"]), err=True)
+        _announce(children, environment.get(CONSOLE_VARIABLE))
         try:
             while True:
                 name = children.wait_any()
@@ -148,35 +155,61 @@ def up(
             click.echo("stopping", err=True)
 
 
+def _settings() -> dict[str, str]:
+    """Return the shop's variables of the environment, for all processes. Raises Failure."""
+    import os
+
+    for name, advice in _PER_PROCESS.items():
+        if os.environ.get(name):
+            cause = f"{name} is set, but each process needs another value"
+            raise Failure("the shop did not start", cause, f"Unset it. {advice}")
+    return {name: text for name, text in os.environ.items() if name.startswith("TRYPACT_SHOP_")}
+
+
+def _announce(children: "Children", console_url: str | None) -> None:
+    """Add sample data to an empty shop; print the processes, the accounts and the web pages."""
+    from trypact_shop import seed as seeds
+
+    for name, child in children.all.items():
+        click.echo(f"{name:<13} {child.endpoint}  log {child.log}", err=True)
+    with _channel("inventory", children.endpoint_of("inventory")) as inventory:
+        is_empty = not seeds.has_goods(inventory)
+    if is_empty:
+        _seed(_BUYERS, children.endpoint_of)
+    _print_accounts(_BUYERS)
+    pages = [f"{name} http://{children.all[at].endpoint}" for name, at in _PAGES.items()]
+    if console_url:
+        pages.append(f"console {console_url}")
+    click.echo(" · ".join([*pages, "Ctrl-C stops all"]), err=True)
+
+
 def _start(
     children: "Children",
     coordinator: str,
     gateway: str,
     payment_http: str,
     storefront: str,
-    events: str,
+    settings: dict[str, str],
+    databases: Mapping[str, str],
 ) -> dict[str, str]:
     """Start all processes at the given addresses; return the variables of their environment."""
-    import os
-
     from trypact_shop.endpoints import ENDPOINTS
+    from trypact_shop.processes import provider_environment
 
     sandbox = children.add_gateway(gateway, _GATEWAY_SPEED)
     sandbox.start()
     addresses = {environment_variable(name): endpoint_of(name) for name in ENDPOINTS}
     payment = children.payment_environment(sandbox.endpoint, payment_http)
-    environment = addresses | payment | children.redis_environment()
-    environment |= _console_of(coordinator)
-    environment |= {name: os.environ[name] for name in PASSED_ON if name in os.environ}
-    environment |= {
-        QUERY_INTERVAL_VARIABLE: _QUERY_INTERVAL_S,
-        STOREFRONT_VARIABLE: storefront,
-        EVENTS_VARIABLE: events,
-    }
+    defaults = children.redis_environment(databases.get("checkout", "")) | _console_of(coordinator)
+    defaults |= provider_environment(sandbox.endpoint)
+    defaults[QUERY_INTERVAL_VARIABLE] = _QUERY_INTERVAL_S
+    environment = defaults | settings | addresses | payment | {STOREFRONT_VARIABLE: storefront}
     endpoints = {name: endpoint_of(name) for name in ENDPOINTS}
-    for child in set(children.add_participants(endpoints, coordinator).values()):
+    added = children.add_participants(endpoints, coordinator, lambda name: databases.get(name, ""))
+    for child in set(added.values()):
         child.launch(environment)
-    children.add_storefront(storefront, payment_http).launch(environment)
+    is_local = _is_local(storefront, settings)
+    children.add_storefront(storefront, payment_http, sample_accounts=is_local).launch(environment)
     for child in children.all.values():
         child.wait_ready()
     return environment
@@ -199,7 +232,7 @@ def _exit_message(child: "Child", name: str, environment: dict[str, str]) -> str
     }
     # Only the settings that differ from the defaults.
     elsewhere = {key: value for key, value in environment.items() if usual.get(key) != value}
-    how = f"ended with {child.returncode}, see {child.log}; all other processes keep running"
+    how = f"{child.describe_exit()}, see {child.log}; all other processes keep running"
     return f"{name} {how}; restart it with: {child.restart_command(elsewhere)}"
 
 
@@ -210,6 +243,19 @@ def _console_of(coordinator: str) -> dict[str, str]:
     return {}
 
 
+def _is_local(storefront: str, settings: Mapping[str, str]) -> bool:
+    """Return whether the web pages listen on loopback, and no proxy for HTTPS is configured."""
+    from ipaddress import ip_address
+
+    if settings.get("TRYPACT_SHOP_HTTPS"):
+        return False
+    host = storefront.rpartition(":")[0]
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def _is_open(address: str) -> bool:
     """Return whether a process listens at a local address."""
     import socket
@@ -217,7 +263,7 @@ def _is_open(address: str) -> bool:
     host, _, port = address.rpartition(":")
     # The process that gets a malformed address explains it.
     with suppress(OSError, ValueError, OverflowError):
-        socket.create_connection((host, int(port)), _COORDINATOR_TIMEOUT).close()
+        socket.create_connection((host, int(port)), _COORDINATOR_TIMEOUT_S).close()
         return True
     return False
 
@@ -245,7 +291,7 @@ def _require_free(storefront: str, gateway: str, payment_http: str) -> None:
 def _require_coordinator(coordinator: str) -> None:
     import trypact
 
-    with trypact.SyncClient(coordinator, request_timeout=_COORDINATOR_TIMEOUT) as client:
+    with trypact.SyncClient(coordinator, request_timeout=_COORDINATOR_TIMEOUT_S) as client:
         try:
             client.ping()
         except trypact.TrypactError as error:
@@ -267,6 +313,7 @@ def _require_coordinator(coordinator: str) -> None:
 def seed(buyers: int) -> None:
     """Add goods of two shops, buyers with money and coupons, the sellers and the platform."""
     _seed(buyers, endpoint_of)
+    _print_accounts(buyers)
 
 
 def _seed(buyers: int, address_of: Callable[[str], str]) -> None:
@@ -285,19 +332,22 @@ def _seed(buyers: int, address_of: Callable[[str], str]) -> None:
         for buyer in everyone:
             seeds.issue_coupons(coupon, buyer)
     with _channel("member", address_of("member")) as member:
-        for buyer in everyone[:_ACCOUNTS]:
+        for buyer in everyone[: seeds.ACCOUNTS]:
             seeds.register(member, buyer)
         seeds.register_staff(member)
+    stocked = f"{len(seeds.GOODS)} goods stocked; {buyers} buyers with money and coupons."
+    click.echo(stocked, err=True)
+
+
+def _print_accounts(buyers: int) -> None:
+    from trypact_shop import seed as seeds
+
     accounts = {
-        f"buyer1 to buyer{min(buyers, _ACCOUNTS)}": "order, pay, cancel and return goods",
+        f"buyer1 to buyer{min(buyers, seeds.ACCOUNTS)}": "order, pay, cancel and return goods",
         ", ".join(shop.seller for shop in seeds.SHOPS): "ship orders and answer returns",
         seeds.PLATFORM: "decides appeals",
     }
-    click.echo(
-        f"{len(seeds.GOODS)} goods stocked; {buyers} buyers with money and coupons.\n"
-        f"Accounts with the password {seeds.PASSWORD}:",
-        err=True,
-    )
+    click.echo(f"Sample accounts, with the password {seeds.PASSWORD}:", err=True)
     for names, work in accounts.items():
         click.echo(f"  {names:<18}{work}", err=True)
 

@@ -1,8 +1,13 @@
 """The command `schema`."""
 
+from importlib.resources import files
+
 import click
 
-_SERVICES = ("order", "inventory", "coupon", "balance", "member", "notification", "payment")
+from trypact_shop.endpoints import ENDPOINTS
+
+# Importing the tables here would slow down the start of all commands.
+_SERVICES = [name for name in ENDPOINTS if (files("trypact_shop") / name / "tables.py").is_file()]
 _DIALECTS = {"postgresql": "postgresql+psycopg", "mariadb": "mariadb+pymysql", "sqlite": "sqlite"}
 
 
@@ -26,7 +31,8 @@ def schema(service: str, database: str, shards: int | None) -> None:
     from importlib import import_module
     from typing import Any
 
-    from sqlalchemy import create_mock_engine
+    from sqlalchemy import MetaData, create_mock_engine
+    from trypact.fence import fence_table
 
     from trypact_shop.database import create_tables
     from trypact_shop.order.shards import SHARDS_VARIABLE
@@ -41,3 +47,4 @@ def schema(service: str, database: str, shards: int | None) -> None:
     engine = create_mock_engine(f"{_DIALECTS[database]}://", show)
     tables = import_module(f"trypact_shop.{service}.tables")
     create_tables(engine, tables.metadata, checkfirst=False)
+    fence_table(MetaData()).metadata.create_all(engine, checkfirst=False)

@@ -1,13 +1,17 @@
 """Commands that show and change shops, stock, accounts and coupons."""
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 
 import click
 
 from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import call
-from trypact_shop.cli.options import AMOUNT, ID, NUMBER, PERCENT, output
+from trypact_shop.cli.errors import NOT_FOUND, USAGE, Failure
+from trypact_shop.cli.options import AMOUNT, ID, NUMBER, ORDER_TYPE, PERCENT, output
 from trypact_shop.cli.output import show_json, show_table, word
+
+_NEW_COMMISSION_BP = 500
 
 
 @click.command()
@@ -111,9 +115,9 @@ def coupons(owner: int | None, as_json: bool) -> None:
         for c in answer.coupons
     ]
     show_table(
-        ("coupon", "owner", "worth", "least", "shop", "state", "order"),
+        ("coupon", "owner", "worth", "minimum", "shop", "state", "order"),
         rows,
-        right=("worth", "least"),
+        right=("worth", "minimum"),
     )
 
 
@@ -145,72 +149,88 @@ def shops(as_json: bool) -> None:
 
 @click.command("save-shop")
 @click.argument("shop_id", type=ID)
-@click.option("--name", required=True, help="Name of the shop.")
+@click.option("--name", "shop_name", help="Name of the shop; required for a new one.")
 @click.option(
     "--shipping",
+    "ship_expense_cents",
     type=AMOUNT,
-    default="0.00",
-    show_default=True,
-    help="Shipping fee of an order in yuan.",
+    help="Shipping fee of an order in yuan; 0.00 for a new shop.",
 )
 @click.option(
     "--free-from",
+    "free_from_cents",
     type=AMOUNT,
-    default="0.00",
     help="Price of the goods in yuan from which shipping is free; 0.00 for never.",
 )
 @click.option(
     "--commission",
+    "commission_bp",
     type=PERCENT,
-    default="5.00",
-    show_default=True,
-    help="The platform's commission in percent.",
+    help="The platform's commission in percent; 5.00 for a new shop.",
 )
-def save_shop(shop_id: int, name: str, shipping: int, free_from: int, commission: int) -> None:
-    """Create a shop, or change its name and terms."""
+def save_shop(shop_id: int, **fields: str | int | None) -> None:
+    """Create a shop, or change its name and terms. Omitted options keep their values."""
     from trypact_shop.v1 import inventory_pb2
 
-    shop = inventory_pb2.Shop(
-        shop_id=shop_id,
-        shop_name=name,
-        ship_expense_cents=shipping,
-        free_from_cents=free_from,
-        commission_bp=commission,
-    )
-    request = inventory_pb2.SaveShopRequest(shop=shop)
-    call("inventory", "SaveShop", request, f"shop {shop_id} was not saved")
+    what = f"shop {shop_id} was not saved"
+    query = inventory_pb2.GetShopsRequest(shop_ids=[shop_id])
+    if found := call("inventory", "GetShops", query, what).shops:
+        (shop,) = found
+    elif fields["shop_name"] is None:
+        raise Failure(what, "a new shop needs a name", "Add --name.", USAGE)
+    else:
+        shop = inventory_pb2.Shop(shop_id=shop_id, commission_bp=_NEW_COMMISSION_BP)
+    _set_given(shop, fields)
+    call("inventory", "SaveShop", inventory_pb2.SaveShopRequest(shop=shop), what)
     click.echo(f"shop {shop_id} saved", err=True)
 
 
 @click.command("add-stock")
 @click.argument("sku_id", type=ID)
 @click.argument("quantity", type=click.IntRange(0, 10**7))
-@click.option("--name", required=True, help="Name of the goods.")
-@click.option("--price", type=AMOUNT, required=True, help="Price in yuan, such as 12.50.")
-@click.option("--shop", type=ID, default=1, show_default=True, help="The shop that sells them.")
+@click.option("--name", "goods_name", help="Name of the goods; required for a new sku.")
+@click.option(
+    "--price",
+    "price_cents",
+    type=AMOUNT,
+    help="Price in yuan, such as 12.50; required for a new sku.",
+)
+@click.option(
+    "--list-price",
+    "list_price_cents",
+    type=AMOUNT,
+    help="Price before the discount; --price resets it.",
+)
+@click.option(
+    "--shop", "shop_id", type=ID, help="The shop that sells them; required for a new sku."
+)
 @click.option("--warehouse", type=ID, default=1, show_default=True, help="Where they go.")
 @click.option(
-    "--type", "order_type", type=ID, default=1, show_default=True, help="Type of their orders."
+    "--type",
+    "order_type",
+    type=ORDER_TYPE,
+    help="Type of their orders; 1 for a new sku.",
 )
-def add_stock(
-    sku_id: int, quantity: int, name: str, price: int, shop: int, warehouse: int, order_type: int
-) -> None:
-    """Add pieces of a sku to a warehouse."""
+def add_stock(sku_id: int, quantity: int, warehouse: int, **fields: str | int | None) -> None:
+    """Add pieces of a sku to a warehouse. An existing sku keeps the properties that are omitted."""
     from trypact_shop.v1 import inventory_pb2
 
-    request = inventory_pb2.AddStockRequest(
-        goods=inventory_pb2.Goods(
-            sku_id=sku_id,
-            shop_id=shop,
-            goods_name=name,
-            list_price_cents=price,
-            price_cents=price,
-            order_type=order_type,
-        ),
-        warehouse_id=warehouse,
-        quantity=quantity,
-    )
-    call("inventory", "AddStock", request, f"sku {sku_id} was not stocked")
+    what = f"sku {sku_id} was not stocked"
+    query = inventory_pb2.GetGoodsRequest(sku_ids=[sku_id])
+    try:
+        (goods,) = call("inventory", "GetGoods", query, what).goods
+    except Failure as failure:
+        if failure.exit_code != NOT_FOUND:
+            raise
+        if None in (fields["goods_name"], fields["price_cents"], fields["shop_id"]):
+            why = "a new sku needs a name, a price and a shop"
+            raise Failure(what, why, "Add --name, --price and --shop.", USAGE) from None
+        goods = inventory_pb2.Goods(sku_id=sku_id)
+    if fields["list_price_cents"] is None:
+        fields["list_price_cents"] = fields["price_cents"]
+    _set_given(goods, fields)
+    request = inventory_pb2.AddStockRequest(goods=goods, warehouse_id=warehouse, quantity=quantity)
+    call("inventory", "AddStock", request, what)
     click.echo(f"sku {sku_id}: {quantity} added to warehouse {warehouse}", err=True)
 
 
@@ -257,3 +277,10 @@ def issue_coupon(
     )
     call("coupon", "IssueCoupon", request, f"coupon {coupon_id} was not issued")
     click.echo(f"coupon {coupon_id} worth {yuan(worth)} issued to user {owner}", err=True)
+
+
+def _set_given(message: object, fields: Mapping[str, object]) -> None:
+    """Set the fields of a message whose options were given."""
+    for name, value in fields.items():
+        if value is not None:
+            setattr(message, name, value)

@@ -21,9 +21,9 @@ from trypact_shop.endpoints import (
     STOREFRONT_VARIABLE,
     environment_variable,
 )
-from trypact_shop.processes import Child, Children, find_trypact
+from trypact_shop.processes import Child, Children, find_trypact, provider_environment
 
-_COMMAND_TIMEOUT = 30.0
+_COMMAND_TIMEOUT_S = 30.0
 # The gateway repeats a callback after 0.24 s instead of 4 minutes.
 _GATEWAY_SPEED = 1_000
 
@@ -43,6 +43,7 @@ class ShopCluster(ShopClients):
         database_of: the URL of a participant's database; "" for a file in the folder.
         settings: environment variables of all participants.
         with_console: run the coordinator's web console too.
+        with_providers: use the sandbox for text messages and parcel numbers.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class ShopCluster(ShopClients):
         settings: Mapping[str, str] = MappingProxyType({}),
         *,
         with_console: bool = False,
+        with_providers: bool = False,
     ) -> None:
         super().__init__()
         self._settings = children.redis_environment(database_of("checkout")) | dict(settings)
@@ -66,6 +68,8 @@ class ShopCluster(ShopClients):
         self.console_url = f"http://{console}" if with_console else ""
         self.coordinator = self._add_coordinator(first, console if with_console else "off")
         self.gateway = children.add_gateway(gateway, _GATEWAY_SPEED)
+        if with_providers:
+            self._settings |= provider_environment(gateway)
         self.endpoints = dict(zip(ENDPOINTS, others, strict=True))
         self.participants = children.add_participants(self.endpoints, self.server, database_of)
 
@@ -106,7 +110,7 @@ class ShopCluster(ShopClients):
     def gateway_bill(self) -> str:
         """See `ShopClients`."""
         url = f"http://{self.gateway.endpoint}/bill.csv"
-        return httpx.get(url, timeout=_COMMAND_TIMEOUT, trust_env=False).text
+        return httpx.get(url, timeout=_COMMAND_TIMEOUT_S, trust_env=False).text
 
     # ------------------------------------------------------------ the command line
 
@@ -119,7 +123,7 @@ class ShopCluster(ShopClients):
             [self._trypact, *words, "--server", self.server],
             capture_output=True,
             text=True,
-            timeout=_COMMAND_TIMEOUT,
+            timeout=_COMMAND_TIMEOUT_S,
             env=os.environ | {"COLUMNS": str(width)},
             check=False,
         )

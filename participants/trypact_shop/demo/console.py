@@ -1,5 +1,6 @@
 """Console output of the demo."""
 
+import time
 from collections.abc import Mapping, Sequence
 
 from rich import box
@@ -31,6 +32,7 @@ class DemoConsole:
     def __init__(self, console: Console) -> None:
         self.console = console
         self._step = 0
+        self._started_at = time.monotonic()
 
     @property
     def terminal_width(self) -> int:
@@ -38,10 +40,11 @@ class DemoConsole:
         return max(self.console.width - _FRAME, 40)
 
     def step(self, title: str, why: str) -> None:
-        """Print the heading of a step."""
+        """Print the heading of a step, with the seconds since the start."""
         self._step += 1
         self.console.print()
-        self.console.print(f"[bold cyan]{self._step}/{STEPS}[/]  [bold]{title}[/]")
+        elapsed = f"[dim]at {time.monotonic() - self._started_at:.0f} s[/]"
+        self.console.print(f"[bold cyan]{self._step}/{STEPS}[/]  [bold]{title}[/]  {elapsed}")
         self.console.print(Padding(f"[dim]{why}[/]", _INDENT))
 
     def success(self, text: str) -> None:

@@ -21,7 +21,7 @@ from trypact_shop.v1 import (
     warehouse_pb2,
 )
 
-_TIMEOUT = 10.0
+_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -52,10 +52,10 @@ def _adds_up(what: str, parts: Sequence[int], total: int) -> Invariant:
 
 def sections(cluster: ShopClients, answers: Answers) -> list[Section]:
     """Check every invariant."""
-    totals = cluster.order.GetOrderTotals(order_pb2.GetOrderTotalsRequest(), timeout=_TIMEOUT)
+    totals = cluster.order.GetOrderTotals(order_pb2.GetOrderTotalsRequest(), timeout=_TIMEOUT_S)
     stored = [
         cluster.order.GetOrder(
-            order_pb2.GetOrderRequest(order_id=order.order_id), timeout=_TIMEOUT
+            order_pb2.GetOrderRequest(order_id=order.order_id), timeout=_TIMEOUT_S
         ).order
         for order in answers.orders.values()
     ]
@@ -143,7 +143,7 @@ def _is_exact(order: order_pb2.Order) -> bool:
 def _of_stock(
     cluster: ShopClients, totals: order_pb2.GetOrderTotalsResponse
 ) -> tuple[Invariant, ...]:
-    stocks = cluster.inventory.GetStock(inventory_pb2.GetStockRequest(), timeout=_TIMEOUT).stocks
+    stocks = cluster.inventory.GetStock(inventory_pb2.GetStockRequest(), timeout=_TIMEOUT_S).stocks
     found: list[Invariant] = []
     # Vouchers and services have no stock.
     for sku_id in sorted({stock.sku_id for stock in stocks if stock.total}):
@@ -168,9 +168,9 @@ def _of_stock(
 
 def _of_warehouses(cluster: ShopClients) -> tuple[Invariant, ...]:
     local = cluster.warehouse.GetLocalStock(
-        warehouse_pb2.GetLocalStockRequest(), timeout=_TIMEOUT
+        warehouse_pb2.GetLocalStockRequest(), timeout=_TIMEOUT_S
     ).stocks
-    stocks = cluster.inventory.GetStock(inventory_pb2.GetStockRequest(), timeout=_TIMEOUT).stocks
+    stocks = cluster.inventory.GetStock(inventory_pb2.GetStockRequest(), timeout=_TIMEOUT_S).stocks
     reserved, sold = sum(stock.reserved for stock in stocks), sum(stock.sold for stock in stocks)
     parts = (sum(stock.deducted for stock in local), sum(stock.shipped for stock in local))
     # By sku and warehouse.
@@ -203,7 +203,9 @@ def wait_for_warehouses(cluster: ShopClients, timeout: float = 30.0) -> None:
 def _of_coupons(
     cluster: ShopClients, totals: order_pb2.GetOrderTotalsResponse
 ) -> tuple[Invariant, ...]:
-    coupons = cluster.coupon.ListCoupons(coupon_pb2.ListCouponsRequest(), timeout=_TIMEOUT).coupons
+    coupons = cluster.coupon.ListCoupons(
+        coupon_pb2.ListCouponsRequest(), timeout=_TIMEOUT_S
+    ).coupons
     states = [coupon.state for coupon in coupons]
     locked = states.count(coupon_pb2.COUPON_STATE_LOCKED)
     used = states.count(coupon_pb2.COUPON_STATE_USED)
@@ -219,9 +221,11 @@ def _of_money(
     cluster: ShopClients, totals: order_pb2.GetOrderTotalsResponse
 ) -> tuple[Invariant, ...]:
     accounts = cluster.balance.ListAccounts(
-        balance_pb2.ListAccountsRequest(), timeout=_TIMEOUT
+        balance_pb2.ListAccountsRequest(), timeout=_TIMEOUT_S
     ).accounts
-    log = cluster.balance.GetBalanceTotals(balance_pb2.GetBalanceTotalsRequest(), timeout=_TIMEOUT)
+    log = cluster.balance.GetBalanceTotals(
+        balance_pb2.GetBalanceTotalsRequest(), timeout=_TIMEOUT_S
+    )
     coins = sum(account.coins_spent for account in accounts)
     frozen = sum(account.money_frozen_cents for account in accounts)
     spent = sum(account.money_spent_cents for account in accounts)
@@ -244,12 +248,12 @@ def _of_money(
 def _of_payments(cluster: ShopClients) -> tuple[Invariant, ...]:
     recorded, billed = payments.flows(cluster), payments.bill(cluster)
     request = payment_pb2.ListPaymentsRequest()
-    paid_by = cluster.payment.ListPayments(request, timeout=_TIMEOUT).payments
+    paid_by = cluster.payment.ListPayments(request, timeout=_TIMEOUT_S).payments
     order_of = {payment.out_trade_no: payment.order_id for payment in paid_by}
     expected, kept = 0, 0
     for order_id in set(order_of.values()):
         query = order_pb2.GetOrderRequest(order_id=order_id)
-        order = cluster.order.GetOrder(query, timeout=_TIMEOUT).order
+        order = cluster.order.GetOrder(query, timeout=_TIMEOUT_S).order
         if order.status == order_pb2.ORDER_STATUS_CANCELLED:
             kept += sum(cents for number, _, cents in recorded if order_of[number] == order_id)
         elif order.status != order_pb2.ORDER_STATUS_CREATED:
@@ -275,7 +279,7 @@ def _of_settlements(
     cluster: ShopClients, stored: Sequence[order_pb2.Order]
 ) -> tuple[Invariant, ...]:
     request = payment_pb2.ListSettlementsRequest()
-    settled = cluster.payment.ListSettlements(request, timeout=_TIMEOUT).settlements
+    settled = cluster.payment.ListSettlements(request, timeout=_TIMEOUT_S).settlements
     ended = [shop for order in stored for shop in order.shops if _is_settled(shop)]
     sellers = sum(each.seller_cents for each in settled)
     platform = sum(each.platform_cents for each in settled)
@@ -306,7 +310,7 @@ def _of_points(
     totals: order_pb2.GetOrderTotalsResponse,
     stored: Sequence[order_pb2.Order],
 ) -> tuple[Invariant, ...]:
-    points = cluster.member.GetPointsTotals(member_pb2.GetPointsTotalsRequest(), timeout=_TIMEOUT)
+    points = cluster.member.GetPointsTotals(member_pb2.GetPointsTotalsRequest(), timeout=_TIMEOUT_S)
     unpaid = (
         order_pb2.ORDER_STATUS_PENDING,
         order_pb2.ORDER_STATUS_CREATED,

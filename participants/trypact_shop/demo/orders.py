@@ -12,8 +12,8 @@ from trypact_shop.v1 import order_pb2
 # A blocked buyer with money and coupons.
 BLOCKED_BUYER = 1_000
 # How long one order may take, crashes included, in seconds.
-ORDER_TIMEOUT = 60.0
-_CALL_TIMEOUT = 20.0
+ORDER_TIMEOUT_S = 60.0
+_CALL_TIMEOUT_S = 20.0
 
 _TEA, _CUP, _TRAY, _KETTLE, _SIGNED = 1002, 1003, 1004, 1005, 1006
 _UNCERTAIN = (
@@ -90,14 +90,14 @@ def place(cluster: ShopCluster, request: order_pb2.SubmitOrderRequest) -> order_
 
     def submit() -> order_pb2.Order | None:
         try:
-            return cluster.order.SubmitOrder(request, timeout=_CALL_TIMEOUT).order
+            return cluster.order.SubmitOrder(request, timeout=_CALL_TIMEOUT_S).order
         except grpc.RpcError as error:
             call: grpc.Call = error  # type: ignore[assignment]
             if call.code() in _UNCERTAIN:
                 return None
             raise
 
-    order = wait_for(f"request {request.request_id} is answered", submit, ORDER_TIMEOUT)
+    order = wait_for(f"request {request.request_id} is answered", submit, ORDER_TIMEOUT_S)
     if order is None:
         raise DemoFailed(f"request {request.request_id} has no answer")
     return order

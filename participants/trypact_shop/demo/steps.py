@@ -19,8 +19,8 @@ REFUNDS = 30
 # Orders in flight when a process is killed.
 IN_FLIGHT = 4
 # Time limit for a crash, its detection and the recovery, in seconds.
-_CRASH_TIMEOUT = 30.0
-_SETTLE_TIMEOUT = 30.0
+_CRASH_TIMEOUT_S = 30.0
+_SETTLE_TIMEOUT_S = 30.0
 # Participants that must have refused at least one order.
 _REFUSING_PARTICIPANTS = {"order", "inventory", "coupon", "balance"}
 
@@ -67,6 +67,7 @@ class Demo:
         for buyer in everyone:
             seed.open_account(cluster.channels["balance"], buyer)
             seed.issue_coupons(cluster.channels["coupon"], buyer)
+        seed.register(cluster.channels["member"], everyone[0])
         cluster.order.BlockBuyer(
             order_pb2.BlockBuyerRequest(user_id=orders.BLOCKED_BUYER, reason="returned bricks")
         )
@@ -143,10 +144,10 @@ class Demo:
         balance.stop()
         balance.start(cluster.environment() | {PARTICIPANT_FAILPOINT: "balance.freeze:confirm"})
         pending = self._place_all(self._simple_orders("participant-crash"))
-        balance.wait_killed(_CRASH_TIMEOUT)
+        balance.wait_killed(_CRASH_TIMEOUT_S)
         self._show.crash(f"balance was killed (kill -9) with {len(pending)} orders in flight")
         stuck = wait_for(
-            "a transaction is stuck", lambda: self._stuck("balance"), _CRASH_TIMEOUT, 0
+            "a transaction is stuck", lambda: self._stuck("balance"), _CRASH_TIMEOUT_S, 0
         )
         self._run("tx", "stuck")
         self._run("tx", "explain", stuck)
@@ -167,7 +168,7 @@ class Demo:
         coordinator.stop()
         coordinator.start({COORDINATOR_FAILPOINT: "after-decision"})
         pending = self._place_all(self._simple_orders("coordinator-crash"))
-        coordinator.wait_killed(_CRASH_TIMEOUT)
+        coordinator.wait_killed(_CRASH_TIMEOUT_S)
         stocks = cluster.inventory.GetStock(inventory_pb2.GetStockRequest(), timeout=10).stocks
         held = sum(stock.undecided for stock in stocks)
         self._show.crash(f"the coordinator was killed (kill -9); Tries hold {held} pieces")
@@ -216,7 +217,7 @@ class Demo:
         wait_for(
             "every transaction is closed",
             lambda: not self._cluster.transactions("list", "--open"),
-            _SETTLE_TIMEOUT,
+            _SETTLE_TIMEOUT_S,
             0,
         )
         invariants.wait_for_warehouses(self._cluster)
@@ -282,14 +283,14 @@ class Demo:
             order = self._get(self._first.order_id)
             return order if order.status == order_pb2.ORDER_STATUS_COMPLETED else None
 
-        order = wait_for("the first order is settled", settled, _SETTLE_TIMEOUT)
+        order = wait_for("the first order is settled", settled, _SETTLE_TIMEOUT_S)
         if order is not None:
             self._answers.orders["first"] = order
         self._show.success("the order of step 2 is settled: its sellers have their money")
 
     def _get(self, order_id: int) -> order_pb2.Order:
         query = order_pb2.GetOrderRequest(order_id=order_id)
-        return self._cluster.order.GetOrder(query, timeout=_CRASH_TIMEOUT).order
+        return self._cluster.order.GetOrder(query, timeout=_CRASH_TIMEOUT_S).order
 
     def _simple_orders(self, name: str) -> list[order_pb2.SubmitOrderRequest]:
         buyers = [1, 2, 3, 5]

@@ -10,7 +10,7 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.dispatch.requests import DispatchRequest, PutBackRequest
+from trypact_shop.dispatch.requests import DispatchRequest, PutBackRequest, ShippedRequest
 from trypact_shop.dispatch.tables import outbox
 
 NAME = "dispatch"
@@ -23,26 +23,37 @@ def participant(fence: Fence) -> Participant:
     dispatch.subscribe("order.paid", request=DispatchRequest)(deduct)
     dispatch.subscribe("order.cancelled", request=DispatchRequest)(unlock)
     dispatch.subscribe("order.refunded", request=PutBackRequest)(put_back)
+    dispatch.message("ship", request=ShippedRequest)(ship)
     return dispatch
 
 
 @batch_handler
 def lock(calls: Sequence[Call[DispatchRequest]], connection: Connection) -> None:
     """Request that the warehouse locks the pieces of unpaid orders."""
-    outbox.add_many(connection, [Message("lock", call.request) for call in calls])
+    outbox.add(connection, _message("lock", calls))
 
 
 @batch_handler
 def deduct(calls: Sequence[Call[DispatchRequest]], connection: Connection) -> None:
     """Request that the warehouse deducts the pieces of paid orders."""
-    outbox.add_many(connection, [Message("deduct", call.request) for call in calls])
+    outbox.add(connection, _message("deduct", calls))
 
 
 def unlock(call: Call[DispatchRequest], connection: Connection) -> None:
     """Request that the warehouse unlocks the pieces of a cancelled order."""
-    outbox.add(connection, Message("unlock", call.request))
+    outbox.add(connection, _message("unlock", [call]))
 
 
 def put_back(call: Call[PutBackRequest], connection: Connection) -> None:
     """Request that the warehouse puts refunded pieces back."""
     outbox.add(connection, Message("put_back", call.request))
+
+
+def ship(call: Call[ShippedRequest], connection: Connection) -> None:
+    """Request that the warehouse closes the parcels of an order that its seller has shipped."""
+    outbox.add(connection, Message("ship", call.request))
+
+
+def _message(topic: str, calls: Sequence[Call[DispatchRequest]]) -> Message:
+    """Return one message for all orders of a batch."""
+    return Message(topic, {"order_ids": [call.request.order_id for call in calls]})

@@ -13,14 +13,14 @@ from trypact import message
 from trypact.grouping import Grouped
 from trypact.outbox import Delivered, PublishResult
 
-from trypact_shop.batch_handlers import execute_all
-from trypact_shop.database import in_thread, insert_new
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.database import in_thread
 from trypact_shop.dispatch.splitting import Destination, split
-from trypact_shop.dispatch.tables import dispatch_item, dispatch_order
+from trypact_shop.dispatch.tables import dispatch_item, dispatch_order, split_order
 from trypact_shop.inventory.requests import Line
 from trypact_shop.topic_publisher import TopicPublisher
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
-from trypact_shop.warehouse.requests import Parcel, ParcelsRequest, PutBackRequest
+from trypact_shop.warehouse.requests import Parcel, ParcelsRequest, PutBackRequest, ShipRequest
 
 _TIMEOUT_S = 5.0
 # The name of the transactions.
@@ -65,24 +65,26 @@ class DispatchPublisher(TopicPublisher):
             "deduct": self._dispatching("warehouse.deduct"),
             "unlock": self._dispatching("warehouse.unlock"),
             "put_back": self._put_back,
+            "ship": self._ship,
         }
 
     def _dispatching(self, action: str) -> Callable[[Any], Awaitable[PublishResult]]:
-        """Return a function that calls an action of the warehouse with the parcels of an order."""
+        """Return a function that calls an action of the warehouse with the parcels of orders."""
         # The orders of a batch share their queries and one transaction.
-        grouped = Grouped[int, PublishResult](partial(self._dispatch, action), size=250)
+        grouped = Grouped[int, None](partial(self._dispatch, action), size=250)
 
         async def dispatch(request: dict[str, Any]) -> PublishResult:
-            return await grouped(request["order_id"])
+            await asyncio.gather(*map(grouped, request["order_ids"]))
+            return Delivered()
 
         return dispatch
 
-    async def _dispatch(self, action: str, order_ids: Sequence[int]) -> Sequence[PublishResult]:
+    async def _dispatch(self, action: str, order_ids: Sequence[int]) -> Sequence[None]:
         """Split orders, and call the action. The warehouse ignores repeated calls."""
         if parcels := await self._split(order_ids):
             branch = message(action, ParcelsRequest(parcels))
             await self._client.execute(_NAME, [branch], wait_until="begun")
-        return [Delivered()] * len(order_ids)
+        return [None] * len(order_ids)
 
     async def _put_back(self, request: dict[str, Any]) -> PublishResult:
         """Let the warehouse put refunded pieces back. Services have no parcels."""
@@ -94,6 +96,13 @@ class DispatchPublisher(TopicPublisher):
                 xid=f"dispatch-{order_id}-put-back-{request['version']}",
                 wait_until="begun",
             )
+        return Delivered()
+
+    async def _ship(self, request: dict[str, Any]) -> PublishResult:
+        """Let the warehouse record that the parcels of a shop's order have left."""
+        if parcels := await self._split([request["order_id"]]):
+            branch = message("warehouse.ship", ShipRequest(request["shop_order_id"], parcels))
+            await self._client.execute(_NAME, [branch], wait_until="begun")
         return Delivered()
 
     async def _split(self, order_ids: Sequence[int]) -> list[Parcel]:
@@ -117,11 +126,17 @@ class DispatchPublisher(TopicPublisher):
 
 
 def save(connection: Connection, parcels: Mapping[Destination, Sequence[Line]]) -> list[Parcel]:
-    """Insert the parcels of orders that are not known, and return all with their numbers."""
+    """Insert the parcels of orders that are not known, and return all with their numbers.
+
+    The first split of an order is final. A later one can differ, because a packing can change.
+    """
     # Sorted, because the lock and the deduction of an order can insert the same rows at once.
-    rows = [destination._asdict() for destination in sorted(parcels)]
-    execute_all(connection, insert_new(connection.engine, dispatch_order), rows)
-    order_ids = list({destination.order_id for destination in parcels})
+    order_ids = sorted({destination.order_id for destination in parcels})
+    keys = ({"order_id": order_id} for order_id in order_ids)
+    insert_all(connection, split_order, keys, skip_existing=True)
+    known = {row.order_id for row in connection.execute(_DISPATCHED, {"order_ids": order_ids})}
+    new = (each._asdict() for each in sorted(parcels) if each.order_id not in known)
+    insert_all(connection, dispatch_order, new)
     items = (
         {
             "dispatch_order_id": row.dispatch_order_id,
@@ -129,20 +144,23 @@ def save(connection: Connection, parcels: Mapping[Destination, Sequence[Line]]) 
             "quantity": line.quantity,
         }
         for row in connection.execute(_DISPATCHED, {"order_ids": order_ids})
+        if row.order_id not in known
         for line in parcels[_destination(row)]
     )
-    execute_all(connection, insert_new(connection.engine, dispatch_item), items)
+    insert_all(connection, dispatch_item, items)
     return find(connection, order_ids)
 
 
 def find(connection: Connection, order_ids: Sequence[int]) -> list[Parcel]:
     """Return the parcels of the orders that are split."""
+    # Read before the items: a concurrent split can commit between the two statements.
+    dispatched = connection.execute(_DISPATCHED, {"order_ids": order_ids}).all()
     lines: defaultdict[int, list[Line]] = defaultdict(list)
     for item in connection.execute(_ITEMS, {"order_ids": order_ids}):
         lines[item.dispatch_order_id].append(Line(item.sku_id, item.quantity))
     return [
         Parcel(row.dispatch_order_id, *_destination(row), lines=lines[row.dispatch_order_id])
-        for row in connection.execute(_DISPATCHED, {"order_ids": order_ids})
+        for row in dispatched
     ]
 
 

@@ -29,3 +29,15 @@ class PutBackRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.whole("version", self.version, 0, checks.ID_MAX)
+
+
+@dataclass(frozen=True, slots=True)
+class ShippedRequest:
+    """Close the parcels of a shop's order; `order_id` is its payment order."""
+
+    order_id: int
+    shop_order_id: int
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.identity("shop_order_id", self.shop_order_id)

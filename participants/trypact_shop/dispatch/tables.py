@@ -25,6 +25,13 @@ metadata = MetaData()
 # Its messages request the work for an order; see `jobs.py`.
 outbox = Outbox(table=outbox_table(metadata))
 
+# One row for each order that is split. Its key serializes concurrent splits of an order.
+split_order = Table(
+    "split_order",
+    metadata,
+    Column("order_id", BigInteger, primary_key=True, autoincrement=False),
+)
+
 dispatch_order = Table(
     "dispatch_order",
     metadata,

@@ -10,9 +10,9 @@ from typing import Protocol
 import trypact
 
 # The timeout of one transaction in seconds.
-TIMEOUT = 10.0
+TIMEOUT_S = 10.0
 # The timeout of a transaction that `begin` starts.
-BACKGROUND_TIMEOUT = 86_400.0
+BACKGROUND_TIMEOUT_S = 86_400.0
 # A call of `run` starts at most this many transactions.
 TRANSACTIONS_MAX = 3
 
@@ -72,7 +72,7 @@ async def run(client: trypact.Client, flow: Flow) -> Refused | None:
                 flow.name,
                 flow.branches(),
                 xid=xid,
-                timeout=TIMEOUT,
+                timeout=TIMEOUT_S,
                 labels=labels(flow.order_id, flow.buyer_user_id),
                 wait_until="settled",
             )
@@ -99,7 +99,7 @@ async def begin(client: trypact.Client, flow: Flow) -> None:
         flow.name,
         flow.branches(),
         xid=_xid(flow),
-        timeout=BACKGROUND_TIMEOUT,
+        timeout=BACKGROUND_TIMEOUT_S,
         labels=labels(flow.order_id, flow.buyer_user_id),
         wait_until="begun",
     )
@@ -142,5 +142,6 @@ def refusal(outcome: trypact.Outcome) -> Refused:
     by = next(
         (b.action.partition(".")[0] for b in outcome.branches if b.id == decisive), "coordinator"
     )
-    # The error of a failed branch is not for the buyer.
-    return Refused(by, "failed: try again later" if outcome.failed_branch_id else outcome.reason)
+    # The reason of a failed branch, or of a transaction that never started, is not for the buyer.
+    has_failed = outcome.failed_branch_id or not outcome.branches
+    return Refused(by, "failed: try again later" if has_failed else outcome.reason)

@@ -49,7 +49,9 @@ class Pay:
     def branches(self) -> list[Branch]:
         """See `Flow`."""
         delivery = self.sale.business.delivery
-        payment = PayRequest(self.order_id, self.pay_id, self.amount_cents, delivery)
+        payment = PayRequest(
+            self.order_id, self.pay_id, self.amount_cents, self.cost_cents, delivery
+        )
         return [
             tcc("order.pay", payment, id="order"),
             *self.sale.deliver(after=["order"]),

@@ -105,8 +105,9 @@ class RefundOrder:
         order_id, request, first = self.order_id, self.request, ["order"]
         branches = [tcc("order.refund", request, id="order")]
         if self.goods is not GoodsAfterRefund.KEPT and self.take_back:
-            is_returned = self.goods is GoodsAfterRefund.RETURNED
-            action = self.take_back if is_returned else "inventory.write_off"
+            is_missing = self.goods is GoodsAfterRefund.WRITTEN_OFF
+            is_stock = self.take_back == STOCK.take_back
+            action = "inventory.write_off" if is_missing and is_stock else self.take_back
             goods = GoodsRequest(order_id, self.buyer_user_id, self.lines)
             branches.append(tcc(action, goods, id=GOODS, after=first))
         branches += give_back(

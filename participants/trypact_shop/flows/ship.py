@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, notice, tcc
 
+from trypact_shop.dispatch.requests import ShippedRequest
 from trypact_shop.notification.requests import SendRequest
 from trypact_shop.order.requests import ReceiveRequest, ShipRequest
 from trypact_shop.warehouse.requests import OutboundRequest
@@ -21,7 +22,7 @@ class Ship:
     # The version of the payment order that the caller has read.
     version: int
     received_after_s: float = RECEIVED_AFTER_S
-    # Whether the parcels leave a warehouse.
+    # Whether the parcels leave a warehouse. Otherwise a message closes them there.
     from_warehouse: bool = False
 
     @property
@@ -41,16 +42,15 @@ class Ship:
 
     def branches(self) -> list[Branch]:
         """See `Flow`."""
-        receive = ReceiveRequest(self.order_id, self.request.shop_order_id)
+        ids = self.order_id, self.request.shop_order_id
+        receive = ReceiveRequest(*ids)
         text = SendRequest(self.order_id, self.buyer_user_id, flow=self.name)
-        outbound = OutboundRequest(self.order_id, self.request.shop_order_id)
+        outbound = OutboundRequest(*ids, self.request.pieces, self.request.parcel_number)
         return [
             tcc("order.ship", self.request, id="order"),
-            *(
-                [tcc("warehouse.outbound", outbound, id="parcels", after=["order"])]
-                if self.from_warehouse
-                else []
-            ),
+            tcc("warehouse.outbound", outbound, id="parcels", after=["order"])
+            if self.from_warehouse
+            else message("dispatch.ship", ShippedRequest(*ids), id="parcels"),
             *(
                 [message("order.receive_due", receive, id="timer", delay=self.received_after_s)]
                 if self.request.has_parcel

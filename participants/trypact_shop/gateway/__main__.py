@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.gateway`: the sandbox as a process. It keeps all trades in memory."""
+"""`python -m trypact_shop.gateway`: the sandbox as a process."""
 
 import asyncio
 import logging
@@ -13,6 +13,7 @@ from trypact_shop.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
 from trypact_shop.errors import Invalid
 from trypact_shop.gateway.app import Gateway
 from trypact_shop.gateway.keys import load_gateway_keys
+from trypact_shop.gateway.trade_store import open_trades
 from trypact_shop.http_server import bind, serve_until_signal
 
 
@@ -52,32 +53,42 @@ class FastClock:
     help="Folder with the keys of the gateways and the shop; missing ones are created.",
 )
 @click.option(
+    "--data",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="shop-data",
+    show_default=True,
+    help="Folder for the database of trades.",
+)
+@click.option(
     "--speed",
     type=click.FloatRange(min=1),
     default=120,
     show_default=True,
     help="Divides the delays of callbacks: the first repetition comes after 240 s / SPEED.",
 )
-def gateway(listen: str, keys: Path, speed: float) -> None:
+def gateway(listen: str, keys: Path, data: Path, speed: float) -> None:
     """Run a sandbox of the payment gateways Alipay and WeChat Pay."""
     logging.basicConfig(
         stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
     try:
-        asyncio.run(_serve(listen, keys, FastClock(speed)))
+        asyncio.run(_serve(listen, keys, data, FastClock(speed)))
     except Invalid as error:
         raise click.UsageError(str(error)) from None
 
 
-async def _serve(listen: str, keys: Path, clock: FastClock) -> None:
+async def _serve(listen: str, keys: Path, data: Path, clock: FastClock) -> None:
     loaded = load_gateway_keys(keys)
     # Callbacks go to the shop directly, without the proxy of the environment.
     async with httpx.AsyncClient(trust_env=False) as http:
-        sandbox = Gateway(loaded, clock, http)
-        with bind(listen) as http_socket:
+        with (
+            bind(listen) as http_socket,
+            open_trades(data / "gateway.db", first=int(clock.now()) * 1_000) as trades,
+        ):
+            sandbox = Gateway(loaded, trades, clock, http)
             await serve_until_signal(sandbox.app, http_socket)
-        await sandbox.callbacks.close()
+            await sandbox.callbacks.close()
 
 
 if __name__ == "__main__":

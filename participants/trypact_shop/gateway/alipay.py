@@ -114,19 +114,31 @@ class Alipay:
                 return respond({"code": "10000", "msg": "Success", "bill_download_url": url})
             return respond(self._call(method, business))
 
-        return self._responses.respond(call, respond(_failure("ACQ.SYSTEM_ERROR")))
+        return await self._responses.respond(call, respond(_failure("ACQ.SYSTEM_ERROR")))
 
     def _call(self, method: str, content: Mapping[str, Any]) -> dict[str, str]:
         """Return the response to `alipay.trade.query`, `close` or `refund`. Raises Invalid."""
         methods = {
             "alipay.trade.query": _query,
-            "alipay.trade.close": _close,
-            "alipay.trade.refund": _refund,
+            "alipay.trade.close": self._close,
+            "alipay.trade.refund": self._refund,
         }
         if method not in methods:
             raise Invalid("method", repr(method), ", ".join(methods))
         trade = self._trades.find(self.name, content.get("out_trade_no"), self._now())
         return _failure(_NO_TRADE) if trade is None else methods[method](trade, content)
+
+    def _close(self, trade: Trade, content: Mapping[str, Any]) -> dict[str, str]:
+        return _success(trade) if self._trades.close(trade) else _failure(_WRONG_STATUS)
+
+    def _refund(self, trade: Trade, content: Mapping[str, Any]) -> dict[str, str]:
+        amount = cents("refund_amount", content.get("refund_amount"))
+        number = str(content.get("out_request_no") or trade.out_trade_no)
+        result = self._trades.refund(trade, number, amount)
+        if result in _REFUSED_REFUNDS:
+            return _failure(_REFUSED_REFUNDS[result])
+        change = "Y" if result == RefundResult.PAID else "N"
+        return _success(trade, refund_fee=yuan(trade.refunded_cents), fund_change=change)
 
 
 def timestamp(at: float) -> str:
@@ -192,17 +204,3 @@ def _query(trade: Trade, content: Mapping[str, Any]) -> dict[str, str]:
         total_amount=yuan(trade.total_cents),
         buyer_pay_amount=yuan(trade.total_cents - trade.discount_cents),
     )
-
-
-def _close(trade: Trade, content: Mapping[str, Any]) -> dict[str, str]:
-    return _success(trade) if trade.close() else _failure(_WRONG_STATUS)
-
-
-def _refund(trade: Trade, content: Mapping[str, Any]) -> dict[str, str]:
-    amount = cents("refund_amount", content.get("refund_amount"))
-    number = str(content.get("out_request_no") or trade.out_trade_no)
-    result = trade.refund(number, amount)
-    if result in _REFUSED_REFUNDS:
-        return _failure(_REFUSED_REFUNDS[result])
-    change = "Y" if result == RefundResult.PAID else "N"
-    return _success(trade, refund_fee=yuan(trade.refunded_cents), fund_change=change)

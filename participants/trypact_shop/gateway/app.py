@@ -17,6 +17,7 @@ from trypact_shop.gateway.alipay import Alipay
 from trypact_shop.gateway.callbacks import Callbacks, Clock
 from trypact_shop.gateway.faults import CallbackFault, ResponseFault
 from trypact_shop.gateway.keys import GatewayKeys
+from trypact_shop.gateway.providers import Providers
 from trypact_shop.gateway.responses import Responses
 from trypact_shop.gateway.trades import Trades
 from trypact_shop.gateway.wechat import WeChatPay
@@ -26,19 +27,23 @@ ChoiceT = TypeVar("ChoiceT", bound=StrEnum)
 
 
 class Gateway:
-    """The sandbox of Alipay and WeChat Pay.
+    """The sandbox of Alipay, WeChat Pay, an SMS provider and the express companies.
 
     Args:
         keys: sign callbacks and responses, and verify requests.
+        trades: the trades of both gateways.
         clock: the time and its passing.
         http: sends the callbacks.
     """
 
-    def __init__(self, keys: GatewayKeys, clock: Clock, http: httpx.AsyncClient) -> None:
+    def __init__(
+        self, keys: GatewayKeys, trades: Trades, clock: Clock, http: httpx.AsyncClient
+    ) -> None:
         self._clock = clock
         self._templates = Jinja2Templates(Path(__file__).with_name("templates"))
         self.responses = Responses()
-        self.trades = Trades(first=int(clock.now()) * 1_000)
+        self.providers = Providers()
+        self.trades = trades
         shared = (keys.shop, self.trades, self.responses, clock.now)
         alipay = Alipay(keys.alipay, *shared)
         wechat = WeChatPay(keys.wechat, keys.wechat_secret, *shared)
@@ -47,6 +52,7 @@ class Gateway:
             routes=[
                 *alipay.routes,
                 *wechat.routes,
+                *self.providers.routes,
                 Route("/cashier/{number}", self._show_cashier),
                 Route("/cashier/{number}", self._pay, methods=["POST"]),
                 Route("/cashier/{number}/callback", self._call_back, methods=["POST"]),
@@ -72,16 +78,15 @@ class Gateway:
         form = await request.form()
         fault = _choice(CallbackFault, "callback", form.get("callback", "none"))
         discount_cents = cents("discount", form.get("discount") or "0")
+        excess_cents = 1 if fault == CallbackFault.AMOUNT else 0
         number = request.path_params["number"]
         try:
-            trade = self.trades.pay(number, self._clock.now(), discount_cents)
+            trade = self.trades.pay(number, self._clock.now(), discount_cents, excess_cents)
         except Conflict:
             if "text/html" not in request.headers.get("accept", ""):
                 raise
             # A browser with an old page. The new one explains the trade's status.
             return RedirectResponse(f"/cashier/{number}", 303)
-        if fault == CallbackFault.AMOUNT:
-            trade.total_cents += 1
         self.callbacks.start(trade, fault)
         return RedirectResponse(trade.return_url or f"/cashier/{trade.out_trade_no}", 303)
 
@@ -93,13 +98,15 @@ class Gateway:
         return PlainTextResponse(await self.callbacks.send(trade))
 
     async def _set_faults(self, request: Request) -> Response:
-        """Set the faults that affect all trades."""
+        """Set the faults that affect all requests."""
         form = await request.form()
         fault = _choice(ResponseFault, "responses", form.get("responses", "none"))
+        providers = _choice(ResponseFault, "providers", form.get("providers", "none"))
         trades = form.get("trades", "always")
         if trades not in ("always", "paid"):
             raise Invalid("trades", repr(trades), "always, paid")
         self.responses.fault = fault
+        self.providers.responses.fault = providers
         self.trades.exist_only_when_paid = trades == "paid"
         return Response(status_code=204)
 

@@ -24,5 +24,7 @@ class ResponseFault(StrEnum):
     NONE = "none"
     # The method takes effect, and its response is lost.
     LOST = "lost"
+    # The method takes effect, and its response comes after the merchant's timeout.
+    SLOW = "slow"
     # The method has no effect.
     REFUSED = "refused"

@@ -1,9 +1,10 @@
 """The trades of the sandbox: payments, closures and refunds, the same for all gateways.
 
-Nothing here does I/O. Times are seconds since 1970, passed as `now`; amounts are in cents.
+Times are seconds since 1970, passed as `now`; amounts are in cents.
 """
 
 import itertools
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
@@ -59,35 +60,26 @@ class Trade:
         """The sum of all refunds."""
         return sum(self.refunds.values())
 
-    def close(self) -> bool:
-        """Close the trade unless it is paid; return whether it is closed."""
-        if self.status == Status.OPEN:
-            self.status = Status.CLOSED
-        return self.status == Status.CLOSED
-
-    def refund(self, request_no: str, amount_cents: int) -> RefundResult:
-        """Refund a part or all of the payment. A repeated request number changes nothing."""
-        if self.status != Status.PAID:
-            return RefundResult.TRADE_NOT_PAID
-        if request_no in self.refunds:
-            is_same = self.refunds[request_no] == amount_cents
-            return RefundResult.REPEATED if is_same else RefundResult.OTHER_AMOUNT
-        if not 0 < amount_cents <= self.total_cents - self.refunded_cents:
-            return RefundResult.TOO_MUCH
-        self.refunds[request_no] = amount_cents
-        return RefundResult.PAID
-
 
 class Trades:
-    """All trades of the sandbox, in memory.
+    """All trades of the sandbox.
 
     Args:
-        first: the first trade's number; later ones count up.
+        first: the first new trade's number; later ones count up.
+        stored: the trades of earlier runs.
+        save: stores a trade after each change.
     """
 
-    def __init__(self, first: int) -> None:
-        self._numbers = itertools.count(first)
-        self._all: dict[str, Trade] = {}
+    def __init__(
+        self,
+        first: int,
+        stored: Iterable[Trade] = (),
+        save: Callable[[Trade], None] = lambda trade: None,
+    ) -> None:
+        self._all = {trade.out_trade_no: trade for trade in stored}
+        last = max((int(trade.trade_no) for trade in self._all.values()), default=0)
+        self._numbers = itertools.count(max(first, last + 1))
+        self._save = save
         # If set, the APIs return no trade before it is paid, like Alipay before the buyer's login.
         self.exist_only_when_paid = False
 
@@ -106,6 +98,7 @@ class Trades:
             amount = yuan(known.total_cents)
             raise Conflict(f"trade {number} has the amount {amount} at {known.gateway}")
         known.trade_no = known.trade_no or f"{next(self._numbers)}"
+        self._save(known)
         return known
 
     def get(self, out_trade_no: str, now: float) -> Trade:
@@ -114,7 +107,7 @@ class Trades:
         if trade is None:
             raise NotFound(f"there is no trade {out_trade_no}")
         if now >= trade.expires_at:
-            trade.close()
+            self.close(trade)
         return trade
 
     def find(self, gateway: str, out_trade_no: object, now: float) -> Trade | None:
@@ -125,8 +118,10 @@ class Trades:
         trade = self.get(trade.out_trade_no, now)
         return None if self.exist_only_when_paid and trade.paid_at is None else trade
 
-    def pay(self, out_trade_no: str, now: float, discount_cents: int = 0) -> Trade:
-        """Pay a trade as its buyer.
+    def pay(
+        self, out_trade_no: str, now: float, discount_cents: int = 0, excess_cents: int = 0
+    ) -> Trade:
+        """Pay a trade as its buyer. `excess_cents` is paid in addition, as an injected fault.
 
         Raises NotFound, Invalid for a wrong discount, and Conflict if the trade is paid or closed.
         """
@@ -137,7 +132,29 @@ class Trades:
             allowed = f"less than {yuan(trade.total_cents)}"
             raise Invalid("discount", yuan(discount_cents), allowed)
         trade.status, trade.paid_at, trade.discount_cents = Status.PAID, now, discount_cents
+        trade.total_cents += excess_cents
+        self._save(trade)
         return trade
+
+    def close(self, trade: Trade) -> bool:
+        """Close the trade unless it is paid; return whether it is closed."""
+        if trade.status == Status.OPEN:
+            trade.status = Status.CLOSED
+            self._save(trade)
+        return trade.status == Status.CLOSED
+
+    def refund(self, trade: Trade, request_no: str, amount_cents: int) -> RefundResult:
+        """Refund a part or all of the payment. A repeated request number changes nothing."""
+        if trade.status != Status.PAID:
+            return RefundResult.TRADE_NOT_PAID
+        if request_no in trade.refunds:
+            is_same = trade.refunds[request_no] == amount_cents
+            return RefundResult.REPEATED if is_same else RefundResult.OTHER_AMOUNT
+        if not 0 < amount_cents <= trade.total_cents - trade.refunded_cents:
+            return RefundResult.TOO_MUCH
+        trade.refunds[request_no] = amount_cents
+        self._save(trade)
+        return RefundResult.PAID
 
     def bill(self, gateway: str = "") -> str:
         """Return the payments and refunds of one or all gateways as CSV; refunds are negative."""

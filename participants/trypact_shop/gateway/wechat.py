@@ -112,7 +112,9 @@ class WeChatPay:
                     code = "PARAM_ERROR" if isinstance(error, ValueError) else "INVALID_REQUEST"
                     return self._respond(_failure(400, code, str(error)))
 
-            return self._responses.respond(answer, self._respond(_failure(500, "SYSTEM_ERROR")))
+            return await self._responses.respond(
+                answer, self._respond(_failure(500, "SYSTEM_ERROR"))
+            )
 
         return Route(path, serve, methods=[method])
 
@@ -153,7 +155,7 @@ class WeChatPay:
         trade = self._trades.find(self.name, request.path_params["number"], self._now())
         if trade is None:
             return _failure(*_NO_TRADE)
-        return (204, None) if trade.close() else _failure(*_PAID)
+        return (204, None) if self._trades.close(trade) else _failure(*_PAID)
 
     def _refund(self, request: Request, content: dict[str, Any]) -> Answer:
         """Refund a trade. The first response comes before the money is with the buyer."""
@@ -163,7 +165,7 @@ class WeChatPay:
             return _failure(*_NO_TRADE)
         if _cents(content, "total") != trade.total_cents:
             return _failure(400, "INVALID_REQUEST", "amount.total is not the trade's")
-        result = trade.refund(number, _cents(content, "refund"))
+        result = self._trades.refund(trade, number, _cents(content, "refund"))
         if result in _REFUSED_REFUNDS:
             return _failure(*_REFUSED_REFUNDS[result])
         status = "PROCESSING" if result == RefundResult.PAID else "SUCCESS"

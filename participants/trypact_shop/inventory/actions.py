@@ -11,11 +11,13 @@ from dataclasses import asdict
 from functools import cache
 from typing import Any, ClassVar
 
-from sqlalchemy import Column, Connection, Update, bindparam, func, insert, select, update
+from sqlalchemy import Column, Connection, Update, bindparam, func, select, update
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.batch_handlers import accepted, change_all, decide_each, execute_all
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.database import BUSY_RETRY_S
 from trypact_shop.inventory.available_stock import AvailableStock
 from trypact_shop.inventory.requests import (
     Held,
@@ -30,8 +32,6 @@ from trypact_shop.inventory.tables import goods_log, stock, stock_work_detail, s
 Reserved = tuple[int, list[Held]]
 
 NAME = "inventory"
-# Delay in seconds before a call is retried that another transaction excludes.
-BUSY_RETRY_S = 0.05
 
 # States whose transaction is undecided.
 _UNDECIDED = {"reserved", "releasing", "deducting"}
@@ -117,10 +117,10 @@ class Reserve:
         results = decide_each(calls, reserve)
         reserved = [(request.order_id, result.held) for request, result in accepted(calls, results)]
         work_orders = ({"order_id": order_id} for order_id, _ in reserved)
-        execute_all(connection, insert(stock_work_order), work_orders)
-        execute_all(
+        insert_all(connection, stock_work_order, work_orders)
+        insert_all(
             connection,
-            insert(stock_work_detail),
+            stock_work_detail,
             (
                 {"order_id": order_id, "state": "reserved", **asdict(part)}
                 for order_id, held in reserved
@@ -358,4 +358,4 @@ def _log_all(connection: Connection, held: list[Reserved], movement: str) -> Non
         for order_id, parts in held
         for part in parts
     )
-    execute_all(connection, insert(goods_log), rows)
+    insert_all(connection, goods_log, rows)

@@ -28,7 +28,6 @@ CHECK_STOCK_AFTER_S = 3_000
 # The time between two checks in seconds.
 INTERVAL_S = 600.0
 _TIMEOUT_S = 5.0
-_ORDERS_MAX = 1_000
 
 # Returns whether an order is cancelled or missing. Raises AioRpcError.
 IsCancelled = Callable[[int], Awaitable[bool]]
@@ -62,7 +61,6 @@ async def release_cancelled(
         .distinct()
         .where(stock_work_detail.c.state == "locked")
         .where(stock_work_detail.c.update_time < locked_before)
-        .limit(_ORDERS_MAX)
     )
 
     def find() -> list[int]:

@@ -4,22 +4,21 @@ from collections.abc import Iterable
 from typing import Any
 
 from sqlalchemy import (
-    Column,
     Connection,
     Engine,
     Row,
     Select,
     bindparam,
     func,
-    insert,
     select,
     update,
 )
 
 from trypact_shop import callers
 from trypact_shop import validation as checks
-from trypact_shop.database import reading
-from trypact_shop.errors import NotFound
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.database import reading, save
+from trypact_shop.errors import Invalid, NotFound
 from trypact_shop.inventory.tables import (
     PACKING_CHARACTERS_MAX,
     goods,
@@ -66,7 +65,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             "commission_bp": new.commission_bp,
         }
         with self._engine.begin() as connection:
-            _save(connection, shop.c.shop_id, new.shop_id, values)
+            save(connection, shop, {"shop_id": new.shop_id} | values)
         return inventory_pb2.SaveShopResponse()
 
     @answering
@@ -111,10 +110,15 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             values["packing"] = new.packing
         callers.current().check_shop(new.shop_id, f"sku {new.sku_id}")
         with self._engine.begin() as connection:
+            # Inserted before the check, because two sellers can create the same sku at once.
+            insert_all(connection, goods, [{"sku_id": new.sku_id} | values], skip_existing=True)
             query = select(goods.c.shop_id).where(goods.c.sku_id == new.sku_id)
-            if (shop_id := connection.scalar(query)) is not None:
-                callers.current().check_shop(shop_id, f"sku {new.sku_id}")
-            _save(connection, goods.c.sku_id, new.sku_id, values)
+            shop_id = connection.execute(query).scalar_one()
+            callers.current().check_shop(shop_id, f"sku {new.sku_id}")
+            if shop_id != new.shop_id:
+                # Open orders are split into parcels by the shops of their skus.
+                raise Invalid("goods.shop_id", "a sku cannot move to another shop", str(shop_id))
+            connection.execute(update(goods).where(goods.c.sku_id == new.sku_id).values(values))
             _add(connection, new.sku_id, request.warehouse_id, request.quantity)
         return inventory_pb2.AddStockResponse()
 
@@ -183,25 +187,14 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.GetOrderStockResponse(stocks=stocks)
 
 
-def _save(connection: Connection, key: Column[int], number: int, values: dict[str, Any]) -> None:
-    """Write the row with this key, whether it exists or not."""
-    changed = connection.execute(update(key.table).where(key == number).values(values))
-    if changed.rowcount == 0:
-        connection.execute(insert(key.table).values({key: number} | values))
-
-
 def _add(connection: Connection, sku_id: int, warehouse_id: int, quantity: int) -> None:
-    added = connection.execute(
+    empty = {"sku_id": sku_id, "warehouse_id": warehouse_id, "available": 0, "total": 0}
+    insert_all(connection, stock, [empty], skip_existing=True)
+    connection.execute(
         update(stock)
         .where(stock.c.sku_id == sku_id, stock.c.warehouse_id == warehouse_id)
         .values(available=stock.c.available + quantity, total=stock.c.total + quantity)
     )
-    if added.rowcount == 0:
-        connection.execute(
-            insert(stock).values(
-                sku_id=sku_id, warehouse_id=warehouse_id, available=quantity, total=quantity
-            )
-        )
 
 
 def _stock_query(sku_ids: Iterable[int]) -> Select[Any]:

@@ -6,11 +6,11 @@ import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from sqlalchemy import Engine, func, insert, select
+from sqlalchemy import Engine, func, select
 from sqlalchemy.exc import IntegrityError
 
 from trypact_shop import validation as checks
-from trypact_shop.batch_handlers import execute_all
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.callers import Role
 from trypact_shop.database import insert_numbered
 from trypact_shop.errors import Conflict, Invalid, SignInFailed
@@ -18,6 +18,7 @@ from trypact_shop.member.tables import user_shop, users
 
 NAME_CHARACTERS_MAX = 64
 PASSWORD_CHARACTERS_MIN = 8
+_WRONG = "the name or the password is wrong"
 _SKIP_TAKEN_IDS = select(
     func.setval(func.pg_get_serial_sequence("users", "user_id"), func.max(users.c.user_id))
 )
@@ -63,7 +64,7 @@ def register(
             created = insert_numbered(connection, users, **values)
             shops = tuple(sorted(set(shop_ids)))
             rows = ({"user_id": created, "shop_id": shop_id} for shop_id in shops)
-            execute_all(connection, insert(user_shop), rows)
+            insert_all(connection, user_shop, rows)
             if user_id and engine.dialect.name == "postgresql":
                 # An id that was not taken from the sequence would be assigned again.
                 connection.execute(_SKIP_TAKEN_IDS)
@@ -80,6 +81,9 @@ def register(
 
 def sign_in(engine: Engine, name: str, password: str) -> Account:
     """Return the account with this name and password. Raises SignInFailed."""
+    # No name contains this character, and PostgreSQL rejects it in a query.
+    if "\0" in name:
+        raise SignInFailed(_WRONG)
     with engine.connect() as connection:
         user = connection.execute(select(users).where(users.c.name == name)).first()
         query = select(user_shop.c.shop_id).order_by(user_shop.c.shop_id)
@@ -89,7 +93,7 @@ def sign_in(engine: Engine, name: str, password: str) -> Account:
     stored = user.password if user else _hash("", bytes(16))
     salt = bytes.fromhex(stored.partition(":")[0])
     if not hmac.compare_digest(_hash(password, salt), stored) or user is None:
-        raise SignInFailed("the name or the password is wrong")
+        raise SignInFailed(_WRONG)
     return Account(int(user.user_id), Role(user.role), shop_ids)
 
 

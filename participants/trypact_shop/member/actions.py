@@ -9,6 +9,7 @@ from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.batch_handlers import accepted, decide_each, execute_all
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.business import GoodsRequest
 from trypact_shop.member.membership import Extend, Shorten
 from trypact_shop.member.requests import AddPointsRequest, TakePointsRequest
@@ -16,7 +17,7 @@ from trypact_shop.member.tables import member, points_log
 
 NAME = "member"
 # Delay in seconds before points are taken back that are not added yet.
-BUSY_RETRY_S = 0.5
+UNKNOWN_RETRY_S = 0.5
 
 # Built once, since building a statement costs more CPU than executing it.
 _EARNED = select(points_log.c.order_id).where(
@@ -61,7 +62,7 @@ def add_points(
     results = decide_each(calls, earn)
     added = [request for request, _ in accepted(calls, results)]
     _credit(connection, added)
-    execute_all(connection, insert(points_log), map(asdict, added))
+    insert_all(connection, points_log, map(asdict, added))
     return results
 
 
@@ -76,7 +77,9 @@ def take_points(call: Call[TakePointsRequest], connection: Connection) -> None:
         )
     )
     if user_id is None:
-        raise RetryLater(BUSY_RETRY_S, f"the points of order {request.order_id} are not added yet")
+        raise RetryLater(
+            UNKNOWN_RETRY_S, f"the points of order {request.order_id} are not added yet"
+        )
     taken = {"points": -request.points, "growth": -request.points}
     connection.execute(
         update(member)
@@ -109,9 +112,9 @@ def _credit(connection: Connection, added: list[AddPointsRequest]) -> None:
         ),
     )
     # Of two concurrent first deliveries the second violates the key and is retried.
-    execute_all(
+    insert_all(
         connection,
-        insert(member),
+        member,
         (
             {"user_id": user, "points": points[user], "growth": growth[user]}
             for user in users

@@ -9,13 +9,12 @@ from trypact import Call, Refuse, RetryLater
 from trypact.clock import now_us
 
 from trypact_shop.business import GoodsRequest
+from trypact_shop.database import BUSY_RETRY_S
 from trypact_shop.member.tables import MembershipState, membership, membership_order
 
 MONTH_S = 30 * 86_400
 # The longest time that one order can add, in months.
 MONTHS_MAX = 60
-# Delay in seconds before a call is retried that another transaction excludes.
-BUSY_RETRY_S = 0.05
 
 
 class Extend:

@@ -1,14 +1,16 @@
 """The notification participant's action: notify a user."""
 
 from collections.abc import Sequence
+from typing import Any
 
-from sqlalchemy import Connection, insert
+from sqlalchemy import Connection
 from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
+from trypact.outbox import Message
 
-from trypact_shop.batch_handlers import execute_all
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.notification.requests import SendRequest
-from trypact_shop.notification.tables import sent_log
+from trypact_shop.notification.tables import outbox, sent_log
 
 NAME = "notification"
 
@@ -27,17 +29,33 @@ _TEXTS = {
 }
 
 
-def participant(fence: Fence) -> Participant:
-    """Return the participant with all its actions."""
+def participant(fence: Fence, *, by_sms: bool = False) -> Participant:
+    """Return the participant with all its actions. Without `by_sms`, texts are only logged."""
     notification = Participant(NAME, fence=fence)
-    notification.notice("send", request=SendRequest)(send)
+    notification.notice("send", request=SendRequest)(send if by_sms else log)
     return notification
 
 
 @batch_handler
+def log(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
+    """Log the text for each flow and its decision."""
+    insert_all(connection, sent_log, _texts(calls))
+
+
+@batch_handler
 def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
-    """Send each user the message for the flow and its decision."""
-    texts = (
+    """Log the texts, and add them to the outbox for the SMS provider."""
+    texts = _texts(calls)
+    insert_all(connection, sent_log, texts)
+    messages = [
+        Message("sms", text | {"reference": f"{call.xid}/{call.branch_id}"})
+        for call, text in zip(calls, texts, strict=True)
+    ]
+    outbox.add_many(connection, messages)
+
+
+def _texts(calls: Sequence[Call[SendRequest]]) -> list[dict[str, Any]]:
+    return [
         {
             "user_id": call.request.user_id,
             "order_id": call.request.order_id,
@@ -46,5 +64,4 @@ def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
             ),
         }
         for call in calls
-    )
-    execute_all(connection, insert(sent_log), texts)
+    ]

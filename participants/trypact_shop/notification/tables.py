@@ -1,10 +1,12 @@
-"""The notification participant's table: a log of sent messages."""
+"""The notification participant's tables: a log of all texts, and the outbox for SMS."""
 
 from sqlalchemy import BigInteger, Column, DateTime, MetaData, String, Table, func
+from trypact.outbox import Outbox, outbox_table
 
 from trypact_shop.database import COUNTED
 
 metadata = MetaData()
+outbox = Outbox(table=outbox_table(metadata))
 
 sent_log = Table(
     "sent_log",

@@ -36,19 +36,19 @@ from trypact_shop.flows.ship import RECEIVED_AFTER_S
 from trypact_shop.order import actions, tables
 from trypact_shop.order.brokers import open_broker
 from trypact_shop.order.changes import Terms
-from trypact_shop.order.jobs import delete_old_logs
+from trypact_shop.order.jobs import delete_old_logs, end_pending_orders
 from trypact_shop.order.price_lookup import GrpcPrices
 from trypact_shop.order.rating_service import RatingService
 from trypact_shop.order.relay import FlowPublisher
 from trypact_shop.order.return_service import ReturnService
 from trypact_shop.order.service import OrderService
-from trypact_shop.order.submit import PAY_WITHIN_S, TIMEOUT
+from trypact_shop.order.submit import PAY_WITHIN_S, TIMEOUT_S
 from trypact_shop.service import Service, run
 from trypact_shop.storage import SqlStorage
 from trypact_shop.v1 import order_pb2_grpc, rating_pb2_grpc, return_pb2_grpc
 
 # Time limit of a request in seconds; longer than a transaction may stay undecided.
-REQUEST_TIMEOUT = TIMEOUT + 5.0
+REQUEST_TIMEOUT_S = TIMEOUT_S + 5.0
 # After a crash, claimed events are published again after twice the timeout.
 _EVENTS = RelayConfig(poll_interval=0.5, batch_size=500, publish_timeout=5.0, retry_max=30.0)
 
@@ -67,7 +67,7 @@ def terms() -> Terms:
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
     """Open the client of the coordinator and the channels for look-ups."""
     async with (
-        trypact.Client(coordinator, request_timeout=REQUEST_TIMEOUT) as client,
+        trypact.Client(coordinator, request_timeout=REQUEST_TIMEOUT_S) as client,
         channel_to("inventory") as inventory,
         channel_to("coupon") as coupon,
         publishing_events(engine, os.environ.get(EVENTS_VARIABLE, "")),
@@ -83,7 +83,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
             rating_pb2_grpc.add_RatingServiceServicer_to_server(RatingService(engine), server)
 
         async with Relay(engine, tables.outbox, FlowPublisher(servicer.changes)):
-            jobs = (servicer.record_outcomes(), delete_old_logs(engine))
+            jobs = (end_pending_orders(engine, client), delete_old_logs(engine))
             running = [asyncio.create_task(job) for job in jobs]
             yield add_services
             for job in running:

@@ -2,9 +2,10 @@
 
 from dataclasses import asdict
 
-from sqlalchemy import Connection, insert, select, update
+from sqlalchemy import Connection, select
 
 from trypact_shop.business import STOCK, Business
+from trypact_shop.database import save
 from trypact_shop.errors import Invalid, NotFound
 from trypact_shop.order.tables import order_business
 
@@ -13,10 +14,7 @@ def register(connection: Connection, business: Business) -> None:
     """Create an order type, or change its actions for new orders. Raises Invalid."""
     if business.type == STOCK.type:
         raise Invalid("type", "1 is for goods from the stock", "2 and above")
-    values = asdict(business)
-    this = order_business.c.type == business.type
-    if connection.execute(update(order_business).where(this).values(values)).rowcount == 0:
-        connection.execute(insert(order_business).values(values))
+    save(connection, order_business, asdict(business))
 
 
 def get(connection: Connection, order_type: int) -> Business:

@@ -33,7 +33,7 @@ from trypact_shop.order.deliveries import order_of
 from trypact_shop.order.marks import ORDER_CHANGED
 from trypact_shop.order.repricing import reprice
 from trypact_shop.order.requests import ReceiveRequest, ReturnDueRequest, ShipRequest
-from trypact_shop.order.submit import PAY_WITHIN_S
+from trypact_shop.order.submit import PAY_WITHIN_S, end_pending
 from trypact_shop.order.tables import ReturnReason, ReturnState
 from trypact_shop.v1 import order_pb2
 
@@ -95,6 +95,10 @@ class OrderChanges:
         """Cancel an unpaid order."""
         checks.text("reason", reason)
         order = await self._get(order_id)
+        if order.status == order_pb2.ORDER_STATUS_PENDING:
+            # A pending order can lack the coupons and amounts that the flow gives back.
+            await _known(end_pending(self._client, self._engine, order_id))
+            order = await self._get(order_id)
         if order.status == order_pb2.ORDER_STATUS_CANCELLED:
             return order, None
         flow = Cancel(
@@ -170,6 +174,8 @@ class OrderChanges:
             else:
                 flow = refunds.refund(order, pieces, reason, goods)
                 if isinstance(flow, Refused):
+                    if _has_changed(flow):
+                        continue
                     return order, flow
                 xid = await self._begin(flow)
             refused = await self._wait(xid)
@@ -180,7 +186,7 @@ class OrderChanges:
     async def refund_return(self, return_id: int) -> bool:
         """Refund the pieces of a return; return whether it has ended.
 
-        If a participant refuses, the seller can agree again.
+        If a participant refuses, the seller or the platform can agree again.
         """
         row = await in_thread(self._engine, queries.return_of, return_id)
         if row.state != ReturnState.REFUNDING:
@@ -222,12 +228,15 @@ class OrderChanges:
         has_parcel = business_of(order).delivery is not Delivery.BOOKING
         if parcel.parcel_number and not has_parcel:
             raise Invalid("parcel_number", f"{shop_order_id} is a booking", "empty")
+        items = queries.shop_order_of(order, shop_order_id).items
+        pieces = sum(item.quantity - item.refunded_quantity for item in items)
         request = ShipRequest(
             order.order_id,
             shop_order_id,
             parcel.express_company,
             parcel.parcel_number,
             has_parcel,
+            pieces if from_warehouse else 0,
         )
         flow = Ship(
             request,

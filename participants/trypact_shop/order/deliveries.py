@@ -13,12 +13,14 @@ import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from sqlalchemy import Connection, insert, select
+from sqlalchemy import Connection, select
 from trypact.outbox import Message
 
-from trypact_shop.batch_handlers import execute_all
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.business import Delivery
+from trypact_shop.order.shards import by_order, with_shard
 from trypact_shop.order.tables import Status, order_ship, orders, outbox
+from trypact_shop.validation import ID_MAX
 
 _SECRET_CHARACTERS = 8
 # Without characters that look alike.
@@ -48,7 +50,9 @@ RULES = {
 def complete_payment(connection: Connection, order_id: int, delivery: Delivery) -> None:
     """Deliver goods that need no shipment, and start the period in which they are refunded."""
     if delivery in (Delivery.CODE, Delivery.VOUCHER):
-        query = select(orders.c.order_id).where(orders.c.parent_order_id == order_id)
+        query = select(orders.c.order_id).where(
+            by_order(orders.c.payment_order_id, order_id), orders.c.level == 2
+        )
         issue_codes(connection, connection.scalars(query).all())
     if RULES[delivery].paid is Status.RECEIVED:
         timer = Message("order.settle_timer", {"order_id": order_id}, key=str(order_id))
@@ -61,7 +65,7 @@ def issue_codes(connection: Connection, shop_order_ids: Iterable[int]) -> None:
         {"order_id": order_id, "express_company": "", "parcel_number": "", "code": _code(order_id)}
         for order_id in shop_order_ids
     )
-    execute_all(connection, insert(order_ship), rows)
+    insert_all(connection, order_ship, map(with_shard, rows))
 
 
 def _code(shop_order_id: int) -> str:
@@ -73,4 +77,5 @@ def _code(shop_order_id: int) -> str:
 def order_of(code: str) -> int:
     """Return the shop's order that a code belongs to; 0 for a malformed code."""
     number, separator, _ = code.partition("-")
-    return int(number) if separator and number.isascii() and number.isdecimal() else 0
+    is_number = separator and number.isascii() and number.isdecimal()
+    return int(number) if is_number and int(number) <= ID_MAX else 0

@@ -1,9 +1,8 @@
 """Marks orders for a transaction, and applies its decision to the marked orders."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from sqlalchemy import (
@@ -14,16 +13,15 @@ from sqlalchemy import (
     and_,
     bindparam,
     func,
-    insert,
     select,
     update,
 )
 from trypact import Refuse, RetryLater
 
-from trypact_shop.batch_handlers import execute_all
-from trypact_shop.database import must_change
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.database import BUSY_RETRY_S, must_change
 from trypact_shop.order import events
-from trypact_shop.order.shards import digits_of, in_shard
+from trypact_shop.order.shards import batch_parameters, by_order, in_shards
 from trypact_shop.order.tables import (
     Status,
     StatusEx,
@@ -32,8 +30,6 @@ from trypact_shop.order.tables import (
     orders,
 )
 
-# Delay in seconds before a call is retried that another transaction excludes.
-BUSY_RETRY_S = 0.05
 # The code of a refusal after which the caller reads the order again, and repeats its request.
 ORDER_CHANGED = "order_changed"
 # The columns with the notes of a seller.
@@ -45,7 +41,7 @@ def lock(connection: Connection, order_id: int) -> Row[Any]:
 
     Raises Refuse for an unknown order, and RetryLater for a marked one.
     """
-    this = and_(orders.c.order_id == order_id, in_shard(orders, order_id))
+    this = by_order(orders.c.order_id, order_id)
     query = select(orders).where(this, orders.c.level == 1)
     order = connection.execute(query.with_for_update()).first()
     if order is None or (order.visible == Visible.INITIAL and order.status_ex == StatusEx.NONE):
@@ -65,7 +61,7 @@ def mark(connection: Connection, these: ColumnElement[bool], mark: dict[str, Any
 
 def find(connection: Connection, order_ids: list[int]) -> dict[int, Any]:
     """Return orders by their number."""
-    rows = connection.execute(_ORDERS, {"order_ids": order_ids, "digits": digits_of(order_ids)})
+    rows = connection.execute(_ORDERS, batch_parameters(order_ids))
     return {row.order_id: row for row in rows}
 
 
@@ -75,22 +71,23 @@ def with_version(values: dict[str, Any]) -> dict[str, Any]:
 
 
 THIS: Any = bindparam("this", type_=orders.c.order_id.type)
+_ORDER_IDS: Any = bindparam("order_ids", expanding=True)
+# Conditions for `settling`: only the orders of the changes, or all their levels.
+IS_CHANGED = orders.c.order_id.in_(_ORDER_IDS)
+_ALL_LEVELS = orders.c.payment_order_id.in_(_ORDER_IDS)
 
 
 def settling(
     before: dict[str, Any],
     after: dict[str, Any],
-    these: ColumnElement[bool] = orders.c.payment_order_id == THIS,
+    these: ColumnElement[bool] = _ALL_LEVELS,
 ) -> Update:
     """Return the update that applies the decision to marked orders: by default to all levels."""
-    marked = and_(these, in_shard(orders, THIS), *(orders.c[key] == before[key] for key in before))
+    marked = and_(these, in_shards(orders), *(orders.c[key] == before[key] for key in before))
     return update(orders).where(marked).values(with_version(after))
 
 
-_ORDERS = select(orders).where(
-    orders.c.order_id.in_(bindparam("order_ids", expanding=True)),
-    orders.c.buyer_digits.in_(bindparam("digits", expanding=True)),
-)
+_ORDERS = select(orders).where(IS_CHANGED, in_shards(orders))
 
 
 class Change(NamedTuple):
@@ -98,8 +95,6 @@ class Change(NamedTuple):
 
     order_id: int
     xid: str
-    # Further parameters of the update.
-    values: Mapping[str, Any] = MappingProxyType({})
 
 
 def settle(
@@ -118,8 +113,8 @@ def settle(
     with logged(connection, operation, ordered) as old:
         if expected is None:
             expected = sum(1 + order.suborder_count for order in old.values())
-        rows = [{"this": change.order_id, **change.values} for change in ordered]
-        changed = connection.execute(statement, rows)
+        order_ids = [change.order_id for change in ordered]
+        changed = connection.execute(statement, batch_parameters(order_ids))
         must_change(changed, expected, ", ".join(f"order {order_id}" for order_id in old))
 
 
@@ -142,7 +137,7 @@ def logged(
         }
         for change in changes
     )
-    execute_all(connection, insert(order_operate_log), logs)
+    insert_all(connection, order_operate_log, logs)
     changed_orders = ((old[order_id], new[order_id]) for order_id in order_ids)
     events.write(
         connection, [event for change in changed_orders for event in events.of_change(*change)]

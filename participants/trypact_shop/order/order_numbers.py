@@ -16,7 +16,7 @@ from datetime import date
 from redis.exceptions import RedisError
 from sqlalchemy import Engine, select, update
 
-from trypact_shop.database import insert_new
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.errors import NotAnswering
 from trypact_shop.order.redis_counter import RedisCounter
 from trypact_shop.order.tables import order_number
@@ -87,7 +87,7 @@ class OrderNumbers:
             .values(reserved=order_number.c.reserved + BLOCK)
         )
         with self._engine.begin() as connection:
-            connection.execute(insert_new(self._engine, order_number), {"day": day, "reserved": 0})
+            insert_all(connection, order_number, [{"day": day, "reserved": 0}], skip_existing=True)
             # The update locks the row until the end of the transaction.
             if connection.execute(reserve).rowcount == 0:
                 raise NotAnswering(f"the order numbers of {day} are used up")

@@ -15,7 +15,7 @@ from trypact_shop.order.submit import Offer
 from trypact_shop.v1 import coupon_pb2, coupon_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
 # The time limit of a look-up in seconds.
-TIMEOUT = 5.0
+TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class GrpcPrices:
         """Return the goods of all orders for each order."""
         request = inventory_pb2.GetGoodsRequest(sku_ids=sorted(frozenset().union(*orders)))
         try:
-            response = await self._inventory.GetGoods(request, timeout=TIMEOUT)
+            response = await self._inventory.GetGoods(request, timeout=TIMEOUT_S)
         except AioRpcError as error:
             failure = _failure("inventory", error)
             if isinstance(failure, NotFound):
@@ -80,7 +80,7 @@ class GrpcPrices:
         """Return a coupon. Raises NotFound, or NotAnswering."""
         request = coupon_pb2.GetCouponRequest(coupon_id=coupon_id)
         try:
-            response = await self._coupon.GetCoupon(request, timeout=TIMEOUT)
+            response = await self._coupon.GetCoupon(request, timeout=TIMEOUT_S)
         except AioRpcError as error:
             raise _failure("coupon", error) from None
         found = response.coupon
@@ -90,7 +90,7 @@ class GrpcPrices:
         """Return the platform's commission; 0 for a shop without terms. Raises NotAnswering."""
         request = inventory_pb2.GetShopsRequest(shop_ids=[shop_id])
         try:
-            response = await self._inventory.GetShops(request, timeout=TIMEOUT)
+            response = await self._inventory.GetShops(request, timeout=TIMEOUT_S)
         except AioRpcError as error:
             raise _failure("inventory", error) from None
         return response.shops[0].commission_bp if response.shops else 0

@@ -8,15 +8,16 @@ from typing import Any
 from sqlalchemy import (
     ColumnElement,
     Connection,
+    FromClause,
     Row,
     and_,
     bindparam,
     case,
     exists,
     func,
-    insert,
     literal,
     select,
+    true,
     update,
 )
 from trypact import payload
@@ -24,12 +25,12 @@ from trypact import payload
 from trypact_shop import validation as checks
 from trypact_shop.business import STOCK, Business
 from trypact_shop.callers import Caller
-from trypact_shop.database import time_s
+from trypact_shop.database import save, time_s
 from trypact_shop.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.order.levels import Rows, order_rows
 from trypact_shop.order.requests import CreateRequest, apply_coupons
 from trypact_shop.order.seller_notes import notes_of
-from trypact_shop.order.shards import digits_of
+from trypact_shop.order.shards import batch_parameters, by_order, in_shard, in_shards
 from trypact_shop.order.submit import PricedOrder, xid_of
 from trypact_shop.order.tables import (
     RateStatus,
@@ -74,10 +75,9 @@ _submissions = select(
     order_submission.c.priced,
     order_submission.c.create_time.label("submit_time"),
     orders,
-).outerjoin(orders, orders.c.order_id == order_submission.c.order_id)
-
-
-_submissions_by_id = _submissions.where(
+)
+_of_submission = orders.c.order_id == order_submission.c.order_id
+_submissions_by_id = _submissions.outerjoin(orders, _of_submission & in_shards(orders)).where(
     order_submission.c.order_id.in_(bindparam("order_ids", expanding=True))
 )
 # Each shop's order, followed by its items.
@@ -90,10 +90,12 @@ _suborders = (
         order_ship.c.parcel_number,
         order_ship.c.code,
     )
-    .outerjoin(item_order_ex, item_order_ex.c.order_id == orders.c.order_id)
-    .outerjoin(order_ship, order_ship.c.order_id == orders.c.order_id)
+    .outerjoin(
+        item_order_ex, (item_order_ex.c.order_id == orders.c.order_id) & in_shards(item_order_ex)
+    )
+    .outerjoin(order_ship, (order_ship.c.order_id == orders.c.order_id) & in_shards(order_ship))
     .where(orders.c.payment_order_id.in_(bindparam("order_ids", expanding=True)))
-    .where(orders.c.buyer_digits.in_(bindparam("digits", expanding=True)))
+    .where(in_shards(orders))
     .where(orders.c.level > 1)
     .order_by(orders.c.order_id)
 )
@@ -103,7 +105,7 @@ def get_orders(
     connection: Connection, order_ids: Sequence[int]
 ) -> list[order_pb2.Order | NotFound]:
     """Return the order of each id, and NotFound for an unknown one."""
-    rows = connection.execute(_submissions_by_id, {"order_ids": order_ids}).all()
+    rows = connection.execute(_submissions_by_id, batch_parameters(order_ids)).all()
     found = {order.order_id: order for order in _orders(connection, rows)}
     return [found.get(number) or NotFound(f"there is no order {number}") for number in order_ids]
 
@@ -111,7 +113,7 @@ def get_orders(
 def payment_order_id(connection: Connection, shop_order_id: int) -> int:
     """Return the payment order of a shop's order. Raises NotFound."""
     query = select(orders.c.payment_order_id).where(
-        orders.c.order_id == shop_order_id, orders.c.level == 2
+        by_order(orders.c.order_id, shop_order_id), orders.c.level == 2
     )
     found = connection.scalar(query)
     if found is None:
@@ -134,17 +136,18 @@ def pieces_of(row: Row[Any]) -> dict[int, int]:
 
 
 def returns(
-    connection: Connection, buyer_user_id: int, order_id: int, caller: Caller
+    connection: Connection, request: return_pb2.ListReturnsRequest, caller: Caller
 ) -> list[return_pb2.Return]:
-    """Return the returns of a buyer and an order that the caller may see, newest first.
-
-    0 stands for all buyers and all orders.
-    """
-    query = select(order_return).order_by(order_return.c.return_id.desc()).limit(PAGE_SIZE_MAX)
-    if buyer_user_id:
-        query = query.where(order_return.c.buyer_user_id == buyer_user_id)
-    if order_id:
-        query = query.where(order_return.c.order_id == order_id)
+    """Return the first PAGE_SIZE_MAX matching returns that the caller may see."""
+    number = order_return.c.return_id
+    first = number.asc() if request.oldest_first else number.desc()
+    query = select(order_return).order_by(first).limit(PAGE_SIZE_MAX)
+    if request.buyer_user_id:
+        query = query.where(order_return.c.buyer_user_id == request.buyer_user_id)
+    if request.order_id:
+        query = query.where(order_return.c.order_id == request.order_id)
+    if request.states:
+        query = query.where(order_return.c.state.in_(request.states))
     if caller.is_seller:
         query = query.where(order_return.c.seller_shop_id.in_(caller.shop_ids))
     return [return_message(row) for row in connection.execute(query)]
@@ -186,11 +189,12 @@ def shop_order_ids(connection: Connection, order_ids: Sequence[int]) -> list[ord
         orders.c.seller_shop_id.label("shop_id"),
         orders.c.order_id.label("shop_order_id"),
     ).where(
-        orders.c.payment_order_id.in_(order_ids),
-        orders.c.buyer_digits.in_(digits_of(list(order_ids))),
+        orders.c.payment_order_id.in_(bindparam("order_ids", expanding=True)),
+        in_shards(orders),
         orders.c.level == 2,
     )
-    return [order_pb2.ShopOrderId(**row) for row in connection.execute(query).mappings()]
+    rows = connection.execute(query, batch_parameters(order_ids))
+    return [order_pb2.ShopOrderId(**row) for row in rows.mappings()]
 
 
 def shop_order_of(order: order_pb2.Order, shop_order_id: int) -> order_pb2.ShopOrder:
@@ -206,18 +210,19 @@ def list_orders(
     size = request.page_size or _PAGE_SIZE_DEFAULT
     number = order_submission.c.id
     first = number.asc() if request.oldest_first else number.desc()
-    query = _submissions.order_by(first).limit(size + 1)
-    visible = func.coalesce(orders.c.visible, Visible.NORMAL)
+    joined = _of_submission & _in_shard_of_buyer(orders, request.buyer_user_id)
+    query = _submissions.outerjoin(orders, joined).order_by(first).limit(size + 1)
+    visible = func.coalesce(order_submission.c.refused_visible, orders.c.visible, Visible.NORMAL)
     if request.deleted:
         query = query.where(visible == Visible.DELETED)
     else:
         query = query.where(visible.not_in((Visible.DELETED, Visible.DELETED_FOR_EVER)))
     if request.buyer_user_id:
         query = query.where(order_submission.c.buyer_user_id == request.buyer_user_id)
-    if request.status:
-        query = query.where(_has_status(request.status))
     if caller.is_seller:
-        query = query.where(_has_goods_of(caller.shop_ids))
+        query = query.where(_has_goods_of(caller.shop_ids, request))
+    elif request.status:
+        query = query.where(_has_status(orders, request.status))
     if request.page_token:
         token = request.page_token
         if not (token.isascii() and token.isdigit() and len(token) <= len(str(checks.ID_MAX))):
@@ -235,11 +240,20 @@ def list_orders(
     )
 
 
-def _has_goods_of(shop_ids: Collection[int]) -> ColumnElement[bool]:
-    """Return the condition for payment orders with an order of one of the shops."""
+def _in_shard_of_buyer(table: FromClause, buyer_user_id: int) -> ColumnElement[bool]:
+    """Return the condition for the shard of a buyer; 0 stands for all buyers."""
+    return in_shard(table, buyer_user_id) if buyer_user_id else true()
+
+
+def _has_goods_of(
+    shop_ids: Collection[int], request: order_pb2.ListOrdersRequest
+) -> ColumnElement[bool]:
+    """Return the condition for payment orders with a matching order of one of the shops."""
     of_shop = orders.alias()
     return exists().where(
         of_shop.c.payment_order_id == orders.c.order_id,
+        _in_shard_of_buyer(of_shop, request.buyer_user_id),
+        _has_status(of_shop, request.status) if request.status else true(),
         of_shop.c.level == 2,
         of_shop.c.seller_shop_id.in_(shop_ids),
     )
@@ -276,12 +290,12 @@ def part_of_shops(order: order_pb2.Order, shop_ids: Collection[int]) -> order_pb
     return part
 
 
-def _has_status(status: order_pb2.OrderStatus.ValueType) -> ColumnElement[bool]:
-    """Return the condition for payment orders with a status. Raises Invalid."""
+def _has_status(table: FromClause, status: order_pb2.OrderStatus.ValueType) -> ColumnElement[bool]:
+    """Return the condition for orders with a status. Raises Invalid."""
     found = next((own for own, wire in _STATUSES.items() if wire == status), None)
     if found is None:
         raise Invalid("status", str(status), "the status of a created order")
-    return (orders.c.status == found) & (orders.c.status_ex != StatusEx.INIT)
+    return (table.c.status == found) & (table.c.status_ex != StatusEx.INIT)
 
 
 def list_events(connection: Connection, order_id: int) -> list[order_pb2.OrderEvent]:
@@ -290,7 +304,7 @@ def list_events(connection: Connection, order_id: int) -> list[order_pb2.OrderEv
     query = (
         select(log)
         .join(orders, orders.c.order_id == log.c.order_id)
-        .where(orders.c.payment_order_id == order_id)
+        .where(by_order(orders.c.payment_order_id, order_id))
         .order_by(log.c.id)
     )
     events: dict[str, order_pb2.OrderEvent] = {}
@@ -322,8 +336,16 @@ def delete_order(connection: Connection, request: order_pb2.DeleteOrderRequest) 
     target = _DELETIONS.get(request.deletion)
     if target is None:
         raise Invalid("deletion", f"{request.deletion}", "NONE, RESTORABLE or FOR_EVER")
-    this = orders.c.order_id == request.order_id
-    order = connection.execute(select(orders).where(this, orders.c.level == 1)).first()
+    refused = update(order_submission).where(
+        order_submission.c.order_id == request.order_id,
+        order_submission.c.refused_by != "",
+        order_submission.c.refused_visible.is_distinct_from(Visible.DELETED_FOR_EVER),
+    )
+    if connection.execute(refused.values(refused_visible=target)).rowcount:
+        return
+    this = by_order(orders.c.order_id, request.order_id)
+    query = select(orders).where(this, orders.c.level == 1)
+    order = connection.execute(query.with_for_update()).first()
     if order is None or order.visible == Visible.INITIAL:
         raise NotFound(f"there is no order {request.order_id}")
     if order.status not in _ENDED or order.visible == Visible.DELETED_FOR_EVER:
@@ -398,14 +420,20 @@ def is_settled(order: order_pb2.Order) -> bool:
     return order.status != order_pb2.ORDER_STATUS_PENDING
 
 
-def unsettled(connection: Connection) -> list[int]:
-    """Return the orders without a recorded outcome, oldest first."""
+def last_submission(connection: Connection) -> int:
+    """Return the id of the newest submission; 0 without any."""
+    return connection.scalar(select(func.max(order_submission.c.id))) or 0
+
+
+def unsettled(connection: Connection, first: int, last: int) -> list[int]:
+    """Return the orders without a recorded outcome in a range of submissions, oldest first."""
     unknown = orders.c.order_id.is_(None) | (orders.c.status_ex == StatusEx.INIT)
     given_up = (orders.c.status == Status.CANCELLED) & (orders.c.visible == Visible.INITIAL)
     query = (
         select(order_submission.c.order_id)
-        .outerjoin(orders, orders.c.order_id == order_submission.c.order_id)
+        .outerjoin(orders, _of_submission)
         .where(order_submission.c.refused_by == literal(""), unknown | given_up)
+        .where(order_submission.c.id.between(first, last))
         .order_by(order_submission.c.order_id)
     )
     return list(connection.scalars(query))
@@ -439,9 +467,7 @@ def totals(connection: Connection) -> order_pb2.GetOrderTotalsResponse:
             count(created & in_stock, orders.c.quantity).label("pieces"),
             count(paid).label("paid"),
             count(paid & in_stock, orders.c.quantity).label("paid_pieces"),
-        ).select_from(
-            order_submission.outerjoin(orders, orders.c.order_id == order_submission.c.order_id)
-        )
+        ).select_from(order_submission.outerjoin(orders, _of_submission))
     ).one()
     # On levels 1 and 2.
     coupons = select(func.count()).where(
@@ -469,19 +495,13 @@ def block_buyer(connection: Connection, user_id: int, reason: str) -> None:
     """Refuse a buyer's orders from now on. Raises Invalid."""
     checks.identity("user_id", user_id)
     checks.text("reason", reason)
-    changed = connection.execute(
-        update(blocked_buyer).where(blocked_buyer.c.user_id == user_id).values(reason=reason)
-    )
-    if changed.rowcount == 0:
-        connection.execute(insert(blocked_buyer).values(user_id=user_id, reason=reason))
+    save(connection, blocked_buyer, {"user_id": user_id, "reason": reason})
 
 
 def _orders(connection: Connection, rows: Sequence[Row[Any]]) -> list[order_pb2.Order]:
     numbers = [row.number for row in rows]
     shops: dict[int, list[order_pb2.ShopOrder]] = {number: [] for number in numbers}
-    for suborder in connection.execute(
-        _suborders, {"order_ids": numbers, "digits": digits_of(numbers)}
-    ):
+    for suborder in connection.execute(_suborders, batch_parameters(numbers)):
         of_order = shops[suborder.payment_order_id]
         if suborder.level == 2:
             of_order.append(_shop_order(suborder))
@@ -572,8 +592,7 @@ def _order(row: Row[Any], shops: list[order_pb2.ShopOrder]) -> order_pb2.Order:
         order.buyer_comment = row.buyer_comment
         order.invoice_title = row.invoice_title
         order.client_type = _client_type(row)
-        if row.cancel_reason:
-            order.cancel_reason = json.loads(row.cancel_reason)["reason"]
+        order.cancel_reason = row.cancel_reason
         order.refunded_cents = row.refunded_cents
         order.refunded_coins = row.refunded_coins
         order.refunded_money_cents = row.refunded_money_cents

@@ -10,6 +10,7 @@ from trypact_shop.callers import Caller
 from trypact_shop.database import time_s
 from trypact_shop.errors import NotFound, PreconditionFailed
 from trypact_shop.order.queries import rate_status
+from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import RateStatus, Status, item_order_ex, orders, rating
 from trypact_shop.v1 import rating_pb2
 
@@ -25,7 +26,7 @@ def rate(connection: Connection, order_id: int, stars: int, text: str) -> None:
     """
     checks.whole("stars", stars, 0, STARS_MAX)
     checks.text("text", text, least=0 if stars else 1, most=RATING_CHARACTERS_MAX)
-    query = select(orders).where(orders.c.order_id == order_id, orders.c.level == 3)
+    query = select(orders).where(by_order(orders.c.order_id, order_id), orders.c.level == 3)
     item = connection.execute(query.with_for_update()).first()
     if item is None:
         raise NotFound(f"there is no item {order_id}")
@@ -54,7 +55,7 @@ def _check_repeated(known: Row[Any] | None, stars: int, text: str) -> None:
 
 
 def _set_status(connection: Connection, order_id: int, status: RateStatus) -> None:
-    this = orders.c.order_id == order_id
+    this = by_order(orders.c.order_id, order_id)
     connection.execute(update(orders).where(this).values(rate_status=status))
 
 
@@ -79,6 +80,9 @@ def list_ratings(
     query = select(rating, item_order_ex.c.title).join(
         item_order_ex, item_order_ex.c.order_id == rating.c.order_id
     )
+    if caller.is_seller:
+        # Unanswered ratings first, so that the limit does not hide them.
+        query = query.order_by(rating.c.answer != "")
     newest = query.where(these).order_by(rating.c.create_time.desc(), rating.c.order_id.desc())
     rows = connection.execute(newest.limit(_LISTED_MAX))
     totals = select(func.count(), func.coalesce(func.sum(rating.c.stars), 0)).where(these)

@@ -14,10 +14,11 @@ from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.flows.settle import Settle
 from trypact_shop.inventory.requests import Line
 from trypact_shop.order.deliveries import RULES
+from trypact_shop.order.marks import ORDER_CHANGED
 from trypact_shop.order.requests import ItemRefund, RefundRequest, SettleRequest
 from trypact_shop.order.tables import Status
 from trypact_shop.payment.requests import RecordSettlementRequest
-from trypact_shop.prices import Refundable, RefundableLine, settle
+from trypact_shop.prices import Refundable, RefundableLine, SoldLine, settle
 from trypact_shop.v1 import order_pb2
 
 _PAID = order_pb2.ORDER_STATUS_PAID
@@ -124,6 +125,9 @@ def _refusal(
         status = order_pb2.OrderStatus.Name(each.status).removeprefix("ORDER_STATUS_")
         if status not in allowed:
             return Refused("order", f"illegal_refund: order {each.order_id} is {status}")
+    if not shops:
+        # A refund was confirmed between the reads of the order and of its items.
+        return Refused("order", f"{ORDER_CHANGED}: order {order.order_id} has no pieces left")
     return None
 
 
@@ -208,12 +212,16 @@ def _shop_ids(order: order_pb2.Order) -> set[int]:
 def settlement(order: order_pb2.Order, shop_order_id: int, commission_bp: int) -> Settle:
     """Return the flow that settles a shop's order; `commission_bp` is in basis points."""
     shop = next(shop for shop in order.shops if shop.order_id == shop_order_id)
-    amounts = settle(
-        shop.price_cents,
-        [item.cost_cents for item in shop.items],
-        [item.cost_cents - item.refunded_cents for item in shop.items],
-        shop.ship_expense_cents,
-        commission_bp,
-    )
+    lines = [
+        SoldLine(
+            item.quantity,
+            item.price_cents,
+            item.cost_cents,
+            item.refunded_quantity,
+            item.refunded_cents,
+        )
+        for item in shop.items
+    ]
+    amounts = settle(shop.price_cents, lines, shop.ship_expense_cents, commission_bp)
     request = SettleRequest(order.order_id, shop_order_id, order.version)
     return Settle(request, order.buyer_user_id, shop.shop_id, amounts)

@@ -33,7 +33,7 @@ def reprice(
         ship_expense_cents: the shipping fee; None keeps it.
         coupon_cents: the discount of the shop's coupon, which the buyer keeps.
 
-    Raises Invalid for a discount that leaves nothing to pay.
+    Raises Invalid for a discount that leaves nothing to pay, and for a total above the limit.
     """
     if order.status != order_pb2.ORDER_STATUS_CREATED:
         status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
@@ -49,6 +49,8 @@ def reprice(
     cart.shops[number] = replace(
         old, shop_discount_cents=shop_discount_cents, shipping_cents=shipping_cents
     )
+    goods_cents = sum(line.price_cents for shop in cart.shops for line in shop.lines)
+    checks.order_total(goods_cents, cart.shipping_cents)
     if cart.payable_cents < 1:
         raise Invalid(
             "shop_discount_cents",

@@ -127,6 +127,10 @@ class CreateRequest:
         checks.cents("money_paid_cents", self.money_paid_cents, least=0)
         checks.whole("coins_paid", self.coins_paid, 0, checks.CENTS_MAX)
         checks.distinct("shipping.shop_id", [fee.shop_id for fee in self.shipping])
+        checks.order_total(
+            sum(item.line_price_cents for item in self.items),
+            sum(fee.ship_expense_cents for fee in self.shipping),
+        )
         shop_ids = {item.shop_id for item in self.items}
         for fee in self.shipping:
             if fee.shop_id not in shop_ids:
@@ -201,6 +205,8 @@ class PayRequest:
     order_id: int
     pay_id: int
     amount_cents: int
+    # The order's price after discounts, from which the points are calculated.
+    price_cents: int
     delivery: Delivery = Delivery.PARCEL
 
     def __post_init__(self) -> None:
@@ -342,6 +348,8 @@ class ShipRequest:
     express_company: str = ""
     parcel_number: str = ""
     has_parcel: bool = True
+    # The number of pieces that the order must still have after its refunds; 0 for any number.
+    pieces: int = 0
 
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)

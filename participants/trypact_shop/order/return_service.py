@@ -1,5 +1,6 @@
 """ReturnService: returns of shipped goods."""
 
+import asyncio
 from typing import Any, TypeVar
 
 from sqlalchemy import Engine
@@ -12,11 +13,11 @@ from trypact_shop.errors import Invalid, ShopError
 from trypact_shop.order import queries, returns
 from trypact_shop.order.changes import OrderChanges
 from trypact_shop.order.returns import Step
-from trypact_shop.order.tables import ReturnReason
+from trypact_shop.order.tables import ReturnReason, ReturnState
 from trypact_shop.rpc import abort, answering
 from trypact_shop.v1 import return_pb2, return_pb2_grpc
 
-_Value = TypeVar("_Value", ReturnReason, Step)
+_Value = TypeVar("_Value", ReturnReason, ReturnState, Step)
 
 
 class ReturnService(return_pb2_grpc.ReturnServiceServicer):
@@ -39,7 +40,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
                 request.note,
                 keeps_goods=request.keeps_goods,
             )
-            created = self._get(return_id)
+            created = await asyncio.to_thread(self._get, return_id)
         except (ShopError, SQLAlchemyError) as error:
             await abort(context, error)
         return return_pb2.ApplyForReturnResponse(return_request=created)
@@ -57,7 +58,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
                 express_company=request.parcel.express_company,
                 parcel_number=request.parcel.parcel_number,
             )
-            changed = self._get(request.return_id)
+            changed = await asyncio.to_thread(self._get, request.return_id)
         except (ShopError, SQLAlchemyError) as error:
             await abort(context, error)
         return return_pb2.ChangeReturnResponse(return_request=changed)
@@ -66,13 +67,13 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
     def ListReturns(  # noqa: N802
         self, request: return_pb2.ListReturnsRequest
     ) -> return_pb2.ListReturnsResponse:
-        """Return the returns of a buyer or an order, newest first."""
+        """Return the returns of a buyer or an order, or those in some states."""
         checks.whole("buyer_user_id", request.buyer_user_id, 0, checks.ID_MAX)
         checks.whole("order_id", request.order_id, 0, checks.ID_MAX)
+        for state in request.states:
+            _known(ReturnState, "states", state)
         with self._reading.connect() as connection:
-            found = queries.returns(
-                connection, request.buyer_user_id, request.order_id, callers.current()
-            )
+            found = queries.returns(connection, request, callers.current())
         return return_pb2.ListReturnsResponse(returns=found)
 
     def _get(self, return_id: int) -> return_pb2.Return:

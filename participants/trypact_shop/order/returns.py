@@ -10,6 +10,9 @@ If the buyer has no goods to send back, an agreement leads to REFUNDING at once.
 withdraw a return until the goods are sent back. These steps are local changes; the refund at the
 end is the global transaction `order.refund`. Each answer has a time limit, after which the return
 continues by itself.
+
+A rejected return stays open until its buyer withdraws it or the time for an appeal ends. So neither
+the settlement nor another return can prevent the appeal.
 """
 
 import json
@@ -26,7 +29,8 @@ from trypact_shop.callers import Role
 from trypact_shop.database import insert_numbered
 from trypact_shop.errors import Forbidden, Invalid, NotFound, PreconditionFailed
 from trypact_shop.order.marks import lock, with_version
-from trypact_shop.order.queries import pieces_of
+from trypact_shop.order.queries import return_of
+from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import (
     ReturnReason,
     ReturnState,
@@ -58,6 +62,7 @@ _NEXT = {
     (ReturnState.SENT_BACK, Step.AGREE): ReturnState.REFUNDING,
     (ReturnState.SENT_BACK, Step.REJECT): ReturnState.REJECTED,
     (ReturnState.REJECTED, Step.APPEAL): ReturnState.APPEALED,
+    (ReturnState.REJECTED, Step.WITHDRAW): ReturnState.ENDED,
     (ReturnState.APPEALED, Step.AGREE): ReturnState.AGREED,
     (ReturnState.APPEALED, Step.REJECT): ReturnState.ENDED,
     (ReturnState.APPEALED, Step.WITHDRAW): ReturnState.ENDED,
@@ -67,9 +72,9 @@ _OVERDUE = {
     ReturnState.APPLIED: Step.AGREE,
     ReturnState.AGREED: Step.WITHDRAW,
     ReturnState.SENT_BACK: Step.AGREE,
+    ReturnState.REJECTED: Step.WITHDRAW,
 }
 _REVERSE = {
-    ReturnState.REJECTED: Reverse.ENDED,
     ReturnState.ENDED: Reverse.ENDED,
     ReturnState.REFUNDING: Reverse.REFUNDING,
     ReturnState.REFUNDED: Reverse.ENDED_REFUNDED,
@@ -103,7 +108,7 @@ def apply(
     order = _lock_returnable(connection, shop_order_id)
     items = _check_pieces(connection, shop_order_id, pieces)
     parcel = connection.execute(
-        select(order_ship).where(order_ship.c.order_id == shop_order_id)
+        select(order_ship).where(by_order(order_ship.c.order_id, shop_order_id))
     ).first()
     if parcel is None or not parcel.parcel_number:
         raise PreconditionFailed(f"order {shop_order_id} had no parcel; allowed: a refund")
@@ -133,7 +138,7 @@ def apply(
 
 def _lock_returnable(connection: Connection, shop_order_id: int) -> Row[Any]:
     """Lock the payment order of a shipped order without an open return; return the shop's order."""
-    query = select(orders).where(orders.c.order_id == shop_order_id, orders.c.level == 2)
+    query = select(orders).where(by_order(orders.c.order_id, shop_order_id), orders.c.level == 2)
     order = connection.execute(query).first()
     if order is None:
         raise NotFound(f"there is no shop order {shop_order_id}")
@@ -154,7 +159,7 @@ def _check_pieces(
 
     Raises Invalid unless they are of the shop's order and not refunded.
     """
-    query = select(orders).where(orders.c.parent_order_id == shop_order_id)
+    query = select(orders).where(by_order(orders.c.parent_order_id, shop_order_id))
     left = {row.order_id: row.quantity - row.refunded_quantity for row in connection.execute(query)}
     for order_id, count in pieces.items():
         if order_id not in left:
@@ -195,8 +200,8 @@ def change(
         values |= {"express_company": express_company, "parcel_number": parcel_number}
     if target == ReturnState.AGREED and _has_nothing_to_send(row):
         target = ReturnState.REFUNDING
-    if step == Step.APPEAL:
-        _check_appeal(connection, row)
+    if target == ReturnState.REFUNDING:
+        values["state_before_refund"] = state
     _move(connection, row, target, values)
 
 
@@ -217,18 +222,6 @@ def _check_caller(row: Row[Any], step: Step) -> None:
         raise Forbidden(f"return {row.return_id} is {state}; allowed: an answer of the {decides}")
 
 
-def _check_appeal(connection: Connection, row: Row[Any]) -> None:
-    """Raise PreconditionFailed if the order is settled, or has another open return.
-
-    Raises Invalid if another return has refunded the pieces meanwhile.
-    """
-    query = select(orders).where(orders.c.order_id == row.shop_order_id)
-    order = connection.execute(query).one()
-    if order.status not in _RETURNABLE or order.reverse_status != Reverse.ENDED:
-        raise PreconditionFailed(f"order {row.shop_order_id} is settled, or has another return")
-    _check_pieces(connection, row.shop_order_id, pieces_of(row))
-
-
 def _has_nothing_to_send(row: Row[Any]) -> bool:
     return bool(row.keeps_goods or row.reason == ReturnReason.LOST or row.parcel_number)
 
@@ -238,24 +231,26 @@ def continue_overdue(connection: Connection, return_id: int, version: int) -> No
     row = _lock_return(connection, return_id)
     step = _OVERDUE.get(ReturnState(row.state))
     if row.version == version and step is not None:
-        change(connection, return_id, step, remark="no answer in time")
+        # A rejected return keeps the seller's reason.
+        remark = "" if row.state == ReturnState.REJECTED else "no answer in time"
+        change(connection, return_id, step, remark=remark)
 
 
 def end_refunded(connection: Connection, return_id: int) -> None:
     """Record that the refund of a return is paid."""
-    row = connection.execute(_by_id(return_id)).one()
+    row = return_of(connection, return_id)
     _move(connection, row, ReturnState.REFUNDED, {})
 
 
 def refuse_refund(connection: Connection, return_id: int, version: int, reason: str) -> None:
-    """Record that the refund was refused; the seller can agree again.
+    """Record that the refund was refused, and restore the state before the agreement.
 
     An empty reason repeats the refund for the order's new version.
     """
     row = _lock_return(connection, return_id)
     if row.version != version or row.state != ReturnState.REFUNDING:
         return
-    before = ReturnState.SENT_BACK if row.parcel_number else ReturnState.APPLIED
+    before = ReturnState(row.state_before_refund)
     _move(connection, row, before if reason else ReturnState.REFUNDING, {"remark": reason})
 
 
@@ -266,12 +261,13 @@ def request_settlement(connection: Connection, shop_order_id: int) -> None:
 
 
 def _lock_return(connection: Connection, return_id: int) -> Row[Any]:
-    """Lock the payment order of a return, and return the return. Raises NotFound, RetryLater."""
-    row = connection.execute(_by_id(return_id)).first()
-    if row is None:
-        raise NotFound(f"there is no return {return_id}")
-    lock(connection, row.order_id)
-    return connection.execute(_by_id(return_id)).one()
+    """Lock the payment order of a return, and return the return. Raises NotFound, RetryLater.
+
+    The lock of the order protects its returns. Locking the return first would deadlock with the
+    Confirm of its refund.
+    """
+    lock(connection, return_of(connection, return_id).order_id)
+    return return_of(connection, return_id)
 
 
 def _move(
@@ -306,7 +302,7 @@ def _settle_if_due(connection: Connection, shop_order_id: int) -> None:
     The order stays due, since a new return can delay the requested settlement again.
     """
     is_due = orders.c.is_settle_due & (orders.c.status == Status.RECEIVED)
-    query = select(orders.c.order_id).where(orders.c.order_id == shop_order_id, is_due)
+    query = select(orders.c.order_id).where(by_order(orders.c.order_id, shop_order_id), is_due)
     if connection.execute(query).first() is not None:
         request_settlement(connection, shop_order_id)
 
@@ -319,11 +315,7 @@ def _set_reverse(
     The version identifies the transaction `order.settle`. One that an open return has refused would
     otherwise be found again after the end of the return.
     """
-    this = orders.c.order_id == shop_order_id
+    this = by_order(orders.c.order_id, shop_order_id)
     connection.execute(update(orders).where(this).values(reverse_status=reverse))
-    payment_order = orders.c.order_id == order_id
+    payment_order = by_order(orders.c.order_id, order_id)
     connection.execute(update(orders).where(payment_order).values(with_version({})))
-
-
-def _by_id(return_id: int) -> Any:
-    return select(order_return).where(order_return.c.return_id == return_id).with_for_update()

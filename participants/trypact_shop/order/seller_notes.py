@@ -11,7 +11,7 @@ from trypact_shop import validation as checks
 from trypact_shop.callers import Caller
 from trypact_shop.errors import Invalid, NotFound
 from trypact_shop.order.marks import Change, logged
-from trypact_shop.order.shards import in_shard
+from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import orders
 from trypact_shop.v1 import order_pb2
 
@@ -31,8 +31,9 @@ def save(connection: Connection, request: order_pb2.SetSellerNotesRequest, calle
         if _SEPARATOR in tag:
             raise Invalid("notes.tags", f"{tag!r} has a comma", "other characters")
     order_id = request.shop_order_id
-    this = and_(orders.c.order_id == order_id, in_shard(orders, order_id), orders.c.level == 2)
-    shop_id = connection.scalar(select(orders.c.seller_shop_id).where(this))
+    this = and_(by_order(orders.c.order_id, order_id), orders.c.level == 2)
+    # Without the lock, the log would repeat a concurrent change of the status and its event.
+    shop_id = connection.scalar(select(orders.c.seller_shop_id).where(this).with_for_update())
     if shop_id is None:
         raise NotFound(f"there is no shop order {order_id}")
     caller.check_shop(shop_id, f"order {order_id}")

@@ -1,7 +1,6 @@
 """OrderService: the shop's gRPC API."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -16,7 +15,6 @@ from trypact_shop import callers
 from trypact_shop.business import Business
 from trypact_shop.database import reading
 from trypact_shop.errors import Conflict, Forbidden, Invalid, NotAnswering, NotFound, ShopError
-from trypact_shop.flows import Refused
 from trypact_shop.inventory.requests import Line
 from trypact_shop.order import businesses, queries, seller_notes, snapshots
 from trypact_shop.order import submit as submission
@@ -27,8 +25,6 @@ from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submiss
 from trypact_shop.order.tables import ClientType
 from trypact_shop.rpc import abort, answering
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
-
-logger = logging.getLogger(__name__)
 
 
 class OrderService(order_pb2_grpc.OrderServiceServicer):
@@ -144,28 +140,6 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         order, refused = await _answer(context, self.changes.redeem(request.code))
         return order_pb2.RedeemCodeResponse(order=order, refusal=refused)
 
-    async def record_outcomes(self) -> None:
-        """Record the outcomes of orders that were in flight when this service stopped.
-
-        This affects only what the order queries show. An order whose outcome is unknown stays
-        pending until its buyer repeats the request.
-        """
-        for order_id in await asyncio.to_thread(self._unsettled):
-            try:
-                refused = await submission.outcome_of(self._client, order_id)
-            except trypact.TrypactError as error:
-                logger.warning("order %d stays pending: %s", order_id, error)
-                continue
-            await self._settle(order_id, refused)
-
-    async def _settle(self, order_id: int, refused: Refused | None) -> None:
-        if refused is not None:
-            await asyncio.to_thread(submission.record_refusal, self._engine, order_id, refused)
-
-    def _unsettled(self) -> list[int]:
-        with self._reading.connect() as connection:
-            return queries.unsettled(connection)
-
     async def _submit(self, request: OrderRequest) -> order_pb2.Order:
         known = await self._find(request)
         if known is None:
@@ -182,7 +156,10 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             raise NotAnswering(
                 f"order {known.order_id}: {error}; repeat the request with its request_id"
             ) from error
-        await self._settle(known.order_id, refused)
+        if refused is not None:
+            await asyncio.to_thread(
+                submission.record_refusal, self._engine, known.order_id, refused
+            )
         return await self._get(known.order_id)
 
     async def _price(self, request: OrderRequest) -> PricedOrder:

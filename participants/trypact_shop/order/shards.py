@@ -3,14 +3,27 @@
 The last three digits of an order's number are those of its buyer. They are the same for all orders
 of a purchase and for all purchases of a buyer, so `number % 1000 % shards` keeps these together.
 
-The shards are partitions of one table, so statements do not name them. A statement that contains
-`in_shard` reads one partition only. SQLite has no partitions and keeps one table.
+The shards are partitions of one table, so statements do not name them. A statement reads all
+partitions of a table unless it has a condition of this module for that table. SQLite has no
+partitions and keeps one table.
 """
 
 import os
+from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import Column, ColumnElement, Connection, SmallInteger, Table, event, text
+from sqlalchemy import (
+    Column,
+    ColumnElement,
+    Connection,
+    FromClause,
+    SmallInteger,
+    Table,
+    and_,
+    bindparam,
+    event,
+    text,
+)
 
 from trypact_shop import validation as checks
 from trypact_shop.errors import Invalid
@@ -22,25 +35,40 @@ _BUYERS = 1_000
 
 
 def shard_column() -> Column[int]:
-    """Return the column with the buyer's digits; each insert sets it from the order's number."""
-    return Column(
-        "buyer_digits",
-        SmallInteger,
-        primary_key=True,
-        autoincrement=False,
-        default=lambda context: context.get_current_parameters()["order_id"] % _BUYERS,
-    )
+    """Return the column with the buyer's digits; see `with_shard`."""
+    return Column("buyer_digits", SmallInteger, primary_key=True, autoincrement=False)
 
 
-def in_shard(table: Table, order_id: Any) -> ColumnElement[bool]:
-    """Return the condition for the shard of an order; `order_id` is a number or a parameter."""
-    is_in_shard: ColumnElement[bool] = table.c.buyer_digits == order_id % _BUYERS
+def with_shard(row: dict[str, Any]) -> dict[str, Any]:
+    """Return a new row of a sharded table with the buyer's digits of its order."""
+    return row | {"buyer_digits": row["order_id"] % _BUYERS}
+
+
+def in_shard(table: FromClause, number: Any) -> ColumnElement[bool]:
+    """Return the condition for the shard of an order or a buyer, given as a number or parameter."""
+    is_in_shard: ColumnElement[bool] = table.c.buyer_digits == number % _BUYERS
     return is_in_shard
 
 
-def digits_of(order_ids: list[int]) -> list[int]:
-    """Return the different digits of orders, for a condition with several shards."""
-    return sorted({order_id % _BUYERS for order_id in order_ids})
+def by_order(column: ColumnElement[Any], order_id: Any) -> ColumnElement[bool]:
+    """Return the condition `column == order_id`, limited to the shard of that order."""
+    return and_(column == order_id, in_shard(column.table, order_id))
+
+
+def in_shards(table: Table) -> ColumnElement[bool]:
+    """Return the condition for the shard of one buyer's orders; see `batch_parameters`.
+
+    Orders of several buyers are searched in all shards. With a list of digits, the database would
+    search the index for each pair of an order and digits.
+    """
+    digits = bindparam("digits", type_=SmallInteger)
+    return digits.is_(None) | (table.c.buyer_digits == digits)
+
+
+def batch_parameters(order_ids: Sequence[int]) -> dict[str, Any]:
+    """Return the parameter `order_ids`, and the parameter of `in_shards`."""
+    digits = {order_id % _BUYERS for order_id in order_ids}
+    return {"order_ids": list(order_ids), "digits": digits.pop() if len(digits) == 1 else None}
 
 
 def shard_count() -> int:

@@ -9,20 +9,18 @@ import zlib
 from collections.abc import Iterable
 from typing import Any
 
-from sqlalchemy import Connection, insert, select
+from sqlalchemy import Connection, select
 
-from trypact_shop.batch_handlers import execute_all
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import time_s
 from trypact_shop.errors import PreconditionFailed
 from trypact_shop.order.tables import order_snapshot
 from trypact_shop.v1 import order_pb2
 
-_INSERT = insert(order_snapshot)
-
 
 def write(connection: Connection, orders: Iterable[order_pb2.Order]) -> None:
     """Write a snapshot of the current version of each payment order."""
-    execute_all(connection, _INSERT, map(_row, orders))
+    insert_all(connection, order_snapshot, map(_row, orders))
 
 
 def read(connection: Connection, order_id: int) -> list[order_pb2.OrderSnapshot]:

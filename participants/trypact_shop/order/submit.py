@@ -18,10 +18,10 @@ from trypact import Branch, message, notice, payload, tcc
 from trypact_shop import validation as checks
 from trypact_shop.amounts import yuan
 from trypact_shop.balance.requests import FreezeRequest
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.business import GOODS, STOCK, Business, Delivery, GoodsRequest, Sale
 from trypact_shop.checkout.requests import ClearCartRequest
 from trypact_shop.coupon.requests import UseRequest, UseResult
-from trypact_shop.database import insert_new
 from trypact_shop.dispatch.requests import DispatchRequest
 from trypact_shop.errors import Conflict, Invalid, PreconditionFailed
 from trypact_shop.flows import Refused, labels, refusal
@@ -46,7 +46,7 @@ TRANSACTION = "order.submit"
 # The topic of unpaid orders with reserved goods. Its subscriber locks them in the warehouse.
 CREATED = "order.created"
 # The timeout of the transaction in seconds.
-TIMEOUT = 10.0
+TIMEOUT_S = 10.0
 REQUEST_ID_CHARACTERS_MAX = 64
 # The time in seconds after which an unpaid order is cancelled.
 PAY_WITHIN_S = 1_800.0
@@ -262,7 +262,7 @@ def record_many(
     ]
     requests = [request for request, _ in orders]
     with engine.begin() as connection:
-        connection.execute(insert_new(engine, order_submission), rows)
+        insert_all(connection, order_submission, rows, skip_existing=True)
         found = _read(connection, requests)
     return [_submission(found[request.request_id], request) for request in requests]
 
@@ -316,8 +316,12 @@ async def execute(client: trypact.Client, submission: Submission) -> Refused | N
     except trypact.BranchRefused as refused:
         await client.wait(refused.xid)
         return Refused(refused.action.partition(".")[0], refused.reason)
-    except (trypact.errors.XidInUse, trypact.errors.AlreadyConfirmed):
-        # Another process has begun it and may have crashed: wait for its outcome or its deadline.
+    except (
+        trypact.errors.XidInUse,
+        trypact.errors.AlreadyConfirmed,
+        trypact.errors.AlreadyCancelled,
+    ):
+        # Another process has begun or cancelled it: wait for its outcome or its deadline.
         return await outcome_of(client, submission.order_id)
     return None
 
@@ -332,12 +336,28 @@ async def outcome_of(client: trypact.Client, order_id: int) -> Refused | None:
     return refusal(outcome) if outcome.cancelled else None
 
 
+async def end_pending(client: trypact.Client, engine: Engine, order_id: int) -> None:
+    """Cancel an order's transaction unless it was started, and record the outcome.
+
+    The coordinator accepts either this cancellation or a concurrent `execute`. Raises the errors of
+    `execute`.
+    """
+    await client.decision(xid_of(order_id), cancel_if_unknown=True)
+    await record_outcome(client, engine, order_id)
+
+
+async def record_outcome(client: trypact.Client, engine: Engine, order_id: int) -> None:
+    """Wait for an order's transaction, and record a refusal. Raises the errors of `outcome_of`."""
+    if (refused := await outcome_of(client, order_id)) is not None:
+        await asyncio.to_thread(record_refusal, engine, order_id, refused)
+
+
 async def _in_one_shot(client: trypact.Client, submission: Submission) -> None:
     await client.execute(
         TRANSACTION,
         branches(submission),
         xid=xid_of(submission.order_id),
-        timeout=TIMEOUT,
+        timeout=TIMEOUT_S,
         labels=labels(submission.order_id, submission.request.buyer_user_id),
     )
 
@@ -382,7 +402,7 @@ async def _interactively(client: trypact.Client, submission: Submission) -> None
     async with client.transaction(
         TRANSACTION,
         xid=xid_of(submission.order_id),
-        timeout=TIMEOUT,
+        timeout=TIMEOUT_S,
         labels=labels(submission.order_id, submission.request.buyer_user_id),
     ) as tx:
         values = {}

@@ -13,7 +13,6 @@ from sqlalchemy import (
     Column,
     DateTime,
     Integer,
-    LargeBinary,
     MetaData,
     SmallInteger,
     String,
@@ -24,7 +23,7 @@ from sqlalchemy import (
 )
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.database import COUNTED, LONG_TEXT
+from trypact_shop.database import COUNTED, LONG_BYTES, LONG_TEXT
 from trypact_shop.order.shards import divide, shard_column
 
 metadata = MetaData()
@@ -185,7 +184,7 @@ orders = Table(
     Column("pay_time", DateTime(timezone=True)),
     Column("confirm_time", DateTime(timezone=True)),
     Column("cancel_time", DateTime(timezone=True)),
-    Column("cancel_reason", String(1024), nullable=False, server_default=""),
+    Column("cancel_reason", String(255), nullable=False, server_default=""),
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
     Column("update_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
     Column("version", Integer, nullable=False, server_default="0"),
@@ -279,6 +278,8 @@ order_return = Table(
     # Whether the buyer gets the money and keeps the goods.
     Column("keeps_goods", Boolean, nullable=False),
     Column("state", SmallInteger, nullable=False),
+    # A refused refund restores this state.
+    Column("state_before_refund", SmallInteger, nullable=False, server_default="0"),
     Column("express_company", String(255), nullable=False, server_default=""),
     Column("parcel_number", String(255), nullable=False, server_default=""),
     # The last answer of the seller, the platform or the payment gateway.
@@ -313,7 +314,7 @@ order_snapshot = Table(
     Column("order_id", BigInteger, primary_key=True, autoincrement=False),
     # The version of the order: 0 when it was placed.
     Column("version", Integer, primary_key=True, autoincrement=False),
-    Column("detail", LargeBinary, nullable=False),
+    Column("detail", LONG_BYTES, nullable=False),
     Column("md5", String(32), nullable=False),
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
@@ -327,8 +328,9 @@ order_operate_log = Table(
     Column("operate_type", String(128), nullable=False),
     # The global transaction.
     Column("xid", String(128), nullable=False),
-    Column("before", String(2048), nullable=False),
-    Column("after", String(2048), nullable=False),
+    # The states of the order (JSON).
+    Column("before", Text, nullable=False),
+    Column("after", Text, nullable=False),
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
 
@@ -355,6 +357,8 @@ order_submission = Table(
     # The reason of a refusal.
     Column("refused_by", String(128), nullable=False, server_default=""),
     Column("refused_reason", String(1024), nullable=False, server_default=""),
+    # Replaces `orders.visible` after the deletion of a refused order, which can lack a row there.
+    Column("refused_visible", SmallInteger),
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
 

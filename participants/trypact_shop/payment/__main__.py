@@ -28,7 +28,7 @@ from trypact_shop.endpoints import (
 )
 from trypact_shop.http_server import address_of, bind, serve_http
 from trypact_shop.payment import actions, tables
-from trypact_shop.payment.accounts import open_gateways, return_url
+from trypact_shop.payment.accounts import open_gateways, payment_links, return_url
 from trypact_shop.payment.cashier import Cashier, now_s
 from trypact_shop.payment.gateways import Gateways
 from trypact_shop.payment.jobs import (
@@ -37,6 +37,7 @@ from trypact_shop.payment.jobs import (
     compare_bills,
     find_lost_callbacks,
 )
+from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.queries import PaymentService
 from trypact_shop.payment.web import application
 from trypact_shop.service import Service, run
@@ -59,10 +60,13 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
             trypact.Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S) as client,
             channel_to("order") as orders,
             httpx.AsyncClient() as http,
-            run_service(engine, client, orders, open_gateways(address_of(http_socket), http)) as (
-                add_services,
-                web,
-            ),
+            run_service(
+                engine,
+                client,
+                orders,
+                open_gateways(address_of(http_socket), http),
+                payment_links(),
+            ) as (add_services, web),
             serve_http(web, http_socket),
         ):
             yield add_services
@@ -70,7 +74,11 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
 
 @asynccontextmanager
 async def run_service(
-    engine: Engine, client: trypact.Client, orders: grpc.aio.Channel, gateways: Gateways
+    engine: Engine,
+    client: trypact.Client,
+    orders: grpc.aio.Channel,
+    gateways: Gateways,
+    links: PaymentLinks,
 ) -> AsyncIterator[tuple[AddServices, Starlette]]:
     """Run the background jobs; provide the gRPC service and the HTTP application."""
     interval_s = seconds_of(QUERY_INTERVAL_VARIABLE, QUERY_INTERVAL_S)
@@ -85,9 +93,9 @@ async def run_service(
             asyncio.create_task(find_lost_callbacks(engine, gateways, interval_s, now_s)),
             asyncio.create_task(compare_bills(engine, gateways, now_s)),
         ]
-        servicer = PaymentService(engine, cashier, gateways)
+        servicer = PaymentService(engine, cashier, gateways, links)
         add = payment_pb2_grpc.add_PaymentServiceServicer_to_server
-        web = application(engine, cashier, gateways, return_url())
+        web = application(engine, cashier, gateways, links, return_url())
         yield lambda server: add(servicer, server), web
         for job in jobs:
             job.cancel()

@@ -31,6 +31,7 @@ from trypact_shop.endpoints import (
 from trypact_shop.gateway import keys
 from trypact_shop.payment.cashier import now_s
 from trypact_shop.payment.gateways import Gateways, alipay, wechat
+from trypact_shop.payment.links import PaymentLinks
 
 # The merchant at the sandbox.
 _MERCHANT = "trypact-shop"
@@ -39,6 +40,11 @@ _MERCHANT = "trypact-shop"
 def return_url() -> str:
     """Return the address at which buyers continue after a payment."""
     return f"http://{_variable(STOREFRONT_VARIABLE, STOREFRONT)}/paid"
+
+
+def payment_links() -> PaymentLinks:
+    """Return the links that are signed with the merchant's secret. Raises Invalid."""
+    return PaymentLinks(keys.load_secret(Path(_variable(KEYS_VARIABLE, KEYS))))
 
 
 def open_gateways(http_endpoint: str, http: httpx.AsyncClient) -> Gateways:

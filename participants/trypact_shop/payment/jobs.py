@@ -12,6 +12,7 @@ from trypact import payload
 from trypact.errors import NotPending, ParticipantError
 from trypact.outbox import Delivered, PublishResult, Sent, Unknown
 from trypact.participant.completion import AsyncPendingCompleter
+from trypact.protocol.text import shorten
 
 from trypact_shop import flows
 from trypact_shop.business import Sale
@@ -111,13 +112,16 @@ class GatewayPublisher(TopicPublisher):
         """Pay a refund."""
         refund_id = request["refund_id"]
         row = await in_thread(self._engine, _refund_of, refund_id)
+        if row.refusal:
+            # The gateway could pay a repeated request, although its transaction is cancelled.
+            return await self._complete(request, _refusing(row.refusal))
         gateway, number = self._gateways[row.gateway], str(refund_id)
         try:
             await gateway.refund(row.out_trade_no, number, row.amount_cents, row.paid_cents)
         except RefundRefused as error:
-            reason = f"refund_refused: {error}"
+            reason = shorten(f"refund_refused: {error}")
             status = Status(request["refused_status"])
-            await in_thread(self._engine, payments.refuse_refund, row.pay_id, reason, status)
+            await in_thread(self._engine, payments.refuse_refund, refund_id, reason, status)
             return await self._complete(request, _refusing(reason))
         return await self._complete(
             request, lambda connection: payments.record_refund(connection, refund_id)

@@ -12,12 +12,10 @@ from trypact import Refuse, RetryLater, payload
 from trypact.outbox import Message
 
 from trypact_shop.business import Sale
-from trypact_shop.database import insert_numbered
+from trypact_shop.database import BUSY_RETRY_S, insert_numbered
+from trypact_shop.errors import PreconditionFailed
 from trypact_shop.payment.gateways import EXPIRES_AFTER_S, Receipt
 from trypact_shop.payment.tables import Status, outbox, pay_flow, pay_order, refund
-
-# Delay in seconds before a call is retried that another transaction excludes.
-BUSY_RETRY_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,13 +31,17 @@ class Bill:
 def open_payment(connection: Connection, bill: Bill, gateway: str, now: int) -> Row[Any]:
     """Return the open payment of a bill at a gateway; create it if there is none.
 
-    `now` is in seconds since 1970.
+    `now` is in seconds since 1970. Raises PreconditionFailed if a payment has arrived, because
+    the order still counts as unpaid until `order.pay` is confirmed.
     """
     goods = bill.sale.goods
     rows = lock_of_order(connection, goods.order_id)
+    if any(row.status in (Status.RECEIVED, Status.ACCEPTED) for row in rows):
+        raise PreconditionFailed(f"a payment of order {goods.order_id} has arrived already")
     for row in rows:
         is_open = row.status == Status.OPEN and row.expire_time > now
-        if is_open and (row.gateway, row.amount_cents) == (gateway, bill.amount_cents):
+        has_price = (row.amount_cents, row.cost_cents) == (bill.amount_cents, bill.cost_cents)
+        if is_open and has_price and row.gateway == gateway:
             return row
     pay_id = insert_numbered(
         connection,
@@ -136,9 +138,16 @@ def record_refund(connection: Connection, refund_id: int) -> None:
     _change(connection, row.pay_id, status=status)
 
 
-def refuse_refund(connection: Connection, pay_id: int, reason: str, status: Status) -> None:
-    """Record that the gateway has refused the refund, and the payment's status after that."""
-    _change(connection, pay_id, status=status, reason=reason)
+def refuse_refund(connection: Connection, refund_id: int, reason: str, status: Status) -> None:
+    """Record that the gateway has refused a refund, and the payment's status after that.
+
+    A refund that is paid or refused already stays so.
+    """
+    this = refund.c.refund_id == refund_id
+    row = connection.execute(select(refund).where(this).with_for_update()).one()
+    if not row.refusal and row.refund_time is None:
+        connection.execute(update(refund).where(this).values(refusal=reason))
+        _change(connection, row.pay_id, status=status, reason=reason)
 
 
 def close(connection: Connection, pay_id: int) -> None:

@@ -11,6 +11,7 @@ from trypact_shop.database import reading, time_s
 from trypact_shop.errors import ShopError
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import Gateways
+from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Party, Status, ledger, pay_flow, pay_order
 from trypact_shop.rpc import abort, answering
@@ -31,11 +32,14 @@ _STATUSES = {
 class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     """Serves proto/trypact_shop/v1/payment.proto."""
 
-    def __init__(self, engine: Engine, cashier: Cashier, gateways: Gateways) -> None:
+    def __init__(
+        self, engine: Engine, cashier: Cashier, gateways: Gateways, links: PaymentLinks
+    ) -> None:
         self._engine = engine
         self._reading = reading(engine)
         self._cashier = cashier
         self._gateways = gateways
+        self._links = links
 
     async def OpenPayment(  # noqa: N802 (the wire's name)
         self, request: payment_pb2.OpenPaymentRequest, context: Any
@@ -46,6 +50,14 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         except (ShopError, SQLAlchemyError) as error:
             await abort(context, error)
         return payment_pb2.OpenPaymentResponse(payment=_payment(row), url=page.address)
+
+    @answering
+    def GetPaymentLink(  # noqa: N802
+        self, request: payment_pb2.GetPaymentLinkRequest
+    ) -> payment_pb2.GetPaymentLinkResponse:
+        """Return the link to the payment page of an order."""
+        checks.identity("order_id", request.order_id)
+        return payment_pb2.GetPaymentLinkResponse(path=self._links.path(request.order_id))
 
     @answering
     def ListPayments(  # noqa: N802

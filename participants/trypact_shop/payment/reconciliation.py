@@ -1,11 +1,13 @@
 """Compares the recorded movements of money with the gateways' bills."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from sqlalchemy import Connection, Engine, select
 
 from trypact_shop.database import in_thread
+from trypact_shop.errors import NotAnswering
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import BillRow, Gateway, Gateways, Receipt
 from trypact_shop.payment.tables import pay_flow, pay_order
@@ -57,6 +59,9 @@ async def _reconcile(engine: Engine, name: str, gateway: Gateway) -> list[Differ
         is_payment, repaired = not difference.out_request_no, False
         if is_payment and difference.recorded_cents is None and paid_cents is not None:
             receipt = Receipt(name, number, numbers[number], paid_cents)
+            # The query only adds the discount of a third party, which the bill lacks.
+            with suppress(NotAnswering):
+                receipt = await gateway.query(number) or receipt
             repaired = await in_thread(engine, payments.receive, receipt)
         found.append(replace(difference, repaired=repaired))
     return found

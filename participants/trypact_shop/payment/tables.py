@@ -125,6 +125,8 @@ refund = Table(
     Column("pay_id", ForeignKey("pay_order.pay_id"), nullable=False, index=True),
     Column("amount_cents", BigInteger, nullable=False),
     Column("reason", String(1024), nullable=False),
+    # Why the gateway has refused it; empty otherwise. A refusal is final.
+    Column("refusal", String(1024), nullable=False, server_default=""),
     Column("refund_time", DateTime(timezone=True)),
     _created(),
     CheckConstraint("amount_cents > 0", name="refund_amount"),

@@ -8,9 +8,11 @@ from urllib.parse import urlencode
 
 from sqlalchemy import Engine, insert
 from starlette.applications import Starlette
+from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from starlette.routing import Route
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
 from starlette.templating import Jinja2Templates
 
 from trypact_shop.amounts import yuan
@@ -19,17 +21,21 @@ from trypact_shop.http_server import show_error
 from trypact_shop.payment import payments
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import Gateways, choose
+from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.tables import pay_log
+from trypact_shop.security_headers import SecurityHeaders
 
 logger = logging.getLogger(__name__)
 
 _TEMPLATES = Jinja2Templates(Path(__file__).with_name("templates"))
+# The QR code is a data URL. A gateway redirects the form to hosts that the settings do not name.
+_POLICY = {"img-src": "data:", "form-action": "https: http:"}
 # The size limit of a logged callback, in characters.
 _CONTENT_MAX = 10_000
 
 
 def application(
-    engine: Engine, cashier: Cashier, gateways: Gateways, return_url: str = ""
+    engine: Engine, cashier: Cashier, gateways: Gateways, links: PaymentLinks, return_url: str = ""
 ) -> Starlette:
     """Return the HTTP application. Buyers continue at `return_url` after a payment by QR code."""
 
@@ -38,6 +44,7 @@ def application(
         text = request.query_params.get("orderSn", "")
         if not (text.isascii() and text.isdigit() and len(text) < 20):
             raise Invalid("orderSn", repr(text), "the number of an order")
+        links.verify(int(text), request.query_params.get("token", ""))
         try:
             row, page = await cashier.open(int(text), request.query_params.get("gateway", ""))
         except PreconditionFailed:
@@ -70,7 +77,9 @@ def application(
             Route("/payOrder", pay_order),
             Route("/payed/notify", notify, methods=["POST"]),
             Route("/payed/notify/{gateway}", notify, methods=["POST"]),
+            Mount("/static", StaticFiles(directory=Path(__file__).with_name("static"))),
         ],
+        middleware=[Middleware(SecurityHeaders, _POLICY)],
         exception_handlers={ShopError: show_error},
     )
 

@@ -40,21 +40,36 @@ from trypact_shop.storefront.services import Services
     is_flag=True,
     help="Browsers use HTTPS, through a proxy: send the session cookie only by HTTPS.",
 )
-def main(listen: str, payment_url: str, console_url: str, https: bool) -> None:
+@click.option(
+    "--sample-accounts",
+    is_flag=True,
+    help="Show the sample accounts and their password to all visitors. Only for local trials.",
+)
+def main(
+    listen: str, payment_url: str, console_url: str, https: bool, sample_accounts: bool
+) -> None:
     """Serve the shop's web pages."""
     logging.basicConfig(
         stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
     )
     try:
-        asyncio.run(_serve(listen, payment_url, console_url, https))
+        asyncio.run(_serve(listen, payment_url, console_url, https, sample_accounts))
     except Invalid as error:
         raise click.UsageError(str(error)) from None
 
 
-async def _serve(listen: str, payment_url: str, console_url: str, https: bool) -> None:
+async def _serve(
+    listen: str, payment_url: str, console_url: str, https: bool, sample_accounts: bool
+) -> None:
     with bind(listen) as http_socket:
         async with Services() as services:
-            app = storefront(services, payment_url, console_url=console_url, https=https)
+            app = storefront(
+                services,
+                payment_url,
+                console_url=console_url,
+                https=https,
+                sample_accounts=sample_accounts,
+            )
             await serve_until_signal(app, http_socket)
 
 

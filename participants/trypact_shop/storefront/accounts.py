@@ -3,10 +3,21 @@
 from starlette.responses import Response
 from starlette.routing import Route
 
+from trypact_shop import seed
 from trypact_shop.storefront.filters import status
 from trypact_shop.storefront.limits import SignInLimit
 from trypact_shop.storefront.services import Rejected
 from trypact_shop.storefront.site import Access, Site, Visit, local_path, number
+
+# The accounts of the sample data: buyers by their id, sellers by their shop.
+SAMPLES = {
+    "buyers": {buyer.user_id: buyer.name for buyer in seed.buyers(seed.ACCOUNTS)},
+    "sellers": {shop.shop_id: shop.seller for shop in seed.SHOPS},
+    "platform": seed.PLATFORM,
+    "password": seed.PASSWORD,
+}
+# The first page of each role that has an office.
+_OFFICES = {"seller": "/office/ship", "platform": "/platform/appeals"}
 
 
 class Accounts:
@@ -44,7 +55,8 @@ class Accounts:
         session["user"] = (user.user_id, name, role, list(user.shop_ids))
         if sku_id:
             await services.change_cart_item(user.user_id, sku_id, add=1)
-        return visit.redirect(local_path(visit.text("next")))
+        path = local_path(visit.text("next"))
+        return visit.redirect(_OFFICES.get(role, path) if path == "/" else path)
 
     async def _sign_out(self, visit: Visit) -> Response:
         visit.request.session.clear()

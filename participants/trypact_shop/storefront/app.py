@@ -12,19 +12,24 @@ from starlette.responses import Response
 from starlette.routing import Mount
 from starlette.staticfiles import StaticFiles
 
-from trypact_shop.storefront.accounts import Accounts
+from trypact_shop.security_headers import SecurityHeaders
+from trypact_shop.storefront.accounts import SAMPLES, Accounts
 from trypact_shop.storefront.addresses import Addresses
 from trypact_shop.storefront.office import Office
 from trypact_shop.storefront.orders import Orders
 from trypact_shop.storefront.platform import Platform
-from trypact_shop.storefront.security import SecurityHeaders
 from trypact_shop.storefront.services import Services
 from trypact_shop.storefront.shopping import Shopping
 from trypact_shop.storefront.site import FOLDER, Site
 
 
 def storefront(
-    services: Services, payment_url: str, *, console_url: str = "", https: bool = False
+    services: Services,
+    payment_url: str,
+    *,
+    console_url: str = "",
+    https: bool = False,
+    sample_accounts: bool = False,
 ) -> Starlette:
     """Return the web application.
 
@@ -35,8 +40,9 @@ def storefront(
         payment_url: the public URL of the payment participant.
         console_url: the URL of the coordinator's console, for links to transactions.
         https: whether browsers reach the pages by HTTPS; the session cookie is Secure then.
+        sample_accounts: whether pages have sign-in forms with the password of the sample accounts.
     """
-    site = Site(services, console_url=console_url)
+    site = Site(services, console_url=console_url, samples=SAMPLES if sample_accounts else None)
 
     async def show_http_error(request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)  # noqa: S101 (the handler's type)

@@ -12,6 +12,32 @@ from trypact_shop.amounts import yuan
 _PICTURES = {path.stem for path in (Path(__file__).parent / "static/goods").iterdir()}
 _SKU = re.compile(r"\bsku (\d+)")
 _FIELD = re.compile(r"^[a-z_.]+(?=: )")
+# The labels of the fields that have another name in the services.
+_LABELS = {"express_company": "carrier", "mobile": "phone number"}
+# Messages of the services, and their wording on the pages.
+_WORDINGS: dict[str, Callable[[re.Match[str]], str]] = {
+    r"(\w+): 0 characters; .*": lambda found: (
+        f"Enter the {_LABELS.get(found[1], found[1]).replace('_', ' ')}"
+    ),
+    r"extra: (.*) is missing; .*": lambda found: f"Enter the {found[1].lower()}",
+    r"lines: (.*); allowed: one order for each": lambda found: f"{found[1]}. Deselect one of them",
+    r"[^:]+: (.* is out of range); allowed: (.*)": lambda found: f"{found[1]}. Enter {found[2]}",
+    r"(?:\w+: )?(order|return) \d+ is ([A-Z_]+)(?:[;,] .*)?": lambda found: (
+        f"This step is not possible, because the {found[1]} has the status"
+        f" “{found[2].lower().replace('_', ' ')}”"
+    ),
+    r"refund_refused: (.*)": lambda found: (
+        f"The payment gateway refused the refund (code {found[1]}). No money was refunded"
+    ),
+}
+
+
+def plain(message: str) -> str:
+    """Reword a known message of a service for users; return other texts unchanged."""
+    for pattern, wording in _WORDINGS.items():
+        if found := re.fullmatch(pattern, message):
+            return wording(found)
+    return message
 
 
 def sentence(text: str) -> str:
@@ -39,7 +65,7 @@ def reason_text(refusal: Any, goods: Mapping[int, Any] = MappingProxyType({})) -
         sku_id = int(sku[1])
         return str(goods[sku_id].name) if sku_id in goods else sku[0]
 
-    return _SKU.sub(name, refusal.reason.removeprefix(f"{refusal.code}: "))
+    return _SKU.sub(name, plain(refusal.reason).removeprefix(f"{refusal.code}: "))
 
 
 def delivery(order: Any) -> str:
@@ -61,6 +87,7 @@ FILTERS: dict[str, Callable[..., str]] = {
     "delivery": delivery,
     "money": money,
     "picture": picture,
+    "plain": plain,
     "reason": reason_text,
     "sentence": sentence,
     "status": status,

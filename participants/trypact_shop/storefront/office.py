@@ -5,10 +5,11 @@ from starlette.routing import Route
 
 from trypact_shop.amounts import cents
 from trypact_shop.errors import Invalid
+from trypact_shop.storefront import work
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import Rejected
 from trypact_shop.storefront.site import Access, Site, Visit, number
-from trypact_shop.v1 import order_pb2, return_pb2
+from trypact_shop.v1 import order_pb2
 
 
 class Office:
@@ -17,8 +18,7 @@ class Office:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._services = site.services
-        unanswered = [return_pb2.RETURN_STATE_APPLIED, return_pb2.RETURN_STATE_SENT_BACK]
-        self._returns = Returns(site, "/office/returns", Access.SELLERS, unanswered)
+        self._returns = Returns(site, "/office/returns", Access.SELLERS)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -36,20 +36,15 @@ class Office:
 
     async def _show_ship(self, visit: Visit) -> Response:
         """List the paid orders of the shops, oldest first: to ship, or to accept."""
-        orders = await self._services.orders(status=order_pb2.ORDER_STATUS_PAID, oldest_first=True)
-        jobs = [
-            (order, shop)
-            for order in orders
-            for shop in order.shops
-            if shop.status == order_pb2.ORDER_STATUS_PAID
-        ]
+        jobs = await work.to_ship(self._services)
         return await self._site.render(visit, "office_ship.html", jobs=jobs)
 
     async def _ship(self, visit: Visit) -> Response:
         shop_order_id, parcel = visit.number("shop_order_id"), visit.text("parcel_number")
-        await self._services.ship(shop_order_id, visit.text("express_company"), parcel)
+        order = await self._services.ship(shop_order_id, visit.text("express_company"), parcel)
+        visit.link_to_buyer(order)
         done = f"shipped, parcel {parcel}" if parcel else "accepted"
-        return visit.redirect("/office/ship", f"Order {shop_order_id} is {done}.")
+        return visit.redirect("/office/ship", f"Shop order {shop_order_id} is {done}.")
 
     async def _show_orders(self, visit: Visit) -> Response:
         """List the newest orders of the shops, or the one with a number."""
@@ -80,6 +75,7 @@ class Office:
         """Redeem the code of a voucher or a booking, and show its goods."""
         code = visit.text("code").upper()
         order = await self._services.redeem(code)
+        visit.link_to_buyer(order)
         goods = ", ".join(
             f"{item.title} × {left}"
             for shop in order.shops
@@ -105,7 +101,7 @@ class Office:
             version=visit.number("version"),
         )
         await self._services.reprice(request)
-        notice = f"Order {request.shop_order_id} has a new price."
+        notice = f"Shop order {request.shop_order_id} has a new price."
         return visit.redirect("/office/prices", notice)
 
     async def _show_ratings(self, visit: Visit) -> Response:
@@ -124,7 +120,7 @@ class Office:
 
     async def _add_stock(self, visit: Visit) -> Response:
         """Add pieces to a warehouse, and change the price of the goods."""
-        sku_id, pieces = visit.number("sku_id"), visit.number("pieces")
+        sku_id, pieces = visit.number("sku_id"), visit.count("pieces")
         warehouse_id, price_cents = visit.number("warehouse_id"), _cents(visit, "price")
         await self._services.add_stock(sku_id, warehouse_id, pieces, price_cents)
         notice = f"{pieces} pieces of sku {sku_id} are added to warehouse {warehouse_id}."

@@ -1,14 +1,16 @@
 """The pages of a buyer's orders."""
 
 import asyncio
+from collections.abc import Sequence
 
 from starlette.responses import Response
 from starlette.routing import Route
 
+from trypact_shop.storefront.next_steps import next_steps
 from trypact_shop.storefront.returns import show_snapshots
 from trypact_shop.storefront.services import Rejected
 from trypact_shop.storefront.site import Access, Site, Visit, number
-from trypact_shop.v1 import order_pb2, return_pb2
+from trypact_shop.v1 import order_pb2, payment_pb2, return_pb2
 
 _RETURN_REASONS = {
     "damaged": return_pb2.RETURN_REASON_DAMAGED,
@@ -69,11 +71,14 @@ class Orders:
                 return visit.redirect(f"/orders/{order.order_id}")
             visit.problem = f"There is no order {query['number']}"
         deleted = "deleted" in query
-        orders, goods = await asyncio.gather(
-            self._services.orders(visit.user.user_id, deleted=deleted), self._services.goods()
+        orders, goods, returns = await asyncio.gather(
+            self._services.orders(visit.user.user_id, deleted=deleted),
+            self._services.goods(),
+            self._services.returns(user_id=visit.user.user_id),
         )
+        steps = {order.order_id: next_steps(order, returns) for order in orders}
         return await self._site.render(
-            visit, "orders.html", orders=orders, goods=goods, deleted=deleted
+            visit, "orders.html", orders=orders, goods=goods, deleted=deleted, next_steps=steps
         )
 
     async def _show(self, visit: Visit) -> Response:
@@ -81,13 +86,15 @@ class Orders:
         if order is None:
             details = f"There is no order {visit.request.path_params['order_id']}."
             return await self._site.show_error(visit.request, 404, details)
-        events, payments, movements, returns, goods = await asyncio.gather(
+        events, payments, movements, returns, goods, link = await asyncio.gather(
             self._services.events(order.order_id),
             self._services.payments(order.order_id),
             self._services.movements(order.order_id),
             self._services.returns(order.order_id),
             self._services.goods(),
+            self._services.payment_link(order.order_id),
         )
+        _show_payment_as_pending(order, payments)
         return await self._site.render(
             visit,
             "order.html",
@@ -96,8 +103,9 @@ class Orders:
             payments=payments,
             movements=movements,
             returns=returns,
+            next_steps=next_steps(order, returns),
             goods=goods,
-            pay_url=f"{self._payment_url}/payOrder?orderSn={order.order_id}",
+            pay_url=self._payment_url + link,
         )
 
     async def _show_snapshots(self, visit: Visit) -> Response:
@@ -144,7 +152,7 @@ class Orders:
         item_id = visit.number("rated")
         if item_id not in {item.order_id for shop in order.shops for item in shop.items}:
             raise Rejected("The form is not valid. Load the page again.")
-        await self._services.rate(item_id, visit.number("stars"), visit.text("text"))
+        await self._services.rate(item_id, visit.count("stars"), visit.text("text"))
 
     async def _apply_for_return(self, visit: Visit, order: order_pb2.Order) -> None:
         reason = visit.text("reason")
@@ -182,6 +190,18 @@ class Orders:
         trade = visit.request.query_params.get("out_trade_no", "")
         order_id = number(trade.partition("_")[0])
         return visit.redirect(f"/orders/{order_id}" if order_id > 0 else "/orders")
+
+
+def _show_payment_as_pending(
+    order: order_pb2.Order, payments: Sequence[payment_pb2.Payment]
+) -> None:
+    """Give an unpaid order the status PENDING if its payment has arrived."""
+    arrived = (payment_pb2.PAYMENT_STATUS_RECEIVED, payment_pb2.PAYMENT_STATUS_ACCEPTED)
+    is_unpaid = order.status == order_pb2.ORDER_STATUS_CREATED
+    if is_unpaid and any(payment.status in arrived for payment in payments):
+        order.status = order_pb2.ORDER_STATUS_PENDING
+        for shop in order.shops:
+            shop.status = order.status
 
 
 def _shop_order_id(visit: Visit, order: order_pb2.Order) -> int:

@@ -7,7 +7,6 @@ from starlette.routing import Route
 
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.site import Access, Site, Visit
-from trypact_shop.v1 import return_pb2
 
 
 class Platform:
@@ -16,8 +15,7 @@ class Platform:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._services = site.services
-        appealed = [return_pb2.RETURN_STATE_APPEALED]
-        self._appeals = Returns(site, "/platform/appeals", Access.PLATFORM, appealed)
+        self._appeals = Returns(site, "/platform/appeals", Access.PLATFORM)
 
     def routes(self) -> list[Route]:
         """Return the routes."""

@@ -1,13 +1,14 @@
 """The pages with returns which need an answer, and with their orders."""
 
 import asyncio
-from collections.abc import Collection
 
 from starlette.responses import Response
 from starlette.routing import Route
 
+from trypact_shop.prices import RefundableLine
+from trypact_shop.storefront import work
 from trypact_shop.storefront.site import Access, Site, Visit
-from trypact_shop.v1 import return_pb2
+from trypact_shop.v1 import order_pb2, return_pb2
 
 
 async def show_snapshots(site: Site, visit: Visit, back: str) -> Response:
@@ -28,21 +29,13 @@ class Returns:
         site: serves the page.
         path: of the page.
         access: the users who can open it.
-        states: in which a return needs their answer.
     """
 
-    def __init__(
-        self,
-        site: Site,
-        path: str,
-        access: Access,
-        states: Collection[return_pb2.ReturnState.ValueType],
-    ) -> None:
+    def __init__(self, site: Site, path: str, access: Access) -> None:
         self._site = site
         self._services = site.services
         self._path = path
         self._access = access
-        self._states = states
 
     def routes(self) -> list[Route]:
         """Return the routes."""
@@ -57,12 +50,10 @@ class Returns:
 
     async def _show(self, visit: Visit) -> Response:
         """List the returns, oldest first."""
-        returns = [
-            each for each in reversed(await self._services.returns()) if each.state in self._states
-        ]
+        returns = await work.to_answer(self._services, visit.user.role)
         orders = await asyncio.gather(*(self._services.order(each.order_id) for each in returns))
         jobs = [
-            (each, shop)
+            (each, shop, _refund_cents(each, shop))
             for each, order in zip(returns, orders, strict=True)
             for shop in order.shops
             if shop.order_id == each.shop_order_id
@@ -72,6 +63,23 @@ class Returns:
     async def _answer(self, visit: Visit) -> Response:
         return_id, is_agreed = visit.number("return_id"), visit.text("answer") == "agree"
         step = return_pb2.RETURN_STEP_AGREE if is_agreed else return_pb2.RETURN_STEP_REJECT
-        await self._services.change_return(return_id, step, visit.text("remark"))
-        answer = "agreed to" if is_agreed else "rejected"
-        return visit.redirect(self._path, f"You {answer} return {return_id}.")
+        changed = await self._services.change_return(return_id, step, visit.text("remark"))
+        visit.link_to_buyer(changed)
+        notice = f"Return {return_id} {'approved' if is_agreed else 'rejected'}."
+        if changed.state == return_pb2.RETURN_STATE_AGREED:
+            notice += " The buyer sends the goods back next."
+        elif is_agreed:
+            notice += " The refund has started."
+        return visit.redirect(self._path, notice)
+
+
+def _refund_cents(returned: return_pb2.Return, shop: order_pb2.ShopOrder) -> int:
+    """Return the amount that the buyer gets for a return. It contains no shipping fee."""
+    pieces, cents = {item.order_id: item.quantity for item in returned.items}, 0
+    for item in shop.items:
+        left = item.quantity - item.refunded_quantity
+        # The order is read after the return, which may have been refunded in between.
+        if count := min(pieces.get(item.order_id, 0), left):
+            line = RefundableLine(shop.shop_id, left, item.cost_cents - item.refunded_cents)
+            cents += line.cents_of(count)
+    return cents

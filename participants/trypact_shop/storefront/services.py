@@ -1,7 +1,7 @@
 """The services that the storefront calls, and the data of its pages."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Protocol
@@ -62,6 +62,7 @@ class Goods:
     available: int = 0
     description: str = ""
     image: str = ""
+    order_type: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +145,7 @@ class Services:
                 available=available[each.sku_id] if each.order_type == 1 else _UNLIMITED,
                 description=each.goods_desc,
                 image=each.image,
+                order_type=each.order_type,
             )
             for each in found
         }
@@ -279,12 +281,14 @@ class Services:
         request = order_pb2.ListOrderSnapshotsRequest(order_id=order_id)
         return (await self._order.ListOrderSnapshots(request, timeout=TIMEOUT_S)).snapshots
 
-    async def ship(self, shop_order_id: int, company: str, parcel_number: str) -> None:
-        """Ship the order of a shop. Raises Rejected."""
+    async def ship(self, shop_order_id: int, company: str, parcel_number: str) -> order_pb2.Order:
+        """Ship the order of a shop; return its payment order. Raises Rejected."""
         request = order_pb2.ShipOrderRequest(
             shop_order_id=shop_order_id, express_company=company, parcel_number=parcel_number
         )
-        _accepted(await self._order.ShipOrder(request, timeout=TIMEOUT_S))
+        response = await self._order.ShipOrder(request, timeout=TIMEOUT_S)
+        _accepted(response)
+        return response.order
 
     async def receive(self, shop_order_id: int) -> None:
         """Record the receipt of a parcel. Raises Rejected."""
@@ -308,16 +312,23 @@ class Services:
         step: return_pb2.ReturnStep.ValueType,
         remark: str,
         parcel: order_pb2.Parcel | None = None,
-    ) -> None:
-        """Continue a return with an answer."""
+    ) -> return_pb2.Return:
+        """Continue a return with an answer; return its new state."""
         request = return_pb2.ChangeReturnRequest(
             return_id=return_id, step=step, remark=remark, parcel=parcel
         )
-        await self._return.ChangeReturn(request, timeout=TIMEOUT_S)
+        return (await self._return.ChangeReturn(request, timeout=TIMEOUT_S)).return_request
 
-    async def returns(self, order_id: int = 0) -> Sequence[return_pb2.Return]:
-        """Return the returns of an order, or of all orders, newest first."""
-        request = return_pb2.ListReturnsRequest(order_id=order_id)
+    async def returns(self, order_id: int = 0, *, user_id: int = 0) -> Sequence[return_pb2.Return]:
+        """Return the returns of an order, of a buyer, or of all orders, newest first."""
+        request = return_pb2.ListReturnsRequest(order_id=order_id, buyer_user_id=user_id)
+        return (await self._return.ListReturns(request, timeout=TIMEOUT_S)).returns
+
+    async def returns_in(
+        self, states: Collection[return_pb2.ReturnState.ValueType]
+    ) -> Sequence[return_pb2.Return]:
+        """Return the oldest returns in some states."""
+        request = return_pb2.ListReturnsRequest(states=states, oldest_first=True)
         return (await self._return.ListReturns(request, timeout=TIMEOUT_S)).returns
 
     async def rate(self, order_id: int, stars: int, text: str) -> None:
@@ -334,6 +345,11 @@ class Services:
         """Return the newest ratings of a sku, or of all goods."""
         request = rating_pb2.ListRatingsRequest(sku_id=sku_id)
         return await self._rating.ListRatings(request, timeout=TIMEOUT_S)
+
+    async def payment_link(self, order_id: int) -> str:
+        """Return the path of an order's page at the payment service."""
+        request = payment_pb2.GetPaymentLinkRequest(order_id=order_id)
+        return (await self._payment.GetPaymentLink(request, timeout=TIMEOUT_S)).path
 
     async def payments(self, order_id: int) -> Sequence[payment_pb2.Payment]:
         """Return the payments of an order, oldest first."""

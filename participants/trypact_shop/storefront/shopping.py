@@ -12,7 +12,7 @@ from starlette.routing import Route
 from trypact_shop.storefront.addresses import address_of
 from trypact_shop.storefront.filters import reason_text
 from trypact_shop.storefront.services import Goods, Rejected, Wallet
-from trypact_shop.storefront.site import Access, Site, Visit, problem_of
+from trypact_shop.storefront.site import Access, Site, Visit, local_path, problem_of
 from trypact_shop.v1 import checkout_pb2, coupon_pb2, order_pb2
 
 # After these errors the outcome of an order is unknown.
@@ -36,7 +36,7 @@ class Shopping:
         """Return the routes."""
         return [
             self._site.page("/", self._show_goods, self._choose, Access.EVERYONE),
-            self._site.page("/goods/{sku_id}", self._show_sku, access=Access.EVERYONE),
+            self._site.page("/goods/{sku_id}", self._show_sku, self._choose, Access.EVERYONE),
             self._site.page("/cart", self._show_cart, self._change_cart),
             self._site.page("/checkout", self._show_checkout, self._submit),
         ]
@@ -62,7 +62,7 @@ class Shopping:
             visit.request.session["chosen"] = sku_id
             return visit.redirect("/sign-in?next=/cart", "Sign in to fill your cart.")
         await self._services.change_cart_item(visit.user.user_id, sku_id, add=1)
-        return visit.redirect("/")
+        return visit.redirect(local_path(visit.request.url.path))
 
     async def _show_cart(self, visit: Visit) -> Response:
         goods = await self._services.goods()
@@ -75,8 +75,11 @@ class Shopping:
         sum_cents = sum(
             item.quantity * goods[item.sku_id].price_cents for item in items if item.selected
         )
+        selected = [goods[item.sku_id] for item in items if item.selected]
+        # An order has goods of one type.
+        separate = [each.name for each in selected if each.order_type != selected[0].order_type]
         return await self._site.render(
-            visit, "cart.html", goods=goods, shops=shops, sum_cents=sum_cents
+            visit, "cart.html", goods=goods, shops=shops, sum_cents=sum_cents, separate=separate
         )
 
     async def _change_cart(self, visit: Visit) -> Response:
@@ -116,6 +119,7 @@ class Shopping:
             wallet=wallet,
             coupons=coupons,
             choice=choice,
+            discounts=_discounts(choice),
             addresses=await self._services.addresses(user_id),
             goods=await self._services.goods(),
         )
@@ -139,7 +143,7 @@ class Shopping:
         if "update" in visit.form:
             return await self._show_checkout(visit)
         try:
-            order = await self._services.submit(await self._submission(visit))
+            order = await self._place(visit)
         except AioRpcError as error:
             if error.code() not in _UNKNOWN:
                 raise
@@ -153,11 +157,38 @@ class Shopping:
             return visit.redirect("/cart", reason)
         raise Rejected(reason)
 
+    async def _place(self, visit: Visit) -> order_pb2.Order:
+        """Return the order of the form's token.
+
+        Raises Rejected if the token is unused and was priced with other discounts.
+        """
+        if visit.text("priced_discounts") == _discounts(visit.form):
+            return await self._services.submit(await self._submission(visit))
+        # A new preview invalidates an unused token. A used token still returns its order.
+        user_id = visit.user.user_id
+        problem = "The discounts have changed. Check the new price, and place the order again."
+        try:
+            await self._services.preview(
+                checkout_pb2.PreviewRequest(buyer_user_id=user_id, money_paid_cents=0)
+            )
+        except AioRpcError as error:
+            problem = problem_of(error)
+        try:
+            return await self._services.submit(
+                checkout_pb2.SubmitRequest(buyer_user_id=user_id, token=visit.text("token"))
+            )
+        except AioRpcError as error:
+            if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:
+                raise
+            raise Rejected(problem) from None
+
     async def _submission(self, visit: Visit) -> checkout_pb2.SubmitRequest:
         """Return the order of a form, and save its new address."""
         address = address_of(visit)
         address_id = visit.number("address_id")
-        if not address_id and any(value for _, value in address.recipient.ListFields()):
+        if not address_id and ("address_id" in visit.form or address.recipient.ListFields()):
+            if not address.recipient.ListFields():
+                raise Rejected("Enter the new address, or choose a saved one.")
             address_id = await self._services.save_address(address)
         return checkout_pb2.SubmitRequest(
             buyer_user_id=visit.user.user_id,
@@ -168,6 +199,12 @@ class Shopping:
             client_type=order_pb2.CLIENT_TYPE_WEB,
             address_id=address_id,
         )
+
+
+def _discounts(choice: Choice) -> str:
+    """Return the chosen coupons, coins and balance as a text for comparisons."""
+    means = [name for name in ("coins", "balance") if name in choice]
+    return " ".join([*sorted(map(str, choice.getlist("coupon"))), *means])
 
 
 def _is_usable(coupon: coupon_pb2.Coupon, order: order_pb2.Order) -> bool:

@@ -20,9 +20,11 @@ from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
 from trypact_shop.callers import UNRESTRICTED, Caller, Role, acting_for
-from trypact_shop.storefront.filters import FILTERS
+from trypact_shop.storefront import work
+from trypact_shop.storefront.filters import FILTERS, plain
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
+from trypact_shop.v1 import order_pb2, return_pb2
 
 FOLDER = Path(__file__).parent
 # The field of each form, and its name in the session and in templates.
@@ -103,9 +105,20 @@ class Visit:
         """Return a whole number of the form; 0 if it is missing, malformed or too long."""
         return number(self.text(name))
 
+    def count(self, name: str) -> int:
+        """Return a number of the form for a field of 32 bits; 0 if missing. Raises Rejected."""
+        text = self.text(name)
+        if not re.fullmatch(r"[0-9]{0,9}", text):
+            raise Rejected(f"{text} is not a valid number of {name}.")
+        return number(text)
+
     def path_number(self, name: str) -> int:
         """Return a whole number of the path; 0 if it is malformed or too long."""
         return number(self.request.path_params[name])
+
+    def link_to_buyer(self, changed: order_pb2.Order | return_pb2.Return) -> None:
+        """Link the next notice to the buyer's page of an order, if sample accounts are shown."""
+        self.request.session["buyer_page"] = (changed.buyer_user_id, f"/orders/{changed.order_id}")
 
     def redirect(self, path: str, notice: str = "") -> Response:
         """Lead to a page, which shows the notice."""
@@ -125,7 +138,7 @@ class Site:
         settings: more variables for the templates.
     """
 
-    def __init__(self, services: Services, **settings: str) -> None:
+    def __init__(self, services: Services, **settings: object) -> None:
         self.services = services
         self._templates = Jinja2Templates(FOLDER / "templates")
         self._templates.env.filters |= FILTERS
@@ -181,11 +194,11 @@ class Site:
     async def render(
         self, visit: Visit, template: str, status_code: int = 200, **context: Any
     ) -> Response:
-        """Render a template with the names of the shops and the number of pieces in the cart.
+        """Render a template with the names of the shops, the size of the cart and the open work.
 
-        Pages that need neither also work without these services.
+        Pages also work without these services.
         """
-        context |= {"path": visit.request.url.path, "pieces": 0, "shop_names": {}}
+        context |= {"path": visit.request.url.path, "pieces": 0, "shop_names": {}, "open_work": {}}
         with suppress(AioRpcError):
             context["shop_names"] = await self.services.shop_names()
         if visit.user.user_id:
@@ -193,6 +206,9 @@ class Site:
             with suppress(AioRpcError), acting_for(UNRESTRICTED):
                 items = await self.services.cart(visit.user.user_id)
                 context["pieces"] = sum(item.quantity for item in items)
+        if visit.user.role != Role.BUYER:
+            with suppress(AioRpcError), acting_for(visit.user.caller):
+                context["open_work"] = await work.counts(self.services, visit.user.role)
         return self._render(visit, template, status_code, **context)
 
     async def show_error(self, request: Request, status_code: int, details: str) -> Response:
@@ -212,6 +228,7 @@ class Site:
             "visit": visit,
             "user": visit.user,
             "notice": request.session.pop("notice", ""),
+            "buyer_page": request.session.pop("buyer_page", None),
             TOKEN_FIELD: _token(request),
         }
         return self._templates.TemplateResponse(request, template, context, status_code=status_code)
@@ -230,7 +247,7 @@ def problem_of(error: AioRpcError) -> str:
     """Return why a service rejected the input of a user. Raises all other errors."""
     if error.code() not in _CORRECTABLE:
         raise error
-    return error.details() or error.code().name
+    return plain(error.details() or error.code().name)
 
 
 def local_path(path: str) -> str:

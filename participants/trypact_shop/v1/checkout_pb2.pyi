@@ -259,7 +259,7 @@ class SubmitRequest(_message.Message):
     extra: _builtins.str
     """See SubmitOrderRequest."""
     address_id: _builtins.int
-    """An address of the buyer; 0 for none. The order keeps the recipient as it is now."""
+    """The buyer's address for parcels; 0 for the default one. The order keeps a copy of it."""
     buyer_comment: _builtins.str
     invoice_title: _builtins.str
     client_type: _order_pb2.ClientType.ValueType

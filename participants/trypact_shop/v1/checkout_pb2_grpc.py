@@ -95,9 +95,9 @@ class CheckoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Submit(self, request, context):
-        """Submits the previewed order. Repeating it with the same token returns the same order.
-        FAILED_PRECONDITION for an invalid token, and if the amount to pay has changed. NOT_FOUND for
-        an address of another user.
+        """Submits the previewed order. For 24 hours, the same token returns the same order, and the other
+        fields are ignored. FAILED_PRECONDITION for an invalid token, a changed amount to pay, and a
+        parcel for a buyer without an address. NOT_FOUND for an address of another user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

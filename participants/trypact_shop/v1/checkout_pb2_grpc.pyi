@@ -43,9 +43,9 @@ class CheckoutServiceStub:
     token becomes invalid. FAILED_PRECONDITION if no item is selected.
     """
     Submit: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.SubmitRequest, _checkout_pb2.SubmitResponse]
-    """Submits the previewed order. Repeating it with the same token returns the same order.
-    FAILED_PRECONDITION for an invalid token, and if the amount to pay has changed. NOT_FOUND for
-    an address of another user.
+    """Submits the previewed order. For 24 hours, the same token returns the same order, and the other
+    fields are ignored. FAILED_PRECONDITION for an invalid token, a changed amount to pay, and a
+    parcel for a buyer without an address. NOT_FOUND for an address of another user.
     """
 
 @_typing.type_check_only
@@ -63,9 +63,9 @@ class CheckoutServiceAsyncStub(CheckoutServiceStub):
     token becomes invalid. FAILED_PRECONDITION if no item is selected.
     """
     Submit: _aio.UnaryUnaryMultiCallable[_checkout_pb2.SubmitRequest, _checkout_pb2.SubmitResponse]  # type: ignore[assignment]
-    """Submits the previewed order. Repeating it with the same token returns the same order.
-    FAILED_PRECONDITION for an invalid token, and if the amount to pay has changed. NOT_FOUND for
-    an address of another user.
+    """Submits the previewed order. For 24 hours, the same token returns the same order, and the other
+    fields are ignored. FAILED_PRECONDITION for an invalid token, a changed amount to pay, and a
+    parcel for a buyer without an address. NOT_FOUND for an address of another user.
     """
 
 class CheckoutServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -110,9 +110,9 @@ class CheckoutServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _checkout_pb2.SubmitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_checkout_pb2.SubmitResponse, _abc.Awaitable[_checkout_pb2.SubmitResponse]]:
-        """Submits the previewed order. Repeating it with the same token returns the same order.
-        FAILED_PRECONDITION for an invalid token, and if the amount to pay has changed. NOT_FOUND for
-        an address of another user.
+        """Submits the previewed order. For 24 hours, the same token returns the same order, and the other
+        fields are ignored. FAILED_PRECONDITION for an invalid token, a changed amount to pay, and a
+        parcel for a buyer without an address. NOT_FOUND for an address of another user.
         """
 
 def add_CheckoutServiceServicer_to_server(servicer: CheckoutServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1320,7 +1320,7 @@ class ListOrdersRequest(_message.Message):
     """At most 200; 0 means 50."""
     page_token: _builtins.str
     status: Global___OrderStatus.ValueType
-    """Unset for all orders."""
+    """Unset for all orders. For a seller, it is the status of an order of its shops."""
     deleted: _builtins.bool
     """Only deleted orders that can be restored; by default the others."""
     oldest_first: _builtins.bool

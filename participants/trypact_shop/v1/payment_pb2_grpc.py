@@ -40,6 +40,11 @@ class PaymentServiceStub(object):
                 request_serializer=trypact__shop_dot_v1_dot_payment__pb2.OpenPaymentRequest.SerializeToString,
                 response_deserializer=trypact__shop_dot_v1_dot_payment__pb2.OpenPaymentResponse.FromString,
                 _registered_method=True)
+        self.GetPaymentLink = channel.unary_unary(
+                '/trypact_shop.v1.PaymentService/GetPaymentLink',
+                request_serializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkResponse.FromString,
+                _registered_method=True)
         self.ListPayments = channel.unary_unary(
                 '/trypact_shop.v1.PaymentService/ListPayments',
                 request_serializer=trypact__shop_dot_v1_dot_payment__pb2.ListPaymentsRequest.SerializeToString,
@@ -69,6 +74,13 @@ class PaymentServiceServicer(object):
     def OpenPayment(self, request, context):
         """Opens a payment of an order's open amount. An open payment of that amount is returned again.
         FAILED_PRECONDITION if the order has nothing to pay.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPaymentLink(self, request, context):
+        """The link that opens a payment in a browser. The caller must show it to the order's buyer only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,6 +121,11 @@ def add_PaymentServiceServicer_to_server(servicer, server):
                     servicer.OpenPayment,
                     request_deserializer=trypact__shop_dot_v1_dot_payment__pb2.OpenPaymentRequest.FromString,
                     response_serializer=trypact__shop_dot_v1_dot_payment__pb2.OpenPaymentResponse.SerializeToString,
+            ),
+            'GetPaymentLink': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPaymentLink,
+                    request_deserializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkResponse.SerializeToString,
             ),
             'ListPayments': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPayments,
@@ -159,6 +176,33 @@ class PaymentService(object):
             '/trypact_shop.v1.PaymentService/OpenPayment',
             trypact__shop_dot_v1_dot_payment__pb2.OpenPaymentRequest.SerializeToString,
             trypact__shop_dot_v1_dot_payment__pb2.OpenPaymentResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPaymentLink(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.PaymentService/GetPaymentLink',
+            trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkResponse.FromString,
             options,
             channel_credentials,
             insecure,

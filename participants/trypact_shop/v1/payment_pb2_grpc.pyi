@@ -37,6 +37,8 @@ class PaymentServiceStub:
     """Opens a payment of an order's open amount. An open payment of that amount is returned again.
     FAILED_PRECONDITION if the order has nothing to pay.
     """
+    GetPaymentLink: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentLinkRequest, _payment_pb2.GetPaymentLinkResponse]
+    """The link that opens a payment in a browser. The caller must show it to the order's buyer only."""
     ListPayments: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]
     ListFlows: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListFlowsRequest, _payment_pb2.ListFlowsResponse]
     """The movements of money at the gateways, oldest first."""
@@ -56,6 +58,8 @@ class PaymentServiceAsyncStub(PaymentServiceStub):
     """Opens a payment of an order's open amount. An open payment of that amount is returned again.
     FAILED_PRECONDITION if the order has nothing to pay.
     """
+    GetPaymentLink: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentLinkRequest, _payment_pb2.GetPaymentLinkResponse]  # type: ignore[assignment]
+    """The link that opens a payment in a browser. The caller must show it to the order's buyer only."""
     ListPayments: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]  # type: ignore[assignment]
     ListFlows: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListFlowsRequest, _payment_pb2.ListFlowsResponse]  # type: ignore[assignment]
     """The movements of money at the gateways, oldest first."""
@@ -78,6 +82,14 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
         """Opens a payment of an order's open amount. An open payment of that amount is returned again.
         FAILED_PRECONDITION if the order has nothing to pay.
         """
+
+    @_abc_1.abstractmethod
+    def GetPaymentLink(
+        self,
+        request: _payment_pb2.GetPaymentLinkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_payment_pb2.GetPaymentLinkResponse, _abc.Awaitable[_payment_pb2.GetPaymentLinkResponse]]:
+        """The link that opens a payment in a browser. The caller must show it to the order's buyer only."""
 
     @_abc_1.abstractmethod
     def ListPayments(

@@ -74,7 +74,8 @@ class RatingServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListRatings(self, request, context):
-        """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops.
+        """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops,
+        the unanswered ones first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

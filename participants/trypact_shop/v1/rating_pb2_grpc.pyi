@@ -42,7 +42,9 @@ class RatingServiceStub:
     AnswerRating: _grpc.UnaryUnaryMultiCallable[_rating_pb2.AnswerRatingRequest, _rating_pb2.AnswerRatingResponse]
     """Replaces the answer of the seller. NOT_FOUND for an item without a rating."""
     ListRatings: _grpc.UnaryUnaryMultiCallable[_rating_pb2.ListRatingsRequest, _rating_pb2.ListRatingsResponse]
-    """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops."""
+    """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops,
+    the unanswered ones first.
+    """
 
 @_typing.type_check_only
 class RatingServiceAsyncStub(RatingServiceStub):
@@ -58,7 +60,9 @@ class RatingServiceAsyncStub(RatingServiceStub):
     AnswerRating: _aio.UnaryUnaryMultiCallable[_rating_pb2.AnswerRatingRequest, _rating_pb2.AnswerRatingResponse]  # type: ignore[assignment]
     """Replaces the answer of the seller. NOT_FOUND for an item without a rating."""
     ListRatings: _aio.UnaryUnaryMultiCallable[_rating_pb2.ListRatingsRequest, _rating_pb2.ListRatingsResponse]  # type: ignore[assignment]
-    """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops."""
+    """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops,
+    the unanswered ones first.
+    """
 
 class RatingServiceServicer(metaclass=_abc_1.ABCMeta):
     """A buyer rates the goods of an order after their receipt, and can add a text later. The seller can
@@ -89,6 +93,8 @@ class RatingServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _rating_pb2.ListRatingsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_rating_pb2.ListRatingsResponse, _abc.Awaitable[_rating_pb2.ListRatingsResponse]]:
-        """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops."""
+        """The newest 100 ratings of a sku or of all, newest first. A seller gets only those of its shops,
+        the unanswered ones first.
+        """
 
 def add_RatingServiceServicer_to_server(servicer: RatingServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

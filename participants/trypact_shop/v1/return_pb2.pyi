@@ -57,7 +57,7 @@ class _ReturnStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReturnSta
     RETURN_STATE_AGREED: _ReturnState.ValueType  # 2
     """The buyer has to send the goods back."""
     RETURN_STATE_REJECTED: _ReturnState.ValueType  # 3
-    """The buyer can appeal to the platform."""
+    """The return is still open, and the buyer has to answer: APPEAL or WITHDRAW."""
     RETURN_STATE_APPEALED: _ReturnState.ValueType  # 4
     """The platform has to decide: AGREE or REJECT."""
     RETURN_STATE_SENT_BACK: _ReturnState.ValueType  # 5
@@ -75,7 +75,7 @@ RETURN_STATE_APPLIED: ReturnState.ValueType  # 1
 RETURN_STATE_AGREED: ReturnState.ValueType  # 2
 """The buyer has to send the goods back."""
 RETURN_STATE_REJECTED: ReturnState.ValueType  # 3
-"""The buyer can appeal to the platform."""
+"""The return is still open, and the buyer has to answer: APPEAL or WITHDRAW."""
 RETURN_STATE_APPEALED: ReturnState.ValueType  # 4
 """The platform has to decide: AGREE or REJECT."""
 RETURN_STATE_SENT_BACK: ReturnState.ValueType  # 5
@@ -288,18 +288,27 @@ class ListReturnsRequest(_message.Message):
 
     BUYER_USER_ID_FIELD_NUMBER: _builtins.int
     ORDER_ID_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
+    OLDEST_FIRST_FIELD_NUMBER: _builtins.int
     buyer_user_id: _builtins.int
     """0 for all buyers and all orders."""
     order_id: _builtins.int
+    oldest_first: _builtins.bool
+    @_builtins.property
+    def states(self) -> _containers.RepeatedScalarFieldContainer[Global___ReturnState.ValueType]:
+        """Empty for all states."""
+
     def __init__(
         self,
         *,
         buyer_user_id: _builtins.int = ...,
         order_id: _builtins.int = ...,
+        states: _abc.Iterable[Global___ReturnState.ValueType] | None = ...,
+        oldest_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["buyer_user_id", b"buyer_user_id", "order_id", b"order_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buyer_user_id", b"buyer_user_id", "oldest_first", b"oldest_first", "order_id", b"order_id", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -73,7 +73,7 @@ class ReturnServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListReturns(self, request, context):
-        """Newest first.
+        """At most 200 returns, by default the newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

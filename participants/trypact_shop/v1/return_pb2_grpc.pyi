@@ -40,7 +40,7 @@ class ReturnServiceStub:
     ChangeReturn: _grpc.UnaryUnaryMultiCallable[_return_pb2.ChangeReturnRequest, _return_pb2.ChangeReturnResponse]
     """FAILED_PRECONDITION if the state of the return does not allow the step."""
     ListReturns: _grpc.UnaryUnaryMultiCallable[_return_pb2.ListReturnsRequest, _return_pb2.ListReturnsResponse]
-    """Newest first."""
+    """At most 200 returns, by default the newest first."""
 
 @_typing.type_check_only
 class ReturnServiceAsyncStub(ReturnServiceStub):
@@ -54,7 +54,7 @@ class ReturnServiceAsyncStub(ReturnServiceStub):
     ChangeReturn: _aio.UnaryUnaryMultiCallable[_return_pb2.ChangeReturnRequest, _return_pb2.ChangeReturnResponse]  # type: ignore[assignment]
     """FAILED_PRECONDITION if the state of the return does not allow the step."""
     ListReturns: _aio.UnaryUnaryMultiCallable[_return_pb2.ListReturnsRequest, _return_pb2.ListReturnsResponse]  # type: ignore[assignment]
-    """Newest first."""
+    """At most 200 returns, by default the newest first."""
 
 class ReturnServiceServicer(metaclass=_abc_1.ABCMeta):
     """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
@@ -83,6 +83,6 @@ class ReturnServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _return_pb2.ListReturnsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_return_pb2.ListReturnsResponse, _abc.Awaitable[_return_pb2.ListReturnsResponse]]:
-        """Newest first."""
+        """At most 200 returns, by default the newest first."""
 
 def add_ReturnServiceServicer_to_server(servicer: ReturnServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,7 +1,8 @@
 """`python -m trypact_shop.warehouse`: the warehouse participant as a process.
 
 TRYPACT_SHOP_SHIP_AFTER is the time in seconds after which parcels are packed without an operator;
-if it is not set, only `trypact shop pack` packs them.
+if it is not set, only `trypact shop pack` packs them. TRYPACT_SHOP_EXPRESS is the URL that issues
+parcel numbers; if it is not set, the warehouse generates them.
 """
 
 import asyncio
@@ -15,12 +16,14 @@ from trypact.outbox import Relay, RelayConfig
 from trypact.participant.server import AddServices
 
 from trypact_shop.channels import channel_to
-from trypact_shop.endpoints import SHIP_AFTER_VARIABLE, seconds_of
+from trypact_shop.endpoints import EXPRESS_VARIABLE, SHIP_AFTER_VARIABLE, seconds_of
+from trypact_shop.providers import open_provider
 from trypact_shop.service import Service, run
 from trypact_shop.storage import SqlStorage
 from trypact_shop.v1 import warehouse_pb2_grpc
 from trypact_shop.warehouse import actions, tables
 from trypact_shop.warehouse.jobs import OrderPublisher, pack_by_time
+from trypact_shop.warehouse.packing import Packer
 from trypact_shop.warehouse.queries import WarehouseService
 
 # After a crash, claimed messages are published again after twice the timeout.
@@ -32,19 +35,22 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     """Open the channel to the order service, and run the background jobs."""
     async with (
         channel_to("order") as orders,
-        run_service(engine, orders) as add_services,
+        open_provider("the express company", EXPRESS_VARIABLE) as express,
+        run_service(engine, orders, Packer(engine, express)) as add_services,
     ):
         yield add_services
 
 
 @asynccontextmanager
-async def run_service(engine: Engine, orders: grpc.aio.Channel) -> AsyncIterator[AddServices]:
+async def run_service(
+    engine: Engine, orders: grpc.aio.Channel, packer: Packer
+) -> AsyncIterator[AddServices]:
     """Run the service and its background jobs."""
     async with Relay(engine, tables.outbox, OrderPublisher(engine, orders), config=_REPORTS):
         packing = None
         if os.environ.get(SHIP_AFTER_VARIABLE):
-            packing = asyncio.create_task(pack_by_time(engine, seconds_of(SHIP_AFTER_VARIABLE, 1)))
-        servicer = WarehouseService(engine)
+            packing = asyncio.create_task(pack_by_time(packer, seconds_of(SHIP_AFTER_VARIABLE, 1)))
+        servicer = WarehouseService(engine, packer)
         yield lambda server: warehouse_pb2_grpc.add_WarehouseServiceServicer_to_server(
             servicer, server
         )

@@ -1,25 +1,27 @@
 """The warehouse participant's actions: lock, deduct or unlock the pieces of orders, ship parcels.
 
-The messages of an order can arrive in any order, with the same result.
+The messages of an order can arrive in any order, with the same result. The first message records
+all parcels of the order, so a refund finds either all or none of them.
 """
 
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import Connection, Row, insert
+from sqlalchemy import Connection, Row
 from trypact import Call, Participant, Refuse, RetryLater
 from trypact.clock import now_us
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import execute_all
-from trypact_shop.database import insert_new
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.database import BUSY_RETRY_S
 from trypact_shop.warehouse import shipments
 from trypact_shop.warehouse.requests import (
     OutboundRequest,
     Parcel,
     ParcelsRequest,
     PutBackRequest,
+    ShipRequest,
 )
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item
 
@@ -33,9 +35,7 @@ _COLUMNS = (
     "packing",
     "express_company",
 )
-# Delay in seconds before a call is retried that another transaction excludes.
-BUSY_RETRY_S = 0.05
-# The same for parcels whose message has not arrived.
+# Delay in seconds before a call is retried whose parcels are not recorded yet.
 UNKNOWN_RETRY_S = 0.5
 
 
@@ -46,6 +46,7 @@ def participant(fence: Fence) -> Participant:
     warehouse.message("deduct", request=ParcelsRequest)(deduct)
     warehouse.message("unlock", request=ParcelsRequest)(unlock)
     warehouse.message("put_back", request=PutBackRequest)(put_back)
+    warehouse.message("ship", request=ShipRequest)(ship)
     warehouse.tcc("outbound", request=OutboundRequest)(Outbound)
     return warehouse
 
@@ -67,6 +68,16 @@ def unlock(call: Call[ParcelsRequest], connection: Connection) -> None:
     shipments.put_back(connection, known)
 
 
+def ship(call: Call[ShipRequest], connection: Connection) -> None:
+    """Record that a seller has shipped the pieces of parcels, deducted or not."""
+    known = _record(connection, call.request.parcels, State.OPEN)
+    shipments.deduct(connection, known)
+    parcels = shipments.lock(connection, shipment.c.shop_order_id == call.request.shop_order_id)
+    _require_decided(parcels)
+    present = [parcel for parcel in parcels if parcel.state in (State.OPEN, State.PACKED)]
+    shipments.ship(connection, present)
+
+
 def _record(connection: Connection, parcels: Sequence[Parcel], state: State) -> list[Row[Any]]:
     """Insert the parcels that are not known in this state, and return the known locked ones.
 
@@ -79,7 +90,7 @@ def _record(connection: Connection, parcels: Sequence[Parcel], state: State) -> 
     new = [parcel for parcel in parcels if parcel.shipment_id not in known_numbers]
     values = {"state": state, "deduct_time": now_us() // 1_000_000 if state == State.OPEN else 0}
     rows = [{name: getattr(parcel, name) for name in _COLUMNS} | values for parcel in new]
-    execute_all(connection, insert(shipment), rows)
+    insert_all(connection, shipment, rows)
     lines = [(parcel, line) for parcel in new for line in parcel.lines]
     is_put_back = state == State.PUT_BACK
     items = (
@@ -91,13 +102,13 @@ def _record(connection: Connection, parcels: Sequence[Parcel], state: State) -> 
         }
         for parcel, line in lines
     )
-    execute_all(connection, insert(shipment_item), items)
+    insert_all(connection, shipment_item, items)
     if not is_put_back:
         pieces: Counter[tuple[int, int]] = Counter()
         for parcel, line in lines:
             pieces[line.sku_id, parcel.warehouse_id] += line.quantity
         places = ({"sku_id": sku, "warehouse_id": warehouse} for sku, warehouse in sorted(pieces))
-        execute_all(connection, insert_new(connection.engine, local_stock), places)
+        insert_all(connection, local_stock, places, skip_existing=True)
         column = shipments.COLUMNS[state]
         added = {place: {column: quantity} for place, quantity in pieces.items()}
         shipments.change_stock(connection, added)
@@ -119,7 +130,7 @@ class Outbound:
     """Try marks the packed parcels of an order; Confirm ships them; Cancel removes the mark."""
 
     def try_(self, call: Call[OutboundRequest], connection: Connection) -> None:
-        """Mark the parcels; refuse if one of them is not packed."""
+        """Mark the parcels; refuse if one is not packed, or if they differ from the order."""
         shop_order_id = call.request.shop_order_id
         these = shipment.c.shop_order_id == shop_order_id
         parcels = shipments.lock(connection, these & (shipment.c.state != State.PUT_BACK))
@@ -128,6 +139,14 @@ class Outbound:
         if states != {State.PACKED}:
             now = ", ".join(sorted(state.name for state in states)) or "put back"
             raise Refuse(f"not_packed: the parcels of order {shop_order_id} are {now}")
+        # The message of a refund can arrive after this call, or after the report of the parcels.
+        pieces = shipments.count_pieces(connection, parcels)
+        numbers = shipments.joined(parcel.parcel_number for parcel in parcels)
+        if (pieces, numbers) != (call.request.pieces, call.request.parcel_number):
+            raise Refuse(
+                f"parcels_differ: order {shop_order_id} has {pieces} pieces in {numbers}; "
+                f"expected {call.request.pieces} in {call.request.parcel_number}"
+            )
         shipments.set_state(connection, parcels, State.SHIPPING)
 
     def confirm(self, call: Call[OutboundRequest], connection: Connection) -> None:

@@ -2,8 +2,7 @@
 
 import asyncio
 import logging
-import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import grpc.aio
 from sqlalchemy import Connection, Engine, select
@@ -14,8 +13,8 @@ from trypact.outbox import Delivered, PublishResult, Sent
 from trypact_shop.database import in_thread
 from trypact_shop.topic_publisher import TopicPublisher
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
-from trypact_shop.validation import TEXT_CHARACTERS_MAX
-from trypact_shop.warehouse import actions, shipments
+from trypact_shop.warehouse import shipments
+from trypact_shop.warehouse.packing import Packer
 from trypact_shop.warehouse.tables import State, shipment
 
 logger = logging.getLogger(__name__)
@@ -23,6 +22,8 @@ logger = logging.getLogger(__name__)
 # How long the relay waits for a flow, in seconds. Then it reports the order again later.
 _TIMEOUT_S = 2.0
 _PACK_INTERVAL_S = 1.0
+# The refusals after which the relay reads the parcels again, and repeats the report.
+_RETRIED = ("failed", "order_changed", "parcels_differ")
 
 
 class OrderPublisher(TopicPublisher):
@@ -39,15 +40,15 @@ class OrderPublisher(TopicPublisher):
         self.topics = {"order.ship": self._ship}
 
     async def _ship(self, request: dict[str, int]) -> PublishResult:
-        """Ship the order. If its shop has done it already, record that the parcels have left."""
+        """Ship the order of a shop."""
         shop_order_id = request["shop_order_id"]
         packed = await in_thread(self._engine, _packed, shop_order_id)
         if not packed:
             return Delivered()
         ship = order_pb2.ShipOrderRequest(
             shop_order_id=shop_order_id,
-            express_company=_joined(company for company, _ in packed),
-            parcel_number=_joined(number for _, number in packed),
+            express_company=shipments.joined(company for company, _ in packed),
+            parcel_number=shipments.joined(number for _, number in packed),
             from_warehouse=True,
         )
         try:
@@ -56,28 +57,12 @@ class OrderPublisher(TopicPublisher):
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 return Sent("order.ship is not decided")
             raise
-        if answer.refusal.code == "failed":
+        if answer.refusal.code in _RETRIED:
             return Sent(answer.refusal.reason)
-        # A refusal of the warehouse itself: a parcel was opened again after a refund.
-        if answer.HasField("refusal") and answer.refusal.participant != actions.NAME:
+        if answer.HasField("refusal"):
+            # The message of a refund, or of the seller's own shipment, changes the parcels.
             logger.info("order %d is not shipped: %s", shop_order_id, answer.refusal.reason)
-            (status,) = (s.status for s in answer.order.shops if s.order_id == shop_order_id)
-            # The message of a refund puts the pieces back.
-            if status != order_pb2.ORDER_STATUS_CLOSED:
-                await in_thread(self._engine, _ship, shop_order_id)
         return Delivered()
-
-
-def _joined(texts: Iterable[str]) -> str:
-    """Join different texts, cut to the length that the order service accepts."""
-    return textwrap.shorten(
-        ", ".join(dict.fromkeys(texts)), TEXT_CHARACTERS_MAX, placeholder=" ..."
-    )
-
-
-def _ship(connection: Connection, shop_order_id: int) -> None:
-    these = (shipment.c.shop_order_id == shop_order_id) & (shipment.c.state == State.PACKED)
-    shipments.ship(connection, shipments.lock(connection, these))
 
 
 def _packed(connection: Connection, shop_order_id: int) -> Sequence[tuple[str, str]]:
@@ -90,20 +75,11 @@ def _packed(connection: Connection, shop_order_id: int) -> Sequence[tuple[str, s
     return [(row.express_company, row.parcel_number) for row in rows]
 
 
-async def pack_by_time(engine: Engine, after_s: float) -> None:
+async def pack_by_time(packer: Packer, after_s: float) -> None:
     """Pack each parcel `after_s` seconds after its pieces were deducted."""
     while True:
         await asyncio.sleep(_PACK_INTERVAL_S)
         try:
-            await in_thread(engine, pack_due, now_us() / 1e6 - after_s)
+            await packer.pack_due(now_us() / 1e6 - after_s)
         except SQLAlchemyError as error:
             logger.warning("parcels are packed later: %s", error)
-
-
-def pack_due(connection: Connection, deducted_until: float) -> None:
-    """Pack the parcels whose pieces were deducted until then, in seconds since 1970."""
-    query = select(shipment.c.shipment_id).where(
-        shipment.c.state == State.OPEN, shipment.c.deduct_time <= int(deducted_until)
-    )
-    for shipment_id in connection.scalars(query.order_by(shipment.c.shipment_id)).all():
-        shipments.pack(connection, shipment_id)

@@ -4,12 +4,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Engine, Row, or_, select
+from sqlalchemy.exc import SQLAlchemyError
 
 from trypact_shop import validation as checks
-from trypact_shop.database import reading
-from trypact_shop.rpc import answering
+from trypact_shop.database import in_thread, reading
+from trypact_shop.errors import ShopError
+from trypact_shop.rpc import abort, answering
 from trypact_shop.v1 import warehouse_pb2, warehouse_pb2_grpc
-from trypact_shop.warehouse import shipments
+from trypact_shop.warehouse.packing import Packer
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item
 
 PAGE_SIZE_MAX = 200
@@ -28,8 +30,8 @@ _STATES = {
 class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
     """Serves proto/trypact_shop/v1/warehouse.proto."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, engine: Engine, packer: Packer) -> None:
+        self._packer = packer
         self._reading = reading(engine)
 
     @answering
@@ -50,20 +52,19 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
             found = _shipments(connection, rows)
         return warehouse_pb2.ListShipmentsResponse(shipments=found)
 
-    @answering
-    def PackShipment(  # noqa: N802
-        self, request: warehouse_pb2.PackShipmentRequest
+    async def PackShipment(  # noqa: N802
+        self, request: warehouse_pb2.PackShipmentRequest, context: Any
     ) -> warehouse_pb2.PackShipmentResponse:
         """Pack a parcel."""
-        checks.identity("shipment_id", request.shipment_id)
-        checks.text("express_company", request.express_company, least=0)
-        checks.text("parcel_number", request.parcel_number, least=0, most=32)
-        with self._engine.begin() as connection:
-            shipments.pack(
-                connection, request.shipment_id, request.express_company, request.parcel_number
-            )
-            query = select(shipment).where(shipment.c.shipment_id == request.shipment_id)
-            (packed,) = _shipments(connection, connection.execute(query).all())
+        company, number = request.express_company.strip(), request.parcel_number.strip()
+        try:
+            checks.identity("shipment_id", request.shipment_id)
+            checks.text("express_company", company, least=0)
+            checks.text("parcel_number", number, least=0, most=checks.PARCEL_NUMBER_CHARACTERS_MAX)
+            await self._packer.pack(request.shipment_id, company, number)
+            packed = await in_thread(self._reading, _shipment, request.shipment_id)
+        except (ShopError, SQLAlchemyError) as error:
+            await abort(context, error)
         return warehouse_pb2.PackShipmentResponse(shipment=packed)
 
     @answering
@@ -79,6 +80,11 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
                 warehouse_pb2.LocalStock(**row) for row in connection.execute(query).mappings()
             ]
         return warehouse_pb2.GetLocalStockResponse(stocks=stocks)
+
+
+def _shipment(connection: Connection, shipment_id: int) -> warehouse_pb2.Shipment:
+    query = select(shipment).where(shipment.c.shipment_id == shipment_id)
+    return _shipments(connection, connection.execute(query).all())[0]
 
 
 def _shipments(connection: Connection, rows: Sequence[Row[Any]]) -> list[warehouse_pb2.Shipment]:

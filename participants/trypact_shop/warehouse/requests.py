@@ -31,11 +31,23 @@ class Parcel:
 
 @dataclass(frozen=True, slots=True)
 class ParcelsRequest:
-    """Lock, deduct or unlock the pieces of parcels."""
+    """Lock, deduct or unlock the pieces of orders. It has all parcels of each order."""
 
     parcels: list[Parcel]
 
     def __post_init__(self) -> None:
+        checks.distinct("parcels.shipment_id", [parcel.shipment_id for parcel in self.parcels])
+
+
+@dataclass(frozen=True, slots=True)
+class ShipRequest:
+    """Ship the parcels of a shop's order. `parcels` also has those of the order's other shops."""
+
+    shop_order_id: int
+    parcels: list[Parcel]
+
+    def __post_init__(self) -> None:
+        checks.identity("shop_order_id", self.shop_order_id)
         checks.distinct("parcels.shipment_id", [parcel.shipment_id for parcel in self.parcels])
 
 
@@ -57,6 +69,10 @@ class OutboundRequest:
 
     order_id: int
     shop_order_id: int
+    # The number of pieces that are not refunded.
+    pieces: int
+    # The numbers of all parcels, as the order records them.
+    parcel_number: str
 
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)

@@ -1,5 +1,6 @@
 """Changes of parcels, with the stock of their pieces. Each function needs an open transaction."""
 
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -10,6 +11,7 @@ from trypact.outbox import Message
 
 from trypact_shop.database import must_change
 from trypact_shop.errors import NotFound, PreconditionFailed
+from trypact_shop.validation import TEXT_CHARACTERS_MAX
 from trypact_shop.warehouse.tables import State, local_stock, outbox, shipment, shipment_item
 
 # The changes of each row of the stock, by its key: a sku and a warehouse.
@@ -29,6 +31,19 @@ def lock(connection: Connection, these: ColumnElement[bool]) -> Sequence[Row[Any
     """Lock and return parcels, in the order of their numbers."""
     query = select(shipment).where(these).order_by(shipment.c.shipment_id)
     return connection.execute(query.with_for_update()).all()
+
+
+def count_pieces(connection: Connection, parcels: Sequence[Row[Any]]) -> int:
+    """Return the number of pieces in parcels."""
+    items = _items(connection, (parcel.shipment_id for parcel in parcels))
+    return sum(item.quantity - item.put_back for item in items)
+
+
+def joined(texts: Iterable[str]) -> str:
+    """Join different texts of parcels, cut to the length that the order service accepts."""
+    return textwrap.shorten(
+        ", ".join(dict.fromkeys(texts)), TEXT_CHARACTERS_MAX, placeholder=" ..."
+    )
 
 
 def set_state(
@@ -58,7 +73,7 @@ def pack(
 
     An empty company or number is replaced by the chosen carrier, and by a generated number. Raises
     NotFound, and PreconditionFailed for a parcel that is locked, put back, or packed with another
-    number.
+    number or company.
     """
     found = connection.scalar(
         select(shipment.c.shop_order_id).where(shipment.c.shipment_id == shipment_id)
@@ -75,6 +90,8 @@ def pack(
                 f"parcel {shipment_id} is {State(parcel.state).name}"
                 + (f" with the number {parcel.parcel_number}" if parcel.parcel_number else "")
             )
+        if express_company not in ("", parcel.express_company):
+            raise PreconditionFailed(f"parcel {shipment_id} is packed for {parcel.express_company}")
         return
     connection.execute(
         update(shipment)

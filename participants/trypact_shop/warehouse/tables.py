@@ -72,8 +72,8 @@ local_stock = Table(
     Column("sku_id", BigInteger, primary_key=True, autoincrement=False),
     Column("warehouse_id", BigInteger, primary_key=True, autoincrement=False),
     # Pieces of unpaid orders, pieces of paid orders that have not left, and pieces that have left.
-    Column("locked", Integer, nullable=False, server_default="0"),
-    Column("deducted", Integer, nullable=False, server_default="0"),
-    Column("shipped", Integer, nullable=False, server_default="0"),
+    Column("locked", BigInteger, nullable=False, server_default="0"),
+    Column("deducted", BigInteger, nullable=False, server_default="0"),
+    Column("shipped", BigInteger, nullable=False, server_default="0"),
     CheckConstraint("locked >= 0 AND deducted >= 0 AND shipped >= 0", name="local_stock_pieces"),
 )

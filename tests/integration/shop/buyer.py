@@ -19,6 +19,7 @@ from trypact_shop.v1 import (
 
 _numbers = itertools.count(1)
 TIMEOUT = 60.0
+RECIPIENT = {"name": "Li Wei", "mobile": "139", "address": "Kiln Lane 3"}
 
 
 class Buyer:
@@ -55,6 +56,16 @@ class Buyer:
             ),
             timeout=TIMEOUT,
         )
+
+    def save_address(self) -> None:
+        """Create an account with an address, which the checkout needs for parcels."""
+        account = member_pb2.RegisterRequest(
+            user_id=self.user_id, name=f"buyer {self.user_id}", password="long enough"
+        )
+        self.cluster.member.Register(account, timeout=TIMEOUT)
+        address = member_pb2.Address(user_id=self.user_id, recipient=RECIPIENT)
+        request = member_pb2.SaveAddressRequest(address=address)
+        self.cluster.member.SaveAddress(request, timeout=TIMEOUT)
 
     def request(self, quantity: int = 2, **fields: Any) -> order_pb2.SubmitOrderRequest:
         """A request to buy some of the goods with the coupon."""

@@ -64,27 +64,36 @@ def create_database(request: pytest.FixtureRequest, server: str) -> str:
     return mariadb.create_database().replace("mysql://", "mariadb://")
 
 
-@pytest.fixture(scope="session", params=["sqlite", "servers"])
+CLUSTERS = ("sqlite", "servers")
+# Runs a test with each service on each database.
+on_all_databases = pytest.mark.parametrize("cluster", [*CLUSTERS, "swapped"], indirect=True)
+
+
+@pytest.fixture(scope="session", params=CLUSTERS)
 def cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ShopCluster]:
     """The whole shop: a coordinator and all participants, each a process with its database.
 
     With "servers", the databases are on PostgreSQL and MariaDB in turn, and the carts in Redis.
+    With "swapped", each service has the other one of these two servers.
     """
     servers = itertools.cycle(("postgresql", "mariadb"))
+    if request.param == "swapped":
+        next(servers)
 
     def database_of(name: str) -> str:
         if request.param == "sqlite":
             return ""
         if name == "checkout":
             redis_server: RedisServer = request.getfixturevalue("redis_server")
-            return redis_server.url
+            # Two shops must not share the counter of order numbers.
+            return redis_server.url if request.param == "servers" else ""
         return create_database(request, next(servers))
 
     folder = tmp_path_factory.mktemp("shop")
     with Children(folder) as children:
-        made = ShopCluster(children, folder, database_of)
+        made = ShopCluster(children, folder, database_of, with_providers=True)
         made.open()
         # Accounts that tests create do not take the ids of the sample data.
         request = member_pb2.RegisterRequest(user_id=20_000, name="user", password=PASSWORD)

@@ -147,7 +147,7 @@ class FixedPrices:
 
 
 # Pays what `an_order` leaves open.
-PAYMENT = {"order_id": 7, "pay_id": 70, "amount_cents": 500}
+PAYMENT = {"order_id": 7, "pay_id": 70, "amount_cents": 500, "price_cents": 1100}
 
 
 # The goods of `an_order`.
@@ -156,6 +156,7 @@ SALE = Sale(GoodsRequest(order_id=7, buyer_user_id=1, lines=[Line(sku_id=1, quan
 
 # Ships the shop's order of `an_order`, and receives it.
 RECEIVE = {"order_id": 7, "shop_order_id": 1007}
+OUTBOUND = RECEIVE | {"pieces": 4, "parcel_number": "W1-1, W2-2"}
 SHIP = RECEIVE | {"express_company": "SF Express", "parcel_number": "SF1"}
 
 

@@ -8,7 +8,7 @@ import httpx
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.v1 import balance_pb2, member_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
 PASSWORD = "long enough"
 _names = itertools.count(1)
@@ -76,7 +76,7 @@ class StorefrontUser:
         """Order goods; the page of the order is open afterwards."""
         self.post("/cart", sku_id=str(goods.sku_id), add=str(pieces))
         self.open("/checkout")
-        self.post("/checkout", token=self.hidden("token"))
+        self.post("/checkout", token=self.hidden("token"), **RECIPIENT)
 
     def token(self) -> str:
         """The token of the session's forms."""

@@ -2,7 +2,9 @@
 
 from collections.abc import Callable
 
+import pytest
 from trypact_shop.callers import Role
+from trypact_shop.errors import SignInFailed
 from trypact_shop.member import accounts
 
 from tests.integration.shop import harnesses
@@ -35,3 +37,10 @@ def test_account_keeps_its_role_when_it_is_registered_again(
     assert (seller.role, seller.shop_ids) == (Role.SELLER, (11,))
     assert buyer.role == Role.BUYER
     assert accounts.register(engine, "buyer", PASSWORD, 0, Role.SELLER, [11]) == buyer
+
+
+def test_sign_in_fails_for_a_malformed_name(
+    harness_of: Callable[[Fixture], ParticipantHarness],
+) -> None:
+    with pytest.raises(SignInFailed):
+        accounts.sign_in(harness_of(harnesses.MEMBER).engine, "a\0", PASSWORD)

@@ -92,7 +92,7 @@ ACTIONS = [
             ("receive", harnesses.RECEIVE),
         ),
     ),
-    Action("outbound", harnesses.RECEIVE, harnesses.WAREHOUSE),
+    Action("outbound", harnesses.OUTBOUND, harnesses.WAREHOUSE),
 ]
 # The tables that Cancel restores. Logs and work orders only grow.
 _HOLDINGS = (

@@ -75,7 +75,7 @@ def test_order_keeps_the_recipient_of_the_chosen_address(
     user.post("/cart", sku_id=str(goods.sku_id), add="1")
     user.open("/checkout")
     user.post("/checkout", token=user.hidden("token"), **(ADA | {"mobile": ""}))
-    assert user.problem() == "Mobile: 0 characters; allowed: a text of 1 to 32 characters."
+    assert user.problem() == "Enter the phone number."
     assert 'value="Harbour Road 12"' in user.page
     user.post("/checkout", token=user.hidden("token"), buyer_comment="Ring twice", **ADA)
     order = user.path

@@ -12,14 +12,16 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.endpoints import REDIS_VARIABLE
 from trypact_shop.v1 import checkout_pb2, inventory_pb2, order_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
 CREATED = order_pb2.ORDER_STATUS_CREATED
 
 
 @pytest.fixture
 def buyer(cluster: ShopCluster) -> Buyer:
-    return Buyer(cluster)
+    new = Buyer(cluster)
+    new.save_address()
+    return new
 
 
 def set_item(buyer: Buyer, quantity: int, selected: bool = True) -> None:
@@ -35,16 +37,18 @@ def cart(buyer: Buyer) -> list[tuple[int, bool]]:
     return [(item.quantity, item.selected) for item in items]
 
 
-def preview(buyer: Buyer) -> checkout_pb2.PreviewResponse:
-    """Preview an order with the coupon (5.00) and 1.00 of the balance."""
+def preview(buyer: Buyer, balance_cents: int | None = 100) -> checkout_pb2.PreviewResponse:
+    """Preview an order with the coupon (5.00) and the balance; None pays the rest."""
     request = checkout_pb2.PreviewRequest(
-        buyer_user_id=buyer.user_id, coupon_ids=[buyer.coupon_id], money_paid_cents=100
+        buyer_user_id=buyer.user_id, coupon_ids=[buyer.coupon_id], money_paid_cents=balance_cents
     )
     return buyer.cluster.checkout.Preview(request, timeout=TIMEOUT)
 
 
-def submit(buyer: Buyer, token: str) -> order_pb2.Order:
-    request = checkout_pb2.SubmitRequest(buyer_user_id=buyer.user_id, token=token)
+def submit(buyer: Buyer, token: str, note: str = "") -> order_pb2.Order:
+    request = checkout_pb2.SubmitRequest(
+        buyer_user_id=buyer.user_id, token=token, buyer_comment=note
+    )
     return buyer.cluster.checkout.Submit(request, timeout=TIMEOUT).order
 
 
@@ -70,6 +74,9 @@ def test_cart_order_costs_the_previewed_amount_and_leaves_the_cart(buyer: Buyer)
 def test_order_number_comes_from_the_counter_in_the_redis_server_of_the_carts(
     cluster: ShopCluster, buyer: Buyer
 ) -> None:
+    # The process may still have numbers of a counter that another test has deleted.
+    cluster.participants["order"].stop()
+    cluster.participants["order"].start(cluster.environment())
     set_item(buyer, 1)
     day, number = divmod(submit(buyer, preview(buyer).token).order_id // 1_000, 10_000_000)
 
@@ -95,13 +102,58 @@ def test_concurrent_submissions_of_one_preview_create_one_order(buyer: Buyer) ->
     token = preview(buyer).token
 
     with ThreadPoolExecutor(8) as threads:
-        orders = list(threads.map(lambda _: submit(buyer, token), range(16)))
+        orders = list(threads.map(lambda n: submit(buyer, token, f"note {n}"), range(16)))
 
     assert len({order.order_id for order in orders}) == 1
     assert buyer.stock() == (9, 1, 0)
     # Also after the items have left the cart.
     wait_for("the items leave the cart", lambda: not cart(buyer), TIMEOUT)
     assert submit(buyer, token).order_id == orders[0].order_id
+
+
+def test_used_token_returns_its_order_after_a_newer_preview(buyer: Buyer) -> None:
+    set_item(buyer, 1)
+    token = preview(buyer).token
+    order = submit(buyer, token, "Ring twice")
+    set_item(buyer, 3)
+    preview(buyer)
+
+    repeated = submit(buyer, token, "Knock")
+
+    assert (repeated.order_id, repeated.buyer_comment) == (order.order_id, "Ring twice")
+    assert buyer.stock() == (9, 1, 0)
+    assert status_of(submit, Buyer(buyer.cluster), token)[0] is grpc.StatusCode.FAILED_PRECONDITION
+
+
+def test_token_stays_usable_when_the_input_was_invalid(buyer: Buyer) -> None:
+    set_item(buyer, 1)
+    token = preview(buyer).token
+
+    assert status_of(submit, buyer, token, "x" * 256)[0] is grpc.StatusCode.INVALID_ARGUMENT
+    assert submit(buyer, token, "Knock").buyer_comment == "Knock"
+
+
+def test_token_expires_after_30_minutes(cluster: ShopCluster, buyer: Buyer) -> None:
+    set_item(buyer, 1)
+    token, key = preview(buyer).token, f"preview:{buyer.user_id}"
+
+    with Redis.from_url(server_url(cluster.environment()[REDIS_VARIABLE])) as redis:
+        assert 1_800 - TIMEOUT < redis.ttl(key) <= 1_800
+        redis.expire(key, 0)
+
+    assert "this preview has expired" in status_of(submit, buyer, token)[1]
+    assert buyer.holds_nothing()
+
+
+def test_parcel_is_rejected_until_the_buyer_has_an_address(cluster: ShopCluster) -> None:
+    buyer = Buyer(cluster)
+    set_item(buyer, 1)
+    token = preview(buyer).token
+
+    assert "need a delivery address" in status_of(submit, buyer, token)[1]
+    assert buyer.holds_nothing()
+    buyer.save_address()
+    assert submit(buyer, token).recipient == order_pb2.Recipient(**RECIPIENT)
 
 
 def test_submission_with_a_replaced_or_foreign_token_is_rejected(buyer: Buyer) -> None:
@@ -133,11 +185,16 @@ def test_submission_after_a_change_of_the_cart_is_rejected(
     assert buyer.holds_nothing()
 
 
-def test_submission_after_a_price_change_is_rejected(buyer: Buyer) -> None:
+@pytest.mark.parametrize(
+    ("balance_cents", "change"), [(100, "2.00 to 2.50"), (None, "0.00 to 0.50")]
+)
+def test_submission_after_a_price_change_is_rejected(
+    buyer: Buyer, balance_cents: int | None, change: str
+) -> None:
     set_item(buyer, 1)
-    token = preview(buyer).token
+    token = preview(buyer, balance_cents).token
     goods = inventory_pb2.Goods(
-        shop_id=1, sku_id=buyer.sku_id, goods_name="tea", list_price_cents=900, price_cents=850
+        shop_id=11, sku_id=buyer.sku_id, goods_name="tea", list_price_cents=900, price_cents=850
     )
     buyer.cluster.inventory.AddStock(
         inventory_pb2.AddStockRequest(goods=goods, warehouse_id=1, quantity=1), timeout=TIMEOUT
@@ -145,5 +202,6 @@ def test_submission_after_a_price_change_is_rejected(buyer: Buyer) -> None:
 
     assert status_of(submit, buyer, token) == (
         grpc.StatusCode.FAILED_PRECONDITION,
-        "the amount to pay has changed from 2.00 to 2.50",
+        f"the amount to pay has changed from {change}",
     )
+    assert buyer.holds_nothing()

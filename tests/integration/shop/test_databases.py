@@ -6,7 +6,8 @@ from random import Random
 
 import pytest
 from sqlalchemy import text, update
-from trypact_shop.database import insert_new, open_database
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.database import open_database
 from trypact_shop.errors import Invalid
 from trypact_shop.inventory.tables import stock
 from trypact_shop.member import accounts
@@ -51,7 +52,7 @@ def test_concurrent_inserts_skip_existing_rows_only(harness_of: HarnessOf) -> No
             for number in batches[batch]
         ]
         with harness.engine.begin() as connection:
-            connection.execute(insert_new(harness.engine, order_submission), rows)
+            insert_all(connection, order_submission, rows, skip_existing=True)
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(insert, range(len(batches))))

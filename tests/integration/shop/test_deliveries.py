@@ -71,7 +71,7 @@ def test_buyer_cancels_a_voucher_before_its_redemption(
 
     assert "status closed" in buyer.page
     seller.post("/office/codes", code=code)
-    assert "is CLOSED" in seller.problem()
+    assert "status “closed”" in seller.problem()
 
 
 def test_download_shows_its_code_at_once(buyer: StorefrontUser) -> None:
@@ -90,7 +90,7 @@ def test_seller_accepts_a_booking_and_checks_its_buyer_in(
     assert "Day and time: Monday, 10:00" in seller.open("/office/ship")
     number = str(int(page.rpartition("/")[2]) + 1_000)
     seller.post("/office/ship", shop_order_id=number)
-    assert f"Order {number} is accepted." in seller.page
+    assert f"Shop order {number} is accepted." in seller.page
     assert "Accepted" in buyer.open(page)
 
     seller.post("/office/codes", code=code_on(buyer.page))

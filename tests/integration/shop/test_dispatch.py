@@ -2,9 +2,11 @@
 
 from collections.abc import Callable
 
+from sqlalchemy import event
 from trypact import Kind
 from trypact.call import Ok
-from trypact_shop.dispatch.jobs import save
+from trypact_shop.database import reading
+from trypact_shop.dispatch.jobs import find, save
 from trypact_shop.dispatch.splitting import Destination
 from trypact_shop.inventory.requests import Line
 
@@ -23,13 +25,35 @@ PARCELS = {
 def test_repeated_split_returns_the_same_parcels(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.DISPATCH)
     with harness.engine.begin() as connection:
-        first = save(connection, dict(list(PARCELS.items())[:1]))
+        first = save(connection, dict(list(PARCELS.items())[:2]))
     for _ in range(2):
         with harness.engine.begin() as connection:
             saved = save(connection, PARCELS)
         assert [parcel.lines for parcel in saved] == list(PARCELS.values())
         assert saved[0] == first[0]
         assert len(harness.rows()["dispatch_item"]) == 4
+
+
+def test_first_split_is_kept_when_the_packing_has_changed(harness_of: HarnessOf) -> None:
+    repacked = {each._replace(packing="bulky"): lines for each, lines in PARCELS.items()}
+    with harness_of(harnesses.DISPATCH).engine.begin() as connection:
+        first = save(connection, PARCELS)
+        assert save(connection, repacked) == first
+
+
+def test_find_returns_no_partial_parcels_when_a_split_commits_concurrently(
+    harness_of: HarnessOf,
+) -> None:
+    harness = harness_of(harnesses.DISPATCH)
+
+    def split(*_: object) -> None:
+        with harness.engine.begin() as other:
+            save(other, PARCELS)
+
+    with reading(harness.engine).connect() as connection:
+        event.listen(connection, "after_cursor_execute", split, once=True)
+        assert find(connection, [7, 8]) == []
+        assert [parcel.lines for parcel in find(connection, [7, 8])] == list(PARCELS.values())
 
 
 def test_dispatch_writes_a_message_for_each_change_of_an_order(harness_of: HarnessOf) -> None:

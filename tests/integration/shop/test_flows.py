@@ -17,7 +17,10 @@ from tests.integration.shop.participant_harness import ParticipantHarness
 async def test_flow_succeeds_when_it_is_repeated_after_an_outage(
     harness_of: Callable[[Fixture], ParticipantHarness],
 ) -> None:
-    opened = [harness_of(fixture) for fixture in (harnesses.ORDER, harnesses.NOTIFICATION)]
+    opened = [
+        harness_of(fixture)
+        for fixture in (harnesses.ORDER, harnesses.NOTIFICATION, harnesses.DISPATCH)
+    ]
     opened[0].confirm("create", harnesses.an_order(), "create")
     opened[0].confirm("pay", harnesses.PAYMENT, "pay")
     flow = Ship(ShipRequest(**harnesses.SHIP), buyer_user_id=1, version=4)
@@ -36,7 +39,10 @@ async def test_flow_succeeds_when_it_is_repeated_after_an_outage(
 async def test_flow_succeeds_after_a_lapsed_one_with_other_content(
     harness_of: Callable[[Fixture], ParticipantHarness],
 ) -> None:
-    opened = [harness_of(fixture) for fixture in (harnesses.ORDER, harnesses.NOTIFICATION)]
+    opened = [
+        harness_of(fixture)
+        for fixture in (harnesses.ORDER, harnesses.NOTIFICATION, harnesses.DISPATCH)
+    ]
     opened[0].confirm("create", harnesses.an_order(), "create")
     opened[0].confirm("pay", harnesses.PAYMENT, "pay")
     async with Environment([each.participant for each in opened]) as env:

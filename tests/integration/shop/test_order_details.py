@@ -4,10 +4,11 @@ import json
 from collections.abc import Callable
 
 import pytest
+from sqlalchemy import select
 from trypact_shop.callers import Caller, Role
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.errors import Forbidden, Invalid, NotFound
-from trypact_shop.order import seller_notes
+from trypact_shop.errors import Forbidden, Invalid, NotFound, PreconditionFailed
+from trypact_shop.order import queries, seller_notes, tables
 from trypact_shop.v1 import order_pb2
 
 from tests.integration.shop import harnesses
@@ -78,3 +79,17 @@ def test_notes_of_a_seller_need_an_order_of_its_shops(orders: ParticipantHarness
 def test_notes_of_a_seller_have_few_short_tags(orders: ParticipantHarness, tags: list[str]) -> None:
     with pytest.raises(Invalid, match=r"notes\.tags"):
         save(orders, order_pb2.SellerNotes(tags=tags))
+
+
+@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb"], indirect=True)
+def test_notes_and_deletion_lock_the_order_before_they_check_it(orders: ParticipantHarness) -> None:
+    """Both requests are rejected before any update, so only their reads can hold the locks."""
+    notes = order_pb2.SetSellerNotesRequest(shop_order_id=SHOP_ORDER, notes=NOTES)
+    deletion = order_pb2.DeleteOrderRequest(order_id=7, deletion=order_pb2.DELETION_FOR_EVER)
+    unlocked = select(tables.orders.c.order_id).with_for_update(skip_locked=True)
+    with orders.engine.begin() as changing, orders.engine.begin() as other:
+        with pytest.raises(Forbidden):
+            seller_notes.save(changing, notes, Caller(Role.SELLER))
+        with pytest.raises(PreconditionFailed):
+            queries.delete_order(changing, deletion)
+        assert other.scalars(unlocked).all() == [2007]

@@ -14,8 +14,11 @@ from trypact_shop.gateway import buyer as browser
 from trypact_shop.v1 import order_pb2, payment_pb2, warehouse_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.conftest import on_all_databases
 from tests.integration.shop.test_checkout import preview, set_item, submit
 from tests.servers.redis import RedisServer
+
+pytestmark = on_all_databases
 
 
 class Events:
@@ -68,6 +71,7 @@ def pack(cluster: ShopCluster, order_id: int) -> None:
 
 def test_order_is_paid_shipped_received_and_settled(cluster: ShopCluster, events: Events) -> None:
     buyer = Buyer(cluster)
+    buyer.save_address()
     set_item(buyer, 3)
     order = submit(buyer, preview(buyer).token)
     opening = payment_pb2.OpenPaymentRequest(order_id=order.order_id)

@@ -151,6 +151,8 @@ def test_order_numbers_are_unique_after_a_failover(
         old, new = (OrderNumbers(engine, server.url) for server in (redis_server, replica_server))
         taken = take(old, 1)
         with Redis.from_url(redis_server.url, socket_timeout=TIMEOUT) as master:
+            # WAIT covers the replication stream only up to the last write of its own connection.
+            master.set("replicated", 1)
             assert master.wait(1, 0) == 1
         with Redis.from_url(replica_server.url) as replica:
             assert replica.exists("order-number:261218")

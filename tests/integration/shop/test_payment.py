@@ -14,6 +14,9 @@ from trypact_shop.gateway import buyer as browser
 from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Payer
+from tests.integration.shop.conftest import on_all_databases
+
+pytestmark = on_all_databases
 
 CREATED = order_pb2.ORDER_STATUS_CREATED
 PAID = order_pb2.ORDER_STATUS_PAID
@@ -50,6 +53,16 @@ def test_payment_pays_the_order_once_with_any_callback_fault(payer: Payer, callb
     assert payer.call_back() == "success"
     assert payer.flows() == [1000]
     assert payer.points().deliveries == 1
+
+
+def test_payment_is_refunded_after_a_restart_of_the_gateway(payer: Payer) -> None:
+    payer.pay()
+    payer.wait_for_payment(ACCEPTED)
+    payer.cluster.gateway.kill()
+    payer.cluster.gateway.start()
+
+    assert not payer.refund().HasField("refusal")
+    assert payer.flows() == [1000, -1000]
 
 
 def test_payment_of_another_amount_is_refunded(payer: Payer) -> None:

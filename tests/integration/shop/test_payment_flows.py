@@ -1,6 +1,7 @@
 """Payments with all participants in one process, on virtual time and real databases."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
@@ -12,6 +13,7 @@ from trypact import TransactionCancelled, tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
 from trypact_shop import flows
+from trypact_shop.errors import NotAnswering, PreconditionFailed
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.inventory.requests import Line
@@ -19,7 +21,7 @@ from trypact_shop.order.requests import ItemRefund, RefundRequest
 from trypact_shop.order.tables import Status as OrderStatus
 from trypact_shop.payment import payments
 from trypact_shop.payment.cashier import Cashier
-from trypact_shop.payment.gateways import EXPIRES_AFTER_S
+from trypact_shop.payment.gateways import EXPIRES_AFTER_S, RefundRefused
 from trypact_shop.payment.jobs import (
     RECONCILE_AT_S,
     FlowPublisher,
@@ -27,6 +29,7 @@ from trypact_shop.payment.jobs import (
     compare_bills,
     query_unpaid,
 )
+from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.payments import Bill
 from trypact_shop.payment.reconciliation import Difference, reconcile
 from trypact_shop.payment.tables import Status, gateway_request, outbox
@@ -58,7 +61,7 @@ class Shop:
         self.sandbox = PaymentSandbox(httpx.ASGITransport(self._serve_callback))
         self.gateways, self.trades = self.sandbox.gateways, self.sandbox.gateway.trades
         cashier = Cashier(self.engine, grpc.aio.insecure_channel("127.0.0.1:1"), self.gateways)
-        self._web = application(self.engine, cashier, self.gateways)
+        self._web = application(self.engine, cashier, self.gateways, PaymentLinks(b"secret"))
 
     async def _serve_callback(self, *arguments: Any) -> None:
         await self._web(*arguments)
@@ -80,9 +83,15 @@ class Shop:
         """Open a payment, and pay it at its gateway."""
         await self.sandbox.pay(gateway, self.open(opened_at, gateway), CENTS, **form)
 
+    async def pay_twice(self, **second_form: str) -> None:
+        """Open a payment at each gateway, and then pay both."""
+        first, second = self.open(), self.open(gateway="wechat")
+        await self.sandbox.pay("alipay", first, CENTS)
+        await self.sandbox.pay("wechat", second, CENTS, **second_form)
+
     def refund_by_hand(self, number: str, cents: int) -> None:
         """Refund a trade without the shop."""
-        self.trades.get(number, now=0).refund("by-hand", cents)
+        self.trades.refund(self.trades.get(number, now=0), "by-hand", cents)
 
     async def run_jobs(self) -> None:
         """Run the flows that the callbacks requested, and the requests to the gateway."""
@@ -115,8 +124,7 @@ async def shop(harness_of: Callable[[Fixture], ParticipantHarness]) -> AsyncIter
 
 
 async def test_order_that_is_paid_at_both_gateways_keeps_one_payment(shop: Shop) -> None:
-    await shop.pay()
-    await shop.pay(gateway="wechat")
+    await shop.pay_twice()
     await shop.run_jobs()
     assert sorted(shop.statuses()) == [Status.ACCEPTED, Status.REFUNDED]
     assert shop.flows() == [CENTS, CENTS, -CENTS]
@@ -124,8 +132,25 @@ async def test_order_that_is_paid_at_both_gateways_keeps_one_payment(shop: Shop)
     assert await reconcile(shop.engine, shop.gateways) == []
 
 
-async def test_payment_has_the_discount_of_its_gateway(shop: Shop) -> None:
-    await shop.pay(gateway="wechat", discount="1.20")
+async def test_alipay_page_limits_the_trade_to_30_minutes(shop: Shop) -> None:
+    page = await shop.gateways["alipay"].page(shop.open(), CENTS, "tea")
+    content = json.loads(httpx.URL(page.address).params["biz_content"])
+    assert content["timeout_express"] == "30m"
+
+
+async def test_payment_is_not_opened_when_another_one_has_arrived(shop: Shop) -> None:
+    await shop.pay(gateway="wechat")
+    for status in (Status.RECEIVED, Status.ACCEPTED):
+        with pytest.raises(PreconditionFailed):
+            shop.open(gateway="wechat")
+        assert shop.statuses() == [status]
+        await shop.run_jobs()
+
+
+@pytest.mark.parametrize("callback", ["none", "lost"])
+async def test_payment_has_the_discount_of_its_gateway(shop: Shop, callback: str) -> None:
+    await shop.pay(gateway="wechat", discount="1.20", callback=callback)
+    await reconcile(shop.engine, shop.gateways)
     (row,) = shop.opened["payment"].rows()["pay_order"]
     assert (row["paid_cents"], row["discount_cents"]) == (CENTS, 120)
 
@@ -161,9 +186,20 @@ async def test_reconciliation_records_a_payment_without_callback(shop: Shop, gat
     assert await reconcile(shop.engine, shop.gateways) == []
 
 
+async def test_reconciliation_records_a_payment_when_its_query_fails(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(number: str) -> None:
+        raise NotAnswering(f"trade {number}: ACQ.SYSTEM_ERROR")
+
+    await shop.pay(callback="lost")
+    monkeypatch.setattr(shop.gateways["alipay"], "query", fail)
+    await reconcile(shop.engine, shop.gateways)
+    assert shop.statuses() == [Status.RECEIVED]
+
+
 async def test_bills_are_compared_each_night(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
-    await shop.pay()
-    await shop.pay(gateway="wechat", callback="lost")
+    await shop.pay_twice(callback="lost")
     shop.refund_by_hand("7_1", 1)
     job = asyncio.create_task(
         compare_bills(shop.engine, shop.gateways, now=lambda: RECONCILE_AT_S - 0.01)
@@ -238,10 +274,32 @@ async def test_order_stays_paid_when_the_gateway_refuses_its_refund(shop: Shop) 
     assert shop.statuses() == [Status.ACCEPTED]
 
 
-async def test_refund_that_the_gateway_refuses_is_marked(shop: Shop) -> None:
+@pytest.mark.parametrize("is_refused_first", [True, False])
+async def test_refund_keeps_its_first_result_when_its_request_is_redelivered(
+    shop: Shop, is_refused_first: bool
+) -> None:
+    async def refuse(*_: object) -> None:
+        raise RefundRefused("ACQ.SELLER_BALANCE_NOT_ENOUGH")
+
     await shop.pay()
-    await shop.pay(opened_at=EXPIRES_AFTER_S)
-    for number in ("7_1", "7_2"):
+    await shop.run_jobs()
+    await flows.begin(shop.env, a_refund(version=3))
+    await shop.env.advance(seconds=1)
+    request = json.loads(shop.opened["payment"].one("gateway_request")["payload"])
+    completer = shop.opened["payment"].participant.completer(shop.env)
+    for is_refused in (is_refused_first, not is_refused_first):
+        with pytest.MonkeyPatch.context() as patch:
+            if is_refused:
+                patch.setattr(shop.gateways["alipay"], "refund", refuse)
+            await GatewayPublisher(shop.engine, completer, shop.gateways).topics["refund"](request)
+
+    assert shop.statuses() == [Status.ACCEPTED if is_refused_first else Status.REFUNDED]
+    assert await reconcile(shop.engine, shop.gateways) == []
+
+
+async def test_refund_that_the_gateway_refuses_is_marked(shop: Shop) -> None:
+    for number in (shop.open(), shop.open(opened_at=EXPIRES_AFTER_S)):
+        await shop.sandbox.pay("alipay", number, CENTS)
         shop.refund_by_hand(number, 1)
     await shop.run_jobs()
     assert sorted(shop.statuses()) == [Status.ACCEPTED, Status.REFUND_REFUSED]

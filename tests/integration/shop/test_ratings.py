@@ -106,7 +106,7 @@ def test_goods_page_shows_a_rating_with_its_answer(
 
     assert "&lt;b&gt;Good&lt;/b&gt;, but slow" in seller.open("/office/ratings")
     seller.post("/office/ratings", order_id=item, answer="")
-    assert seller.problem() == "Answer: 0 characters; allowed: a text of 1 to 1000 characters."
+    assert seller.problem() == "Enter the answer."
     seller.post("/office/ratings", order_id=item, answer="It was a holiday")
     user.post(page, action="rate", rated=item, text="Still good")
 

@@ -4,19 +4,26 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from sqlalchemy import insert
-from trypact import tcc
+from sqlalchemy import insert, select
+from trypact import RetryLater, tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
-from trypact_shop.callers import Caller
+from trypact_shop.callers import Caller, Role
 from trypact_shop.errors import Invalid, PreconditionFailed
-from trypact_shop.order import queries, returns
+from trypact_shop.order import queries, ratings, returns
 from trypact_shop.order.changes import Changed, OrderChanges, Terms
 from trypact_shop.order.relay import FlowPublisher
 from trypact_shop.order.returns import Step
-from trypact_shop.order.tables import ReturnReason, ReturnState, order_submission, outbox
+from trypact_shop.order.tables import (
+    ReturnReason,
+    ReturnState,
+    order_return,
+    order_submission,
+    outbox,
+    rating,
+)
 from trypact_shop.payment.payments import Bill, open_payment
-from trypact_shop.v1 import order_pb2
+from trypact_shop.v1 import order_pb2, return_pb2
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture
@@ -172,6 +179,23 @@ async def test_refunds_of_single_pieces_return_each_cent(shop: RefundShop) -> No
     assert shop.opened["member"].one("member")["points"] == 0
 
 
+async def test_repeated_refund_succeeds_when_the_first_one_commits_during_its_read(
+    shop: RefundShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torn = await shop.get()
+    await shop.refund({})
+    closed = await shop.get()
+    del torn.shops[:]
+    torn.shops.extend(closed.shops)
+    reads = [torn, closed]
+
+    async def get(order_id: int) -> order_pb2.Order:
+        return reads.pop(0)
+
+    monkeypatch.setattr(shop.changes, "_get", get)
+    assert await shop.changes.refund(ORDER_ID, {}, "by the buyer") == (closed, None)
+
+
 async def test_ended_order_can_be_deleted_and_restored(shop: RefundShop) -> None:
     def delete(deletion: order_pb2.Deletion.ValueType) -> list[int]:
         """Change the deletion; return the numbers of listed and deleted orders."""
@@ -273,17 +297,32 @@ async def test_platform_decides_after_an_appeal(shop: RefundShop) -> None:
     assert shop.stock()[0] == (4, 3, 0), "the buyer keeps the goods"
 
 
-async def test_appeal_is_rejected_when_other_returns_have_refunded_its_pieces(
-    shop: RefundShop,
+async def test_rejected_return_excludes_another_until_it_is_withdrawn(shop: RefundShop) -> None:
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    return_id = await shop.apply()
+    await shop.answer(return_id, Step.REJECT)
+    with pytest.raises(PreconditionFailed, match="order 1007 has an open return"):
+        await shop.apply()
+    await shop.answer(return_id, Step.WITHDRAW)
+    await shop.apply()
+
+
+@pytest.mark.parametrize("appeals", [True, False])
+async def test_settlement_waits_for_an_appeal_when_a_return_is_rejected_late(
+    shop: RefundShop, appeals: bool
 ) -> None:
     await shop.changes.ship(TEA_SHOP, PARCEL)
-    all_pieces = await shop.apply(pieces={TEA: 3})
-    await shop.answer(all_pieces, Step.REJECT)
-    one_piece = await shop.apply(keeps_goods=True)
-    assert await shop.answer(one_piece, Step.AGREE) == ReturnState.REFUNDED
-    await shop.answer(await shop.apply(), Step.WITHDRAW)
-    with pytest.raises(Invalid, match=r"items.quantity of 2007: 3 is out of range"):
-        await shop.answer(all_pieces, Step.APPEAL)
+    await shop.changes.receive(TEA_SHOP)
+    await shop.wait_days(6)
+    return_id = await shop.apply()
+    await shop.wait_days(2)
+    await shop.answer(return_id, Step.REJECT)
+    await shop.wait_days(4)
+    assert (await shop.get()).shops[0].status == RECEIVED
+    if appeals:
+        await shop.answer(return_id, Step.APPEAL)
+    await shop.wait_days(2)
+    assert (await shop.get()).shops[0].status == (RECEIVED if appeals else COMPLETED)
 
 
 async def test_order_is_settled_when_a_return_begins_before_the_requested_settlement(
@@ -295,7 +334,7 @@ async def test_order_is_settled_when_a_return_begins_before_the_requested_settle
     await shop.env.advance(seconds=7 * DAY_S + 1)
     return_id = await shop.apply()
     assert (await shop.get()).shops[0].status == RECEIVED
-    await shop.answer(return_id, Step.REJECT)
+    await shop.answer(return_id, Step.WITHDRAW)
     assert (await shop.get()).shops[0].status == COMPLETED
 
 
@@ -309,6 +348,33 @@ async def test_lost_parcel_is_refunded_and_written_off(shop: RefundShop) -> None
     assert shop.stock()[0] == (4, 0, 3)
 
 
+async def test_refused_parcel_is_refunded_and_restocked(shop: RefundShop) -> None:
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    return_id = await shop.apply(pieces={}, reason=ReturnReason.REFUSED)
+    assert shop.opened["order"].one("order_return")["parcel_number"] == PARCEL.parcel_number
+    assert await shop.answer(return_id, Step.AGREE) == ReturnState.REFUNDED
+    tea = (await shop.get()).shops[0]
+    assert (tea.status, tea.refunded_cents) == (CLOSED, 2100)
+    assert shop.stock()[0] == (7, 0, 0)
+
+
+async def test_reverse_status_follows_the_return(shop: RefundShop) -> None:
+    def reverse_status() -> Any:
+        rows = shop.opened["order"].rows("orders")["orders"]
+        return next(row["reverse_status"] for row in rows if row["order_id"] == TEA_SHOP)
+
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    assert reverse_status() == 0
+    await shop.answer(await shop.apply(), Step.WITHDRAW)
+    assert reverse_status() == 3
+    return_id = await shop.apply(keeps_goods=True)
+    assert reverse_status() == 1
+    await shop.changes.locally(returns.change, return_id, Step.AGREE)
+    assert reverse_status() == 2
+    await shop.run_jobs()
+    assert reverse_status() == 4
+
+
 async def test_return_can_be_agreed_again_when_the_gateway_refuses_its_refund(
     shop: RefundShop,
 ) -> None:
@@ -320,6 +386,64 @@ async def test_return_can_be_agreed_again_when_the_gateway_refuses_its_refund(
         assert shop.stock()[0] == (4, 3, 0)
         assert shop.wallet() == (400, 1)
     assert "refund_refused: ACQ." in shop.opened["order"].one("order_return")["remark"]
+
+
+async def test_appeal_stays_with_the_platform_when_the_gateway_refuses_its_refund(
+    shop: RefundShop,
+) -> None:
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    return_id = await shop.apply(keeps_goods=True)
+    shop.refund_by_hand("7_1", 2851)
+    for step in (Step.REJECT, Step.APPEAL, Step.AGREE):
+        await shop.answer(return_id, step)
+    assert shop.state(return_id) == ReturnState.APPEALED
+
+
+@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb"], indirect=True)
+async def test_answer_locks_no_return_before_its_order(shop: RefundShop) -> None:
+    """The Confirm of a refund locks the order first, so the reverse would deadlock."""
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    return_id = await shop.apply()
+    shop.opened["order"].result_of("try", "receive", harnesses.RECEIVE)
+    with shop.orders.begin() as answering, shop.orders.begin() as confirming:
+        with pytest.raises(RetryLater):
+            returns.change(answering, return_id, Step.AGREE)
+        confirming.execute(select(order_return).with_for_update(nowait=True))
+
+
+TEA_SELLER = Caller(Role.SELLER, frozenset({11}))
+
+
+async def test_list_of_returns_filters_before_its_limit(
+    shop: RefundShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queries, "PAGE_SIZE_MAX", 1)
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    await shop.answer(await shop.apply(), Step.WITHDRAW)
+    unanswered = await shop.apply()
+    request = return_pb2.ListReturnsRequest(
+        states=[return_pb2.RETURN_STATE_APPLIED], oldest_first=True
+    )
+    with shop.orders.connect() as connection:
+        (found,) = queries.returns(connection, request, TEA_SELLER)
+    assert found.return_id == unanswered
+
+
+async def test_list_of_a_seller_filters_by_the_status_of_its_part(shop: RefundShop) -> None:
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    with shop.orders.connect() as connection:
+        for status, count in ((PAID, 0), (SHIPPED, 1)):
+            request = order_pb2.ListOrdersRequest(status=status)
+            assert len(queries.list_orders(connection, request, TEA_SELLER).orders) == count
+
+
+async def test_list_of_a_seller_starts_with_unanswered_ratings(shop: RefundShop) -> None:
+    with shop.orders.begin() as connection:
+        for order_id, answer in ((TEA, ""), (CUP, "thanks")):
+            row = {"order_id": order_id, "sku_id": 1, "shop_id": 11, "stars": 5, "text": ""}
+            connection.execute(insert(rating).values(answer=answer, **row))
+        listed = ratings.list_ratings(connection, 0, TEA_SELLER).ratings
+    assert [each.order_id for each in listed] == [TEA, CUP]
 
 
 async def test_return_requires_a_shipped_order_without_another_return(shop: RefundShop) -> None:

@@ -131,10 +131,7 @@ def test_platform_decides_appeals(
     return_id = apply_for_return(cluster, order)
     answer = {"return_id": str(return_id), "answer": "reject", "remark": "it was used"}
     platform.post("/platform/appeals", **answer)
-    assert (platform.status, "is APPLIED; allowed: an answer of the seller" in platform.page) == (
-        422,
-        True,
-    )
+    assert (platform.status, "status “applied”" in platform.problem()) == (422, True)
     seller.post("/office/returns", **answer)
     appeal = return_pb2.ChangeReturnRequest(
         return_id=return_id, step=return_pb2.RETURN_STEP_APPEAL, remark="it was not"
@@ -144,14 +141,11 @@ def test_platform_decides_appeals(
 
     assert f'value="{return_id}"' not in seller.open("/office/returns")
     seller.post("/office/returns", **answer)
-    assert (seller.status, "is APPEALED; allowed: an answer of the platform" in seller.page) == (
-        422,
-        True,
-    )
+    assert (seller.status, "status “appealed”" in seller.problem()) == (422, True)
     assert "it was not" in platform.open("/platform/appeals")
     platform.post("/platform/appeals", return_id=str(return_id), answer="agree")
 
-    assert f"You agreed to return {return_id}." in platform.page
+    assert f"Return {return_id} approved." in platform.page
     query = return_pb2.ListReturnsRequest(order_id=order.order_id)
     (found,) = cluster.returns.ListReturns(query, timeout=TIMEOUT).returns
     assert found.state == return_pb2.RETURN_STATE_AGREED

@@ -1,6 +1,5 @@
-"""The shards of the order tables."""
+"""The shards of the order tables. See also tests/shop_sim/test_shard_lookups.py."""
 
-import re
 from collections.abc import Iterator
 
 import pytest
@@ -12,11 +11,6 @@ from tests.integration.shop import harnesses
 from tests.integration.shop.conftest import create_database
 from tests.integration.shop.participant_harness import ParticipantHarness
 
-# Statements that name the shards that a query reads.
-PLANS = {
-    "postgresql": "EXPLAIN {}",
-    "mariadb": "EXPLAIN PARTITIONS {}",
-}
 # The names of a table's shards in a query.
 SHARDS = {"postgresql": "{table}_{shard}", "mariadb": "{table} PARTITION (p{shard})"}
 
@@ -37,7 +31,6 @@ def test_orders_of_a_buyer_are_in_one_shard(orders: ParticipantHarness) -> None:
         orders.confirm("create", request, f"create-{order_id}")
 
     dialect = orders.engine.dialect.name
-    query = "SELECT * FROM orders WHERE order_id = 1007 AND buyer_digits = 1007 % 1000"
     with orders.engine.connect() as connection:
         counts = [
             connection.scalar(
@@ -46,10 +39,8 @@ def test_orders_of_a_buyer_are_in_one_shard(orders: ParticipantHarness) -> None:
             for table in ("orders", "item_order_ex")
             for shard in range(3)
         ]
-        plan = str(connection.execute(text(PLANS[dialect].format(query))).all())
     # Each order has three levels.
     assert counts == [0, 6, 3, 0, 2, 1]
-    assert re.findall(r"\b(?:orders_|p)(\d)\b", plan) == ["1"]
 
 
 @pytest.mark.parametrize("value", ["0", "65", "two"])

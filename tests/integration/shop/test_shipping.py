@@ -33,7 +33,7 @@ def orders(harness_of: Callable[[Fixture], ParticipantHarness]) -> ParticipantHa
     order: dict[str, Any] = harnesses.an_order()
     order["items"] += [order["items"][0] | {"shop_id": 12, "sku_id": 2}]
     harness.confirm("create", order, "create")
-    harness.confirm("pay", harnesses.PAYMENT | {"amount_cents": 2100}, "pay")
+    harness.confirm("pay", harnesses.PAYMENT | {"amount_cents": 2100, "price_cents": 2700}, "pay")
     return harness
 
 

@@ -8,6 +8,8 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 
+import httpx
+import psycopg
 import pytest
 from trypact_coordinator.cli.main import main
 from trypact_shop.demo.cluster import ShopCluster, wait_for
@@ -17,9 +19,11 @@ from trypact_shop.endpoints import (
     STOREFRONT_VARIABLE,
     environment_variable,
 )
-from trypact_shop.processes import Child
+from trypact_shop.processes import Child, Children, find_trypact
+from trypact_shop.v1 import inventory_pb2
 
-from tests.integration.shop.buyer import Buyer
+from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.conftest import create_database
 
 # The variables with the addresses of `trypact shop up`.
 LISTENS = (
@@ -237,8 +241,9 @@ def test_shop_command_adds_a_seller_with_an_address(run: Run) -> None:
 
 def test_shop_command_saves_and_lists_shops(run: Run) -> None:
     terms = ("--shipping", "6.50", "--free-from", "200.00", "--commission", "2.50")
-    for name in ("Cups", "Cups & Pots"):
-        assert run("save-shop", 9001, "--name", name, *terms)[0] == 0
+    assert run("save-shop", 9001, "--name", "Cups", *terms)[0] == 0
+    assert run("save-shop", 9001, "--name", "Cups & Pots")[0] == 0
+    assert "a new shop needs a name" in run("save-shop", 9002, *terms)[2]
     code, out, _ = run("shops")
     assert code == 0
     (row,) = (line for line in out.splitlines() if line.startswith("9001"))
@@ -246,9 +251,36 @@ def test_shop_command_saves_and_lists_shops(run: Run) -> None:
     assert '"free_from_cents": 20000' in run("shops", "-o", "json")[1]
 
 
+def test_add_stock_keeps_the_values_of_omitted_options(buyer: Buyer, run: Run) -> None:
+    sku_id, inventory = 83_000 + buyer.number, buyer.cluster.inventory
+    code, _, err = run("add-stock", sku_id, 5, "--name", "cup")
+    assert (code, "a new sku needs a name, a price and a shop" in err) == (2, True)
+    goods = inventory_pb2.Goods(
+        sku_id=sku_id,
+        shop_id=7,
+        goods_name="cup",
+        goods_desc="blue",
+        image="cup",
+        order_type=2,
+        list_price_cents=300,
+        price_cents=200,
+    )
+    inventory.AddStock(inventory_pb2.AddStockRequest(goods=goods, warehouse_id=1), timeout=TIMEOUT)
+
+    query = inventory_pb2.GetGoodsRequest(sku_ids=[sku_id])
+    for options, prices in (
+        ((), (200, 300)),
+        (("--price", "1.50"), (150, 150)),
+        (("--list-price", "4.00"), (150, 400)),
+    ):
+        assert run("add-stock", sku_id, 5, *options)[0] == 0
+        goods.price_cents, goods.list_price_cents = prices
+        assert inventory.GetGoods(query, timeout=TIMEOUT).goods == [goods]
+
+
 def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run) -> None:
     number = 80_000 + buyer.number
-    assert run("add-stock", number, 5, "--name", "cup", "--price", "1.00")[0] == 0
+    assert run("add-stock", number, 5, "--name", "cup", "--price", "1.00", "--shop", 1)[0] == 0
     assert run("deposit", number, "10.00", "--coins", 5)[0] == 0
     assert run("issue-coupon", number, "--owner", number, "--worth", "0.30")[0] == 0
     assert run("issue-coupon", number, "--owner", number, "--worth", "0.31")[0] == 5
@@ -268,11 +300,13 @@ def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run) ->
     words = ("--name", "Top-up", "--deliver", "supplier.recharge", "--final", "--extra", "Phone")
     assert run("register-type", 600, *words)[0] == 0
     assert run("register-type", 1, *words)[0] == 2
+    assert run("register-type", 2**31, *words)[0] == 2
     listed = run("order-types")[1].splitlines()
     assert [line.split()[:2] for line in listed[1:]][:1] == [["1", "Goods"]]
     assert "600   Top-up" in listed[-1]
     sku_id = 81_000 + buyer.number
-    assert run("add-stock", sku_id, 0, "--name", "credit", "--price", "5.00", "--type", 600)[0] == 0
+    goods = ("--name", "credit", "--price", "5.00", "--shop", 1, "--type", 600)
+    assert run("add-stock", sku_id, 0, *goods)[0] == 0
 
     code, _, err = run("place", sku_id, "--buyer", buyer.user_id)
     assert (code, "extra: Phone is missing" in err) == (2, True)
@@ -288,6 +322,7 @@ def test_shop_command_orders_the_selected_items_of_a_cart(buyer: Buyer, run: Run
     assert code == 0
     assert out.splitlines()[-1].split() == [str(buyer.sku_id), "2", "yes"]
 
+    buyer.save_address()
     words = ("checkout", "--buyer", buyer.user_id, "--balance", "1.00")
     code, out, err = run(*words)
     assert (code, out) == (1, "")
@@ -307,7 +342,7 @@ def test_shop_command_reconciles_payments(buyer: Buyer, run: Run) -> None:
     _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "0.00")
     assert run("pay", out.split()[1])[0] == 0
 
-    assert run("reconcile") == (0, "", "")
+    assert run("reconcile") == (0, "", "all payments and refunds match the bills\n")
 
 
 def test_shop_seed_creates_buyable_goods(run: Run) -> None:
@@ -376,10 +411,12 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     assert "  kiln, harbour     ship orders and answer returns" in up.tail()
     # The last line repeats the addresses of the storefront and the gateway.
     assert up.tail().count("127.0.0.1:") == len(ENDPOINTS) + 2 * len(["storefront", "gateway"])
+    pages = up.tail().splitlines()[-1].split()[1]
+    assert "Continue as buyer1" in httpx.get(f"{pages}/sign-in", timeout=60).text
 
     os.kill(_process_of("trypact_shop.coupon", str(tmp_path)), signal.SIGKILL)
-    wait_for("the exit is reported", lambda: "coupon ended with -9" in up.tail(), 30)
-    (line,) = (line for line in up.tail().splitlines() if line.startswith("coupon ended"))
+    wait_for("the exit is reported", lambda: "coupon was killed by signal 9" in up.tail(), 30)
+    (line,) = (line for line in up.tail().splitlines() if line.startswith("coupon was killed"))
     again = shlex.split(line.partition("; restart it with: ")[2])
     assert up.returncode is None
     start = next(i for i, word in enumerate(again) if not word.startswith("TRYPACT_"))
@@ -393,6 +430,45 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     coordinator.stop()
     assert up.returncode == 0
     assert "stopping" in up.tail()
+
+
+def test_shop_up_rejects_one_database_for_all_participants(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TRYPACT_SHOP_DATABASE", "postgresql:///shop")
+    code, _, err = run("up", "--coordinator", "127.0.0.1:1")
+    assert (code, "--database NAME=URL" in err) == (1, True)
+
+
+@pytest.mark.usefixtures("cluster")
+def test_shop_up_uses_its_settings_and_adds_sample_data_once(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    database, trypact = create_database(request, "postgresql"), find_trypact()
+    environment = dict.fromkeys(LISTENS, "127.0.0.1:0") | {"TRYPACT_SHOP_HTTPS": "1"}
+    with Children(tmp_path) as children:
+        serve = [trypact, "serve", "--journal", f"sqlite:///{tmp_path / 'journal.db'}"]
+        coordinator = children.add("coordinator", serve, "127.0.0.1:0")
+        coordinator.start()
+        command = [trypact, "shop", "up", "--coordinator", coordinator.endpoint]
+        command += ["--data", str(tmp_path / "data"), "--database", f"inventory={database}"]
+
+        def start(name: str) -> Child:
+            up = children.add(name, command, "")
+            up.launch(environment)
+            wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 90)
+            return up
+
+        start("first").stop()
+        output = start("second").tail()
+        page = httpx.get(f"{output.splitlines()[-1].split()[1]}/sign-in", timeout=60)
+
+    assert "with the password" in output
+    assert "goods stocked" not in output
+    assert "Sample accounts" not in page.text
+    assert "secure" in page.headers["set-cookie"]
+    with psycopg.connect(database) as connection:
+        assert connection.execute("SELECT count(*) FROM shop").fetchone() == (2,)
 
 
 def _process_of(*words: str) -> int:

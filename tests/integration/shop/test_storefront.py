@@ -1,5 +1,7 @@
 """The web pages, with all processes behind them."""
 
+import html
+import itertools
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,10 +10,11 @@ from urllib.parse import urljoin
 import httpx
 import pytest
 from trypact_shop import seed
+from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2
+from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer
+from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
@@ -40,10 +43,10 @@ def test_storefront_leads_from_the_goods_to_a_paid_order(
     order_page = user.path
     assert "created" in user.page
     assert "¥16.00" in user.page
-    pay_url, _ = re.findall(r'href="([^"]*/payOrder[^"]*)"', user.page)
+    _, pay_url = re.findall(r'href="([^"]*/payOrder[^"]*)"', user.page)
 
     # The payment participant answers with a form for the gateway, which leads to its cashier.
-    form = user.open(pay_url)
+    form = user.open(html.unescape(pay_url))
     fields = dict(re.findall(r'name="([^"]*)" value="([^"]*)"', form))
     fields = {name: value.replace("&#34;", '"') for name, value in fields.items()}
     (gateway,) = re.findall(r'action="([^"]*)"', form)
@@ -64,7 +67,9 @@ def test_storefront_leads_from_the_goods_to_a_paid_order(
     assert "Refunded" in payments
 
 
-def test_storefront_sells_phone_credit(cluster: ShopCluster, user: StorefrontUser) -> None:
+def test_storefront_sells_phone_credit_in_a_separate_order(
+    cluster: ShopCluster, user: StorefrontUser, goods: Buyer
+) -> None:
     seed.register_order_types(cluster.channels["order"])
     credit = inventory_pb2.Goods(
         sku_id=82_000, shop_id=11, goods_name="credit", price_cents=500, list_price_cents=500
@@ -75,15 +80,34 @@ def test_storefront_sells_phone_credit(cluster: ShopCluster, user: StorefrontUse
     user.register()
     assert 'value="82000"' in user.open("/")
     user.post("/cart", sku_id="82000", add="1")
+    assert "need separate orders" in user.post("/cart", sku_id=str(goods.sku_id), add="1")
+    assert "Deselect one of them." in user.open("/checkout")
+    assert "Check out" in user.post("/cart", sku_id=str(goods.sku_id), selected="no")
     assert 'Phone number <input name="extra"' in user.open("/checkout")
     user.post("/checkout", token=user.hidden("token"), extra="")
     assert (user.status, user.problem()) == (
         422,
-        "Extra: Phone number is missing; allowed: a text.",
+        "Enter the phone number.",
     )
     user.post("/checkout", token=user.hidden("token"), extra="138 0000 0001")
     assert "Phone number: 138 0000 0001" in user.page
     assert "created" in user.page
+
+
+def test_storefront_offers_no_payment_when_one_has_arrived(
+    cluster: ShopCluster, buyer: StorefrontUser, goods: Buyer
+) -> None:
+    buyer.place_order(goods)
+    opening = payment_pb2.OpenPaymentRequest(order_id=int(buyer.path.rpartition("/")[2]))
+    url = cluster.payment.OpenPayment(opening, timeout=TIMEOUT).url
+    # The order stays unpaid while the coordinator is suspended.
+    with cluster.coordinator.suspended():
+        payments.pay(cluster, opening.order_id, url, payment_pb2.PAYMENT_STATUS_RECEIVED)
+        page = buyer.open(buyer.path)
+
+    assert "Your payment has arrived" in page
+    assert re.findall("Waiting for payment|Pay with|Cancel the order", page) == []
+    goods.wait_for_stock((8, 0, 0))
 
 
 def test_storefront_uses_coins_and_balance(
@@ -96,7 +120,7 @@ def test_storefront_uses_coins_and_balance(
     assert "−¥3.00" in user.page
     assert "−¥5.00" in user.page
 
-    user.post("/checkout", token=user.hidden("token"))
+    user.post("/checkout", token=user.hidden("token"), **RECIPIENT)
 
     assert "status paid" in user.page
 
@@ -168,6 +192,46 @@ def test_storefront_keeps_the_recipient_when_the_choice_of_discounts_changes(
     assert 'value="Harbour Road 12"' in user.page
 
 
+@pytest.mark.parametrize(
+    ("name", "price"), [("coupon", "¥6.00"), ("coins", "¥5.00"), ("balance", "¥7.00")]
+)
+def test_storefront_shows_the_new_price_when_a_discount_was_not_priced(
+    cluster: ShopCluster, buyer: StorefrontUser, goods: Buyer, name: str, price: str
+) -> None:
+    user_id = buyer.pay_in(cluster, money_cents=100, coins=300)
+    coupon = coupon_pb2.IssueCouponRequest(
+        coupon_id=goods.user_id * 10, user_id=user_id, coupon_price_cents=200
+    )
+    cluster.coupon.IssueCoupon(coupon, timeout=TIMEOUT)
+    buyer.post("/cart", sku_id=str(goods.sku_id), add="1")
+    buyer.open("/checkout")
+    ticked = RECIPIENT | {name: str(coupon.coupon_id)}
+
+    buyer.post("/checkout", token=buyer.hidden("token"), **ticked)
+
+    assert "Check the new price" in buyer.problem()
+    assert f"To pay</dt><dd>{price}" in buyer.page
+    priced = {field: buyer.hidden(field) for field in ("token", "priced_discounts")}
+    assert f"{price} to pay" in buyer.post("/checkout", **priced, **ticked)
+    # The used token leads to its order, also with other discounts.
+    order = buyer.path
+    buyer.post("/checkout", **priced)
+    assert buyer.path == order
+
+
+def test_storefront_does_not_use_the_default_address_when_the_new_one_is_empty(
+    buyer: StorefrontUser, goods: Buyer
+) -> None:
+    buyer.post("/addresses", address_id="0", is_default="yes", **RECIPIENT)
+    buyer.post("/cart", sku_id=str(goods.sku_id), add="1")
+    buyer.open("/checkout")
+
+    buyer.post("/checkout", token=buyer.hidden("token"), address_id="0", name="", address="")
+
+    assert buyer.problem() == "Enter the new address, or choose a saved one."
+    assert "There are no orders" in buyer.open("/orders")
+
+
 def test_storefront_cancels_an_unpaid_order(user: StorefrontUser, goods: Buyer) -> None:
     user.register()
     user.place_order(goods)
@@ -185,7 +249,7 @@ def test_storefront_hides_deleted_orders(user: StorefrontUser, goods: Buyer) -> 
     user.place_order(goods)
     page = user.path
     user.post(page, action="delete")
-    assert "CREATED; allowed: CANCELLED" in user.problem()
+    assert "status “created”" in user.problem()
     user.post(page, action="cancel")
 
     user.post(page, action="delete")
@@ -219,12 +283,12 @@ def test_storefront_rejects_an_order_after_the_cart_has_changed_in_another_tab(
     token = user.hidden("token")
     user.post("/cart", sku_id=str(goods.sku_id), add="-1")
 
-    user.post("/checkout", token=token)
+    user.post("/checkout", token=token, **RECIPIENT)
 
     # The page shows the price of the new cart.
     assert user.problem() == "The cart has changed, so the order was not placed."
     assert "¥16.00" not in user.page
-    user.post("/checkout", token=user.hidden("token"))
+    user.post("/checkout", token=user.hidden("token"), **RECIPIENT)
     assert "status created" in user.page
     goods.wait_for_stock((9, 1, 0))
 
@@ -236,12 +300,12 @@ def test_storefront_leads_a_second_click_to_the_placed_order(
     user.post("/cart", sku_id=str(goods.sku_id), add="1")
     user.open("/checkout")
     token = user.hidden("token")
-    user.post("/checkout", token=token)
+    user.post("/checkout", token=token, **RECIPIENT)
     order = user.path
 
     # Also after the goods have left the cart, for example from an old page.
     wait_for("the cart is empty", lambda: "cart is empty" in user.open("/cart"), TIMEOUT)
-    user.post("/checkout", token=token)
+    user.post("/checkout", token=token, **RECIPIENT)
 
     assert user.path == order
     goods.wait_for_stock((9, 1, 0))
@@ -267,15 +331,15 @@ def test_storefront_finds_an_order_by_each_of_its_numbers(
     seller, other = StorefrontUser(storefront), StorefrontUser(storefront)
     other.register()
     seller.post("/sign-in", name=register_seller(cluster), password=PASSWORD)
-    assert f"Order {order} · payment order {number}" in seller.open("/office/prices")
+    assert f"Order {number} · shop order {order}" in seller.open("/office/prices")
     for each in (number, order):
         user.open(f"/orders?number={each}")
         assert user.path == f"/orders/{number}"
         seller.open(f"/office/orders?number={each}")
-        assert re.findall(r"Order (\d+) · payment order (\d+)", seller.page) == [(order, number)]
+        assert re.findall(r"Order (\d+) · shop order (\d+)", seller.page) == [(number, order)]
         assert f"There is no order {each}" in other.open(f"/orders?number={each}")
     assert "There are no orders" in seller.open("/office/orders?number=17")
-    assert f"Order {order} ·" in seller.open("/office/orders")
+    assert f"· shop order {order}" in seller.open("/office/orders")
 
 
 def test_storefront_hides_orders_of_other_users(
@@ -383,13 +447,13 @@ def test_storefront_repeats_an_order_whose_outcome_is_unknown(
     order, token = cluster.participants["order"], user.hidden("token")
     order.stop()
     try:
-        user.post("/checkout", token=token)
+        user.post("/checkout", token=token, **RECIPIENT)
     finally:
         order.start(cluster.environment())
     assert (user.status, user.hidden("token")) == (503, token)
 
     def is_placed() -> bool:
-        return "status created" in user.post("/checkout", token=token)
+        return "status created" in user.post("/checkout", token=token, **RECIPIENT)
 
     wait_for("the order is placed", is_placed, TIMEOUT)
     goods.wait_for_stock((9, 1, 0))
@@ -413,22 +477,20 @@ def test_storefront_office_ships_paid_orders(
     recipient = order_pb2.Recipient(name="Ada Chen", mobile="138", address="Harbour Road 12")
     order = goods.submit(goods.request(recipient=recipient, buyer_comment="Ring twice"))
     number = str(order.shops[0].order_id)
-    assert f"Order {number} ·" in seller.open("/office/ship")
+    assert f"· shop order {number}" in seller.open("/office/ship")
     assert "Ada Chen, 138<small>Harbour Road 12" in seller.page
     assert "Note: Ring twice" in seller.page
     seller.post("/office/ship", shop_order_id=number, express_company="SF", parcel_number="")
-    assert (
-        seller.problem() == "Parcel number: 0 characters; allowed: a text of 1 to 255 characters."
-    )
+    assert seller.problem() == "Enter the parcel number."
     assert 'name="express_company" list="companies" value="SF"' in seller.page
 
     seller.post("/office/ship", shop_order_id=number, express_company="SF", parcel_number="SF2")
 
-    assert f"Order {number} is shipped, parcel SF2." in seller.page
-    assert f"Order {number} ·" not in seller.page
+    assert f"Shop order {number} is shipped, parcel SF2." in seller.page
+    assert f"· shop order {number}" not in seller.page
     # Another tab still has the form.
     seller.post("/office/ship", shop_order_id=number, express_company="SF", parcel_number="SF3")
-    assert "is SHIPPED" in seller.problem()
+    assert "status “shipped”" in seller.problem()
     request = order_pb2.GetOrderRequest(order_id=order.order_id)
     (shop,) = cluster.order.GetOrder(request, timeout=TIMEOUT).order.shops
     assert shop.status == order_pb2.ORDER_STATUS_SHIPPED
@@ -446,7 +508,7 @@ def test_storefront_shows_invoice_and_notes_to_the_seller(
 ) -> None:
     buyer.post("/cart", sku_id=str(goods.sku_id), add="1")
     buyer.open("/checkout")
-    buyer.post("/checkout", token=buyer.hidden("token"), invoice_title="Ada Ltd")
+    buyer.post("/checkout", token=buyer.hidden("token"), invoice_title="Ada Ltd", **RECIPIENT)
     order_page = buyer.path
     assert "Invoice to Ada Ltd" in buyer.page
     number = shop_order_of(cluster, buyer)
@@ -510,7 +572,7 @@ def test_storefront_refunds_single_pieces(
     user.pay_in(cluster)
     user.post("/cart", sku_id=str(goods.sku_id), add="3")
     user.open("/checkout?balance=yes")
-    user.post("/checkout", token=user.hidden("token"))
+    user.post("/checkout", token=user.hidden("token"), **RECIPIENT)
     names = ("shop_order_id", "item", "version")
     fields = {name: user.hidden(name) for name in names} | {"action": "refund_pieces"}
 
@@ -537,16 +599,20 @@ def test_storefront_leads_buyer_and_seller_through_a_return(
     user.open(page)
     fields = {name: user.hidden(name) for name in ("shop_order_id", "item")}
     user.post(page, **fields, action="return", pieces="1", reason="damaged", note="a crack")
-    assert "The return is applied for" in user.page
+    assert "Return requested" in user.page
     return_id = user.hidden("return_id")
+    for path in ("/orders", page):
+        assert "The seller answers your return." in user.open(path)
 
     seller = StorefrontUser(storefront)
     seller.post("/sign-in", name=register_seller(cluster), password=PASSWORD)
     assert "a crack" in seller.open("/office/returns")
     seller.post("/office/returns", return_id=return_id, answer="agree")
     answer = {"action": "answer_return", "return_id": return_id, "step": "send_back"}
+    user.post(page, **answer, express_company="", parcel_number="SF2")
+    assert user.problem() == "Enter the carrier."
     user.post(page, **answer, express_company="SF", parcel_number="")
-    assert "Parcel number: 0 characters" in user.problem()
+    assert "Enter the parcel number" in user.problem()
     assert 'name="express_company" value="SF"' in user.page
     user.post(page, **answer, express_company="SF", parcel_number="SF2")
     assert "parcel SF2" in seller.open("/office/returns")
@@ -574,10 +640,10 @@ def test_storefront_changes_only_returns_of_the_user(
         f"/orders/{own.order_id}", action="answer_return", return_id=return_id, step="withdraw"
     )
     assert other.problem() == "The form is not valid. Load the page again."
-    assert "The return is applied for" in user.open(page)
+    assert "Return requested" in user.open(page)
     user.post(page, action="answer_return", return_id=return_id, step="withdraw")
 
-    assert "The return has ended" in user.page
+    assert "Return ended" in user.page
 
 
 def test_storefront_office_changes_the_price_of_an_unpaid_order(
@@ -593,6 +659,57 @@ def test_storefront_office_changes_the_price_of_an_unpaid_order(
 
     seller.post("/office/prices", **fields, discount="1.50", shipping="6")
 
-    assert f"Order {number} has a new price." in seller.page
+    assert f"Shop order {number} has a new price." in seller.page
     request = order_pb2.GetOrderRequest(order_id=order.order_id)
     assert goods.cluster.order.GetOrder(request, timeout=TIMEOUT).order.pay_amount_cents == 2050
+
+
+def test_storefront_rejects_large_numbers_in_all_numeric_fields(
+    cluster: ShopCluster, seller: StorefrontUser, goods: Buyer
+) -> None:
+    order = place_shipped_order(cluster, seller, goods)
+    page, item = f"/orders/{order.order_id}", str(order.shops[0].items[0].order_id)
+    stock = {"sku_id": str(goods.sku_id), "warehouse_id": "1", "pieces": "1", "price": "8"}
+    prices = {"shop_order_id": "1", "discount": "1", "shipping": "1", "version": "1"}
+    forms = [
+        (page, {"action": "rate", "rated": item}, ["stars"]),
+        (page, {"action": "refund_pieces", "item": item, "pieces": "1"}, ["pieces", "version"]),
+        ("/office/stock", stock, list(stock)),
+        ("/office/prices", prices, list(prices)),
+    ]
+    for path, fields, names in forms:
+        for name, digits in itertools.product(names, (16, 30)):
+            seller.post(path, **fields | {name: "9" * digits})
+            assert seller.status == 422, (path, name, digits)
+
+
+def test_storefront_preselects_a_piece_when_one_item_is_left(
+    cluster: ShopCluster, buyer: StorefrontUser, goods: Buyer
+) -> None:
+    request = goods.request(quantity=1, buyer_user_id=buyer.pay_in(cluster), coupon_ids=[])
+    request.lines.add(sku_id=Buyer(cluster).sku_id, quantity=1)
+    order = goods.submit(request)
+    item = str(order.shops[0].items[0].order_id)
+    buyer.open(f"/orders/{order.order_id}")
+
+    buyer.post(
+        buyer.path, action="refund_pieces", item=item, pieces="1", version=buyer.hidden("version")
+    )
+
+    assert re.findall(r'name="pieces".*value="(\d)"', buyer.page) == ["1"]
+
+
+def test_storefront_opens_the_office_with_the_open_work_after_the_sign_in(
+    cluster: ShopCluster, user: StorefrontUser, buyer: StorefrontUser, platform: StorefrontUser
+) -> None:
+    goods = Buyer(cluster, shop_id=77)
+    goods.submit(goods.request())
+    buyer.open(f"/orders/{place_shipped_order(cluster, buyer, goods).order_id}")
+    fields = {name: buyer.hidden(name) for name in ("shop_order_id", "item")}
+    buyer.post(buyer.path, **fields, action="return", pieces="1", reason="damaged")
+
+    user.post("/sign-in", name=register_seller(cluster, 77), password=PASSWORD)
+
+    assert (user.path, platform.path) == ("/office/ship", "/platform/appeals")
+    counts = re.findall(r'>([\w ]+) <b class="count">(\d+)', user.open("/office/stock"))
+    assert counts == [("To ship", "1"), ("Returns", "1")]

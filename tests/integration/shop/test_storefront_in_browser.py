@@ -2,13 +2,18 @@
 
 import shutil
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
+from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.gateway import buyer as gateway
+from trypact_shop.processes import Children
+from trypact_shop.v1 import payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.storefront_user import (
@@ -23,7 +28,13 @@ pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 
 WIDE = {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"}
 NARROW = {"viewport": {"width": 400, "height": 800}, "color_scheme": "dark"}
+# `Axe.run` loads axe for each call, and transfers the results of all passed rules too.
+_VIOLATIONS = """async (options) => {
+    const {violations} = await axe.run({...options, resultTypes: ["violations"]});
+    return violations.map((rule) => `${rule.id}: ${rule.nodes[0].html}`);
+}"""
 _SIDEWAYS = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
+_COLOUR_RULES = ["color-contrast", "link-in-text-block"]
 Open = Callable[..., Page]
 
 
@@ -100,9 +111,15 @@ def expect_status(page: Page, status: str) -> None:
 
 
 def check(page: Page) -> None:
-    """The page has no accessibility violation, and does not scroll sideways."""
-    assert Axe().run(page).generate_snapshot() == ""
+    """The page has no accessibility violation in both colour schemes, and fits its width."""
+    page.evaluate(Axe().axe_script)
+    assert page.evaluate(_VIOLATIONS, {}) == []
     assert not page.evaluate(_SIDEWAYS)
+    # The schemes differ only in their colours.
+    is_dark = page.evaluate("matchMedia('(prefers-color-scheme: dark)').matches")
+    page.emulate_media(color_scheme="light" if is_dark else "dark")
+    assert page.evaluate(_VIOLATIONS, {"runOnly": _COLOUR_RULES}) == []
+    page.emulate_media(color_scheme="dark" if is_dark else "light")
 
 
 def place_order(page: Page) -> None:
@@ -118,21 +135,24 @@ def return_piece(page: Page, office: Page) -> None:
     page.get_by_text("Return goods").click()
     page.get_by_label("tea, pieces").fill("1")
     check(page)
-    page.get_by_role("button", name="Apply for the return").click()
-    expect(page.locator("form.return")).to_contain_text("The return is applied for")
+    page.get_by_role("button", name="Request the return").click()
+    expect(page.locator("form.return")).to_contain_text("Return requested")
     office.get_by_role("link", name="Returns").click()
     check(office)
-    job = office.locator("form.job", has_text=f"payment order {page.url.rpartition('/')[2]}")
+    job = office.locator("form.job", has_text=f"Order {page.url.rpartition('/')[2]}")
+    expect(job).to_contain_text("Refund: ¥8.00")
+    # Enter must not answer the return.
+    job.get_by_label("Answer").press("Enter")
     job.get_by_role("button", name="Agree", exact=True).click()
-    expect(page.locator("form.return")).to_contain_text("Send the goods back")
-    page.get_by_label("Company").fill("SF Express")
+    expect(page.locator(".next")).to_contain_text("You send the goods back")
+    page.get_by_label("Carrier").fill("SF Express")
     page.get_by_label("Parcel number").fill("SF2")
     check(page)
-    page.get_by_role("button", name="Goods sent back").click()
-    expect(page.locator("form.return")).to_contain_text("The goods are sent back")
+    page.get_by_label("Parcel number").press("Enter")
+    expect(page.locator("form.return")).to_contain_text("Return sent back")
     office.reload()
     job.get_by_role("button", name="Agree and refund").click()
-    expect(page.locator("form.return")).to_contain_text("The return is refunded")
+    expect(page.locator("form.return")).to_contain_text("Return refunded")
     expect(page.locator("section", has_text="Payments")).to_contain_text("−¥8.00")
 
 
@@ -142,9 +162,11 @@ def test_browser_leads_from_the_goods_to_a_returned_parcel_on_a_phone(
     page, office = open_shop(**NARROW), open_shop(**NARROW)
     page.locator(f'button[value="{goods.sku_id}"]').click()
     check(page)
+    expect(page.get_by_label("Name")).to_be_focused()
     page.get_by_label("Name").fill(new_name())
     page.get_by_label("Password").fill(PASSWORD)
     page.get_by_role("button", name="Create an account").click()
+    expect(page.locator(".user")).to_be_visible()
     page.get_by_role("button", name="Add a piece of tea").click()
     page.get_by_role("link", name="Check out").click()
     place_order(page)
@@ -232,6 +254,7 @@ PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("appeals", "payments", "
 
 @pytest.mark.parametrize("screen", [WIDE, NARROW], ids=["wide", "narrow"])
 @pytest.mark.parametrize("paths", [BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES])
+@pytest.mark.long
 def test_browser_shows_accessible_pages(
     open_shop: Open,
     seller: StorefrontUser,
@@ -303,7 +326,7 @@ def test_browser_sells_without_javascript(open_shop: Open, goods: Buyer) -> None
     page.locator(f'button[value="{goods.sku_id}"]').click()
     page.get_by_role("link", name="Cart").click()
     page.get_by_role("link", name="Check out").click()
-    page.get_by_role("button", name="Place order").click()
+    place_order(page)
     page.get_by_role("link", name="Pay with Alipay").click()
     page.get_by_role("button", name="Continue to the payment gateway").click()
     page.get_by_role("button", name="Pay", exact=True).click()
@@ -337,6 +360,77 @@ def test_browser_sells_by_keyboard(open_shop: Open, goods: Buyer) -> None:
     page.wait_for_url("**/cart")
     press("Check out")
     page.wait_for_url("**/checkout")
+    page.get_by_label("Recipient").focus()
+    for text in ("Ada", "138", "Harbour Road 12"):
+        page.keyboard.type(text)
+        page.keyboard.press("Tab")
     press("Place order")
     page.wait_for_url("**/orders/*")
     expect_status(page, "Waiting for payment")
+
+
+def test_browser_keeps_focus_and_scroll_position_when_a_form_reloads_its_page(
+    cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    user.pay_in(cluster)
+    page = open_shop("about:blank", viewport={"width": 400, "height": 250})
+    open_session(page, user)
+    add = f"#add-{goods.sku_id}"
+    for path, control in {"/": add, "/cart": add, "/checkout": "#balance"}.items():
+        page.goto(path)
+        page.locator(control).focus()
+        top = page.evaluate("scrollY")
+
+        with page.expect_navigation():
+            page.keyboard.press("Space")
+
+        expect(page.locator(control)).to_be_focused()
+        assert page.evaluate("scrollY") == top > 0
+        expect(page.locator(".to-cart")).to_be_in_viewport()
+
+
+@pytest.fixture
+def sample_shop(cluster: ShopCluster, tmp_path: Path) -> Iterator[str]:
+    """The URL of a second storefront, which shows the sample accounts."""
+    seed.register(cluster.channels["member"], seed.buyers(1)[0])
+    seed.register_staff(cluster.channels["member"])
+    with Children(tmp_path) as children:
+        child = children.add_storefront("127.0.0.1:0", cluster.payment_http, sample_accounts=True)
+        child.start(cluster.environment())
+        yield f"http://{child.endpoint}"
+
+
+def test_browser_switches_between_the_sample_accounts_of_an_appealed_return(
+    cluster: ShopCluster, sample_shop: str, open_shop: Open
+) -> None:
+    goods = Buyer(cluster, shop_id=seed.SHOPS[0].shop_id)
+    order = goods.submit(goods.request(buyer_user_id=1, coupon_ids=[], money_paid_cents=0))
+    opening = payment_pb2.OpenPaymentRequest(order_id=order.order_id)
+    gateway.pay(cluster.payment.OpenPayment(opening, timeout=TIMEOUT).url)
+    page = open_shop(f"{sample_shop}/orders/{order.order_id}", **NARROW)
+    job = page.locator("form.job", has_text=f"Order {order.order_id}")
+
+    def click(*texts: str) -> None:
+        for text in texts:
+            page.get_by_text(text, exact=True).click()
+
+    check(page)
+    click("Continue as buyer1", "Continue as kiln")
+    job.get_by_label("Parcel number").fill("SF1")
+    job.get_by_role("button").click()
+    click("Continue as buyer1", "Return goods", "Request the return", "Continue as kiln")
+    job.get_by_role("button", name="Reject").click()
+    click("Continue as buyer1", "Appeal to the platform", "Continue as platform")
+    job.get_by_role("button", name="Agree").click()
+    click("Continue as buyer1")
+    expect(page.locator(".next")).to_contain_text("You send the goods back")
+
+
+def test_accessibility_check_fails_for_low_contrast(open_shop: Open) -> None:
+    page = open_shop("/sign-in")
+    page.locator("h1").evaluate("(heading) => heading.style.color = '#222'")
+
+    # The colour is readable in the light scheme, so the second pass must find it.
+    with pytest.raises(AssertionError, match="color-contrast"):
+        check(page)

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 
 import httpx
 import pytest
+from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.storefront.app import storefront as application
 from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX
@@ -92,3 +93,7 @@ async def test_storefront_limits_failed_sign_ins_of_an_address(
 
     assert "too many failed attempts" in refused.text
     user.register()
+
+
+def test_storefront_hides_the_sample_accounts_by_default(user: StorefrontUser) -> None:
+    assert seed.PASSWORD not in user.open("/sign-in")

@@ -1,5 +1,7 @@
 """Parcels of paid orders: dispatched, locked, packed and shipped, or put back."""
 
+import asyncio
+import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import permutations
@@ -7,22 +9,26 @@ from types import SimpleNamespace
 from typing import Any
 
 import grpc
+import httpx
 import pytest
 from sqlalchemy.exc import DBAPIError
 from trypact import Kind, RetryLater, new_xid, payload
 from trypact.call import Ok
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.errors import NotFound, PreconditionFailed
+from trypact_shop.errors import NotAnswering, NotFound, PreconditionFailed
+from trypact_shop.gateway.faults import ResponseFault
+from trypact_shop.providers import Provider
 from trypact_shop.v1 import inventory_pb2, order_pb2, warehouse_pb2
 from trypact_shop.warehouse import actions, shipments
-from trypact_shop.warehouse.jobs import pack_due
+from trypact_shop.warehouse.packing import RETRY_AFTER_S, Packer
 from trypact_shop.warehouse.requests import ParcelsRequest
-from trypact_shop.warehouse.tables import State
+from trypact_shop.warehouse.tables import State, shipment
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.unit.shop.payment_sandbox import PaymentSandbox
 
 LINES = [{"sku_id": 1, "quantity": 2}, {"sku_id": 2, "quantity": 1}]
 PARCEL = {
@@ -154,6 +160,22 @@ def test_warehouse_puts_refunded_pieces_of_locked_parcels_back(
     assert pieces(warehouse) == {(1, 1): (0, 2, 0), (1, 2): (0, 3, 0), (2, 1): (0, 1, 0)}
 
 
+@pytest.mark.parametrize("order", list(permutations(("deduct", "put_back"))))
+def test_warehouse_puts_refunded_pieces_back_when_another_shop_has_shipped_first(
+    harness_of: Callable[[Fixture], ParticipantHarness], order: Sequence[str]
+) -> None:
+    warehouse = harness_of(harnesses.WAREHOUSE)
+    line = {"sku_id": 3, "quantity": 1}
+    other = PARCEL | {"shipment_id": 10, "shop_order_id": 2009, "warehouse_id": 1, "lines": [line]}
+    parcels = {"parcels": [*PARCELS["parcels"], other]}
+    requests = {"deduct": parcels, "put_back": refunded(9, line)}
+    deliver(warehouse, "ship", parcels | {"shop_order_id": 1009})
+    for verb in order:
+        deliver(warehouse, verb, requests[verb])
+    assert states(warehouse) == {8: State.SHIPPED, 9: State.SHIPPED, 10: State.PUT_BACK}
+    assert pieces(warehouse)[3, 1] == (0, 0, 0)
+
+
 def test_warehouse_requests_the_shipment_when_the_last_parcel_is_packed(
     warehouse: ParticipantHarness,
 ) -> None:
@@ -176,25 +198,92 @@ def test_warehouse_rejects_packing_a_packed_parcel_with_another_number(
         shipments.pack(connection, 8)
         with pytest.raises(PreconditionFailed, match="parcel 8 is PACKED with the number W1-8"):
             shipments.pack(connection, 8, parcel_number="SF2")
+        with pytest.raises(PreconditionFailed, match="parcel 8 is packed for SF Express"):
+            shipments.pack(connection, 8, "ZTO")
         with pytest.raises(NotFound):
             shipments.pack(connection, 17)
 
 
-def test_warehouse_packs_parcels_by_time(warehouse: ParticipantHarness) -> None:
+async def test_warehouse_packs_parcels_by_time(warehouse: ParticipantHarness) -> None:
     (deducted_at,) = {r["deduct_time"] for r in warehouse.rows()["shipment"] if r["order_id"] == 9}
-    with warehouse.engine.begin() as connection:
-        pack_due(connection, deducted_at - 1)
+    packer = Packer(warehouse.engine, express=None)
+    await packer.pack_due(deducted_at - 1)
     assert set(states(warehouse).values()) == {State.OPEN}
-    with warehouse.engine.begin() as connection:
-        pack_due(connection, deducted_at)
+    await packer.pack_due(deducted_at)
     assert set(states(warehouse).values()) == {State.PACKED}
 
 
+@pytest.fixture
+def sandbox() -> PaymentSandbox:
+    return PaymentSandbox(httpx.AsyncBaseTransport())
+
+
+async def test_parcel_stays_open_until_the_express_company_responds(
+    warehouse: ParticipantHarness, sandbox: PaymentSandbox
+) -> None:
+    packer = Packer(warehouse.engine, Provider("express", "/express", sandbox.http))
+    sandbox.gateway.providers.responses.fault = ResponseFault.LOST
+    with pytest.raises(NotAnswering, match="express returned the HTTP status 502"):
+        await packer.pack(8)
+    await packer.pack(9, number="SF9")
+    assert states(warehouse) == {8: State.OPEN, 9: State.PACKED}
+
+    sandbox.gateway.providers.responses.fault = ResponseFault.NONE
+    await asyncio.gather(packer.pack(8), packer.pack(8))
+
+    numbers = {row["shipment_id"]: row["parcel_number"] for row in warehouse.rows()["shipment"]}
+    assert (numbers[8][:2], numbers[9]) == ("EX", "SF9")
+
+
+@pytest.mark.parametrize("status", [422, 500])
+async def test_packing_by_time_continues_after_an_error_and_retries_later(
+    warehouse: ParticipantHarness, status: int
+) -> None:
+    errors = [httpx.Response(status)]
+
+    def respond(request: httpx.Request) -> httpx.Response:
+        if b"1009-8" in request.content and errors:
+            return errors.pop()
+        return httpx.Response(200, json={"parcel_number": "EX1"})
+
+    http = httpx.AsyncClient(transport=httpx.MockTransport(respond))
+    packer = Packer(warehouse.engine, Provider("express", "http://express", http))
+    for seconds in (0, RETRY_AFTER_S - 1):
+        await packer.pack_due(2**40 + seconds)
+        assert states(warehouse) == {8: State.OPEN, 9: State.PACKED}
+    await packer.pack_due(2**40 + RETRY_AFTER_S)
+    assert states(warehouse)[8] is State.PACKED
+
+
+async def test_packing_by_time_skips_a_parcel_that_is_put_back_meanwhile(
+    warehouse: ParticipantHarness, sandbox: PaymentSandbox
+) -> None:
+    async def put_back(request: httpx.Request) -> None:
+        if b"1009-8" in request.content:
+            with warehouse.engine.begin() as connection:
+                parcels = shipments.lock(connection, shipment.c.shipment_id == 8)
+                shipments.put_back(connection, parcels)
+
+    sandbox.http.event_hooks["request"].append(put_back)
+    await Packer(warehouse.engine, Provider("express", "/express", sandbox.http)).pack_due(2**40)
+    assert states(warehouse) == {8: State.PUT_BACK, 9: State.PACKED}
+
+
 def test_warehouse_ships_only_packed_parcels(warehouse: ParticipantHarness) -> None:
-    reason = warehouse.refusal_of("try", "outbound", {"order_id": 9, "shop_order_id": 1009}, "a")
+    reason = warehouse.refusal_of(
+        "try", "outbound", harnesses.OUTBOUND | {"order_id": 9, "shop_order_id": 1009}, "a"
+    )
     assert reason == "not_packed: the parcels of order 1009 are OPEN"
-    warehouse.confirm("outbound", harnesses.RECEIVE, "b")
+    warehouse.confirm("outbound", harnesses.OUTBOUND, "b")
     assert pieces(warehouse) == {(1, 1): (0, 2, 2), (1, 2): (0, 2, 2), (2, 1): (0, 1, 0)}
+
+
+@pytest.mark.parametrize("change", [{"pieces": 3}, {"parcel_number": "W1-1"}])
+def test_warehouse_ships_no_parcels_that_differ_from_the_order(
+    warehouse: ParticipantHarness, change: dict[str, Any]
+) -> None:
+    reason = warehouse.refusal_of("try", "outbound", harnesses.OUTBOUND | change)
+    assert reason.startswith("parcels_differ: order 1007 has 4 pieces in W1-1, W2-2; expected ")
 
 
 def test_warehouse_puts_refunded_pieces_back(warehouse: ParticipantHarness) -> None:
@@ -217,7 +306,7 @@ def test_warehouse_requests_the_shipment_when_the_last_open_parcel_is_refunded(
 
 
 def test_warehouse_receives_returned_pieces(warehouse: ParticipantHarness) -> None:
-    warehouse.confirm("outbound", harnesses.RECEIVE, "a")
+    warehouse.confirm("outbound", harnesses.OUTBOUND, "a")
     deliver(warehouse, "put_back", refunded(7, {"sku_id": 1, "quantity": 3}))
     assert pieces(warehouse) == {(1, 1): (0, 2, 0), (1, 2): (0, 2, 1), (2, 1): (0, 1, 0)}
 
@@ -225,7 +314,7 @@ def test_warehouse_receives_returned_pieces(warehouse: ParticipantHarness) -> No
 def test_warehouse_retries_a_refund_of_unknown_and_of_leaving_parcels(
     warehouse: ParticipantHarness,
 ) -> None:
-    warehouse.result_of("try", "outbound", harnesses.RECEIVE, "a")
+    warehouse.result_of("try", "outbound", harnesses.OUTBOUND, "a")
     for order_id, reason in ((7, "are SHIPPING"), (17, "are not recorded yet")):
         with pytest.raises(RetryLater, match=f"order {order_id} {reason}"):
             deliver(warehouse, "put_back", refunded(order_id))
@@ -262,7 +351,10 @@ class Sender(Buyer):
         return wait_for("the order is dispatched", find, TIMEOUT)
 
     def pack(self, parcel: warehouse_pb2.Shipment) -> None:
-        request = warehouse_pb2.PackShipmentRequest(shipment_id=parcel.shipment_id)
+        # Blank texts count as omitted.
+        request = warehouse_pb2.PackShipmentRequest(
+            shipment_id=parcel.shipment_id, express_company=" ", parcel_number=" "
+        )
         self.cluster.warehouse.PackShipment(request, timeout=TIMEOUT)
 
     def shop_order(self) -> order_pb2.ShopOrder:
@@ -286,7 +378,7 @@ def test_order_is_shipped_when_all_its_parcels_are_packed(cluster: ShopCluster) 
     wait_for("the order is shipped", shipped, TIMEOUT)
     parcel = sender.shop_order().parcel
     assert parcel.express_company == "SF Express"
-    assert parcel.parcel_number == f"W1-{first.shipment_id}, W2-{second.shipment_id}"
+    assert re.fullmatch(r"(EX\d{13}), (?!\1)EX\d{13}", parcel.parcel_number)
     sender.wait_for_local_stock((0, 0, 4))
 
 
@@ -312,9 +404,9 @@ def test_parcels_of_an_order_that_its_shop_has_shipped_leave_the_warehouse(
         shop_order_id=sender.order.shops[0].order_id, express_company="SF", parcel_number="SF1"
     )
     assert not cluster.order.ShipOrder(by_hand, timeout=TIMEOUT).HasField("refusal")
-    for parcel in parcels:
-        sender.pack(parcel)
     sender.wait_for_local_stock((0, 0, 4))
+    with pytest.raises(grpc.RpcError, match="is SHIPPED"):
+        sender.pack(parcels[0])
     assert {parcel.state for parcel in sender.parcels()} == {warehouse_pb2.SHIPMENT_STATE_SHIPPED}
 
 

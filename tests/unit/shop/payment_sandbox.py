@@ -1,10 +1,13 @@
 """The sandbox of the payment gateways, and a merchant's side of each, in one process."""
 
+import asyncio
+
 import httpx
 from cryptography.hazmat.primitives.asymmetric import rsa
 from trypact_shop.gateway.app import Gateway
 from trypact_shop.gateway.callbacks import Clock
 from trypact_shop.gateway.keys import GatewayKeys
+from trypact_shop.gateway.trades import Trades
 from trypact_shop.payment.gateways import Gateways, alipay, wechat
 
 from tests.unit.shop.virtual_clock import VirtualClock
@@ -14,6 +17,17 @@ NOTIFY_URL = "http://shop/payed/notify"
 
 def new_key() -> rsa.RSAPrivateKey:
     return rsa.generate_private_key(public_exponent=65537, key_size=2048)
+
+
+class TimeoutTransport(httpx.ASGITransport):
+    """Calls an application in process, and applies the read timeout as a socket does."""
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        try:
+            async with asyncio.timeout(request.extensions["timeout"]["read"]):
+                return await super().handle_async_request(request)
+        except TimeoutError:
+            raise httpx.ReadTimeout("timed out") from None
 
 
 class PaymentSandbox:
@@ -29,8 +43,10 @@ class PaymentSandbox:
 
     def __init__(self, merchant: httpx.AsyncBaseTransport, clock: Clock | None = None) -> None:
         self.clock = clock or VirtualClock()
-        self.gateway = Gateway(self.keys, self.clock, httpx.AsyncClient(transport=merchant))
-        transport = httpx.ASGITransport(self.gateway.app)
+        self.gateway = Gateway(
+            self.keys, Trades(first=1), self.clock, httpx.AsyncClient(transport=merchant)
+        )
+        transport = TimeoutTransport(self.gateway.app)
         self.http = httpx.AsyncClient(transport=transport, base_url="http://gateway")
         self.gateways = self.open_gateways()
 

@@ -111,7 +111,7 @@ async def test_gateway_rejects_requests_with_an_invalid_signature(merchant: Merc
         ("/cashier/17_1", {}, 409, "trade 17_1 is paid"),
         ("/cashier/17_1", {"callback": "never"}, 400, "callback: 'never'; allowed: none, late"),
         ("/cashier/17_1", {"discount": "-1"}, 400, "discount: '-1' is not an amount"),
-        ("/faults", {"responses": "slow"}, 400, "responses: 'slow'; allowed: none, lost, refused"),
+        ("/faults", {"responses": "odd"}, 400, "responses: 'odd'; allowed: none, lost, slow"),
         ("/faults", {"trades": "never"}, 400, "trades: 'never'; allowed: always, paid"),
     ],
 )

@@ -1,9 +1,11 @@
 """The rules of the sandbox's trades, without HTTP."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 from trypact_shop.errors import Conflict, Invalid, NotFound
+from trypact_shop.gateway.trade_store import open_trades
 from trypact_shop.gateway.trades import RefundResult, Status, Trade, Trades
 
 NOW = 1_800_000_000.0
@@ -46,11 +48,11 @@ def test_trade_expires_after_its_timeout(trades: Trades) -> None:
 
 def test_closed_trade_cannot_be_paid_and_paid_trade_cannot_be_closed(trades: Trades) -> None:
     trade = opened(trades)
-    assert [trade.close() for _ in range(2)] == [True, True]
+    assert [trades.close(trade) for _ in range(2)] == [True, True]
     with pytest.raises(Conflict):
         trades.pay("17_1", NOW)
     opened(trades, out_trade_no="17_2")
-    assert not trades.pay("17_2", NOW).close()
+    assert not trades.close(trades.pay("17_2", NOW))
     assert trades.get("17_2", NOW + 30 * MINUTE).status == Status.PAID
 
 
@@ -70,13 +72,13 @@ def test_trade_does_not_exist_before_payment_when_set(trades: Trades) -> None:
 
 def test_refund_is_idempotent_by_its_request_number(trades: Trades) -> None:
     trade = opened(trades)
-    assert trade.refund("r1", 1_200) == RefundResult.TRADE_NOT_PAID
+    assert trades.refund(trade, "r1", 1_200) == RefundResult.TRADE_NOT_PAID
     trades.pay("17_1", NOW)
-    assert trade.refund("r1", 1_200) == RefundResult.PAID
-    assert trade.refund("r1", 1_200) == RefundResult.REPEATED
-    assert trade.refund("r1", 1_300) == RefundResult.OTHER_AMOUNT
-    assert trade.refund("r2", 10_001) == RefundResult.TOO_MUCH
-    assert trade.refund("r3", 10_000) == RefundResult.PAID
+    assert trades.refund(trade, "r1", 1_200) == RefundResult.PAID
+    assert trades.refund(trade, "r1", 1_200) == RefundResult.REPEATED
+    assert trades.refund(trade, "r1", 1_300) == RefundResult.OTHER_AMOUNT
+    assert trades.refund(trade, "r2", 10_001) == RefundResult.TOO_MUCH
+    assert trades.refund(trade, "r3", 10_000) == RefundResult.PAID
     assert trade.refunded_cents == 11_200
 
 
@@ -84,7 +86,7 @@ def test_bill_lists_payments_and_refunds(trades: Trades) -> None:
     opened(trades)
     opened(trades, out_trade_no="18_1")
     opened(trades, out_trade_no="19_1", gateway="wechat")
-    trades.pay("17_1", NOW).refund("r1", 1_200)
+    trades.refund(trades.pay("17_1", NOW), "r1", 1_200)
     trades.pay("19_1", NOW)
     rows = [
         "trade_no,out_trade_no,type,amount,out_request_no",
@@ -118,3 +120,16 @@ def test_discount_is_less_than_the_amount(trades: Trades) -> None:
     with pytest.raises(Invalid, match=r"^discount: "):
         trades.pay("17_1", NOW, discount_cents=11_200)
     assert trades.pay("17_1", NOW, discount_cents=11_199).discount_cents == 11_199
+
+
+def test_trade_store_keeps_each_kind_of_change(tmp_path: Path) -> None:
+    with open_trades(tmp_path / "gateway.db", first=1) as trades:
+        numbers = ("open", "closed", "paid", "refunded")
+        before = [opened(trades, out_trade_no=number) for number in numbers]
+        trades.close(trades.get("closed", NOW))
+        trades.pay("paid", NOW, discount_cents=5, excess_cents=1)
+        trades.refund(trades.pay("refunded", NOW), "r1", 1_200)
+
+    with open_trades(tmp_path / "gateway.db", first=1) as trades:
+        assert [trades.get(number, NOW) for number in numbers] == before
+        assert opened(trades).trade_no == "5"

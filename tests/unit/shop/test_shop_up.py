@@ -1,4 +1,4 @@
-"""The link of `trypact shop up` to the console."""
+"""The settings that `trypact shop up` chooses for the web pages."""
 
 import socket
 
@@ -17,3 +17,9 @@ def test_shop_up_links_to_the_console_while_trypact_dev_runs(
         assert processes._console_of(COORDINATOR) == {CONSOLE_VARIABLE: f"http://{address}"}
         assert processes._console_of("other.example:7000") == {}
     assert processes._console_of(COORDINATOR) == {}
+
+
+def test_shop_up_shows_sample_accounts_only_on_loopback() -> None:
+    hosts = ["127.0.0.1", "localhost", "0.0.0.0", "", "192.0.2.1", "127.example"]
+
+    assert [host for host in hosts if processes._is_local(f"{host}:7070", {})] == hosts[:2]

@@ -1,18 +1,20 @@
 """The action `order.create`."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any
 
-from sqlalchemy import Connection, bindparam, case, func, insert, select
+from sqlalchemy import Connection, bindparam, func, select
 from trypact import Call, Refuse, batch_handler
 
-from trypact_shop.batch_handlers import accepted, decide_each, execute_all
+from trypact_shop.batch_handlers import accepted, decide_each
+from trypact_shop.bulk_insert import insert_all
 from trypact_shop.order import deliveries, snapshots
 from trypact_shop.order.deliveries import RULES
 from trypact_shop.order.levels import item_rows, order_rows
 from trypact_shop.order.marks import Change, find, settle, settling
 from trypact_shop.order.queries import as_placed
 from trypact_shop.order.requests import CreateRequest
+from trypact_shop.order.shards import with_shard
 from trypact_shop.order.tables import (
     Status,
     StatusEx,
@@ -29,16 +31,18 @@ _INIT = {"visible": Visible.INITIAL, "status": Status.CREATED, "status_ex": Stat
 _RESTING = {"visible": Visible.NORMAL, "status_ex": StatusEx.NONE}
 
 # Built once, since building a statement costs more CPU than executing it.
-_NEW_STATUS: Any = bindparam("new_status", type_=orders.c.status.type)
-_CONFIRM = settling(
-    _INIT,
-    _RESTING
-    | {
-        "status": _NEW_STATUS,
-        "pay_time": case((_NEW_STATUS != Status.CREATED, func.now())),
-        "confirm_time": func.now(),
-    },
-)
+_CONFIRM = {
+    status: settling(
+        _INIT,
+        _RESTING
+        | {
+            "status": status,
+            "pay_time": None if status == Status.CREATED else func.now(),
+            "confirm_time": func.now(),
+        },
+    )
+    for status in Status
+}
 _CANCEL = settling(
     _INIT, {"status": Status.CANCELLED, "status_ex": StatusEx.NONE, "cancel_time": func.now()}
 )
@@ -73,28 +77,26 @@ class Create:
         results = decide_each(calls, create)
         created = [request for request, _ in accepted(calls, results)]
         rows = [order_rows(request) for request in created]
-        execute_all(connection, insert(orders), (row | _INIT for order in rows for row in order))
+        insert_all(connection, orders, (with_shard(row | _INIT) for order in rows for row in order))
         items = (
             item
             for request, order in zip(created, rows, strict=True)
             for item in item_rows(request, order)
         )
-        execute_all(connection, insert(item_order_ex), items)
+        insert_all(connection, item_order_ex, map(with_shard, items))
         snapshots.write(connection, map(as_placed, created, rows))
         return results
 
     @batch_handler
     def confirm(self, calls: Sequence[Call[CreateRequest]], connection: Connection) -> None:
         """Make the orders visible. An order without an open amount is paid."""
-        created = [
-            Change(call.request.order_id, call.xid, {"new_status": _new_status(call.request)})
-            for call in calls
-        ]
-        settle(connection, "create", created, _CONFIRM)
-        delivery = {call.request.order_id: call.request.delivery for call in calls}
-        for change in created:
-            if change.values["new_status"] != Status.CREATED:
-                deliveries.complete_payment(connection, change.order_id, delivery[change.order_id])
+        changes: defaultdict[Status, list[Change]] = defaultdict(list)
+        for call in calls:
+            changes[_new_status(call.request)].append(Change(call.request.order_id, call.xid))
+        for status, created in changes.items():
+            settle(connection, "create", created, _CONFIRM[status])
+        for request in (call.request for call in calls if call.request.is_paid):
+            deliveries.complete_payment(connection, request.order_id, request.delivery)
 
     @batch_handler
     def cancel(self, calls: Sequence[Call[CreateRequest]], connection: Connection) -> None:

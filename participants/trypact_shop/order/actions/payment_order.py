@@ -1,6 +1,5 @@
 """Actions that change a payment order with all orders below it."""
 
-import json
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
@@ -11,6 +10,7 @@ from trypact_shop.amounts import yuan
 from trypact_shop.order import deliveries
 from trypact_shop.order.marks import Change, illegal, lock, mark, settle, settling
 from trypact_shop.order.requests import EndRequest, PayRequest
+from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Status, StatusEx, orders
 
 
@@ -35,7 +35,9 @@ class _Move(ABC):
         if order.status != self.source:
             raise illegal(self.operation, order)
         self.check(call.request, order)
-        these = and_(orders.c.payment_order_id == order.order_id, orders.c.status == self.source)
+        these = and_(
+            by_order(orders.c.payment_order_id, order.order_id), orders.c.status == self.source
+        )
         if mark(connection, these, {"status_ex": self.during}) != 1 + order.suborder_count:
             raise Refuse(
                 f"illegal_{self.operation}: a shop order of order {order.order_id}"
@@ -64,12 +66,14 @@ class Pay(_Move):
     source, target = Status.CREATED, Status.PAID
 
     def check(self, request: PayRequest, order: Row[Any]) -> None:
-        """Refuse a payment of another amount than the open one."""
+        """Refuse a payment of another amount than the open one, or for an earlier price."""
         if request.amount_cents != order.pay_amount_cents:
             raise Refuse(
                 f"wrong_amount: order {order.order_id} costs {yuan(order.pay_amount_cents)} yuan,"
                 f" {yuan(request.amount_cents)} were paid"
             )
+        if request.price_cents != order.price_cents:
+            raise Refuse(f"repriced: the payment is for an earlier price of order {order.order_id}")
 
     def also(self, request: PayRequest) -> dict[str, Any]:
         """Return the status and the payment's columns."""
@@ -90,4 +94,4 @@ class CancelOrder(_Move):
 
     def also(self, request: EndRequest) -> dict[str, Any]:
         """Return the columns for the reason and the time."""
-        return {"cancel_reason": json.dumps({"reason": request.reason}), "cancel_time": func.now()}
+        return {"cancel_reason": request.reason, "cancel_time": func.now()}

@@ -12,6 +12,7 @@ from trypact import Call
 from trypact_shop.database import must_change
 from trypact_shop.order import returns
 from trypact_shop.order.marks import (
+    IS_CHANGED,
     THIS,
     Change,
     check_version,
@@ -23,15 +24,15 @@ from trypact_shop.order.marks import (
     with_version,
 )
 from trypact_shop.order.requests import RefundRequest
+from trypact_shop.order.shards import batch_parameters, by_order
 from trypact_shop.order.tables import Status, StatusEx, order_refund, orders
 
 _MARKED = {"status_ex": StatusEx.REFUNDING}
-_IS_PAYMENT_ORDER = orders.c.order_id == THIS
-_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, _IS_PAYMENT_ORDER)
+_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IS_CHANGED)
 _COLUMNS = ("status", "refunded_cents", "refunded_quantity", "is_coupon_returned")
 _RECORD = (
     update(orders)
-    .where(orders.c.order_id == THIS)
+    .where(by_order(orders.c.order_id, THIS))
     .values(with_version({name: bindparam(f"new_{name}") for name in _COLUMNS}))
 )
 
@@ -43,12 +44,12 @@ class Refund:
         """Mark the order; refuse if it has changed since the refund was calculated."""
         order = lock(connection, call.request.order_id)
         check_version(order, call.request.version)
-        mark(connection, orders.c.order_id == order.order_id, _MARKED)
+        mark(connection, by_order(orders.c.order_id, order.order_id), _MARKED)
 
     def confirm(self, call: Call[RefundRequest], connection: Connection) -> None:
         """Add the refund to the orders of all levels, and close those without a piece."""
         request = call.request
-        query = select(orders).where(orders.c.payment_order_id == request.order_id)
+        query = select(orders).where(by_order(orders.c.payment_order_id, request.order_id))
         rows = connection.execute(query.with_for_update()).all()
         changed = refunded_orders(rows, request)
         with logged(connection, "refund", [Change(request.order_id, call.xid)]):
@@ -63,7 +64,7 @@ class Refund:
                 "refunded_money_cents": orders.c.refunded_money_cents + request.money_cents,
             }
             released = connection.execute(
-                settling(_MARKED, after, _IS_PAYMENT_ORDER), {"this": request.order_id}
+                settling(_MARKED, after, IS_CHANGED), batch_parameters([request.order_id])
             )
             must_change(released, 1, f"order {request.order_id}")
         connection.execute(insert(order_refund).values(_refund(request)))

@@ -8,6 +8,7 @@ from trypact import Call
 from trypact_shop.database import must_change
 from trypact_shop.order import queries, snapshots
 from trypact_shop.order.marks import (
+    IS_CHANGED,
     THIS,
     Change,
     check_version,
@@ -20,11 +21,12 @@ from trypact_shop.order.marks import (
     with_version,
 )
 from trypact_shop.order.requests import OrderPrice, RepriceRequest
+from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Status, StatusEx, orders
 from trypact_shop.v1.order_pb2 import Order
 
 _MARKED = {"status_ex": StatusEx.REPRICING}
-_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, orders.c.order_id == THIS)
+_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IS_CHANGED)
 _COLUMNS = (
     "price_cents",
     "promotion_amount_cents",
@@ -34,7 +36,7 @@ _COLUMNS = (
 )
 _RECORD = (
     update(orders)
-    .where(orders.c.order_id == THIS, orders.c.status_ex == bindparam("mark"))
+    .where(by_order(orders.c.order_id, THIS), orders.c.status_ex == bindparam("mark"))
     .values(
         with_version({name: bindparam(f"new_{name}") for name in _COLUMNS})
         | {"status_ex": StatusEx.NONE}
@@ -51,7 +53,7 @@ class Reprice:
         if order.status != Status.CREATED:
             raise illegal("reprice", order)
         check_version(order, call.request.version)
-        mark(connection, orders.c.order_id == order.order_id, _MARKED)
+        mark(connection, by_order(orders.c.order_id, order.order_id), _MARKED)
 
     def confirm(self, call: Call[RepriceRequest], connection: Connection) -> None:
         """Write the prices."""

@@ -10,6 +10,8 @@ from trypact import Call, Refuse
 from trypact_shop.database import time_s
 from trypact_shop.order import deliveries
 from trypact_shop.order.marks import (
+    IS_CHANGED,
+    ORDER_CHANGED,
     THIS,
     Change,
     check_version,
@@ -20,10 +22,11 @@ from trypact_shop.order.marks import (
     settling,
 )
 from trypact_shop.order.requests import ReceiveRequest, SettleRequest, ShipRequest
+from trypact_shop.order.shards import by_order, with_shard
 from trypact_shop.order.tables import Reverse, Status, StatusEx, order_ship, orders
 
 _LOWEST = select(func.min(orders.c.status)).where(
-    orders.c.payment_order_id == THIS, orders.c.level == 2, orders.c.status != Status.CLOSED
+    by_order(orders.c.payment_order_id, THIS), orders.c.level == 2, orders.c.status != Status.CLOSED
 )
 
 
@@ -56,7 +59,7 @@ class _ShopMove(ABC):
             raise illegal(self.operation, shop_order)
         self.check(request, order, shop_order)
         # Refunded orders of skus stay CLOSED.
-        these = or_(orders.c.order_id == request.order_id, self._these(request))
+        these = or_(by_order(orders.c.order_id, request.order_id), self._these(request))
         mark(connection, these, {"status_ex": self.during})
 
     def confirm(self, call: Call[Any], connection: Connection) -> None:
@@ -72,7 +75,7 @@ class _ShopMove(ABC):
         """Return the condition for the shop's order and the orders below it that it changes."""
         this = request.shop_order_id
         return and_(
-            orders.c.payment_order_id == request.order_id,
+            by_order(orders.c.payment_order_id, request.order_id),
             or_(orders.c.order_id == this, orders.c.parent_order_id == this),
             orders.c.status == self.source,
         )
@@ -86,7 +89,7 @@ class _ShopMove(ABC):
         statement = settling(before, after, these)
         settle(connection, self.operation, [change], statement, expected=max(count, 1))
         after["status"] = connection.execute(_LOWEST, {"this": request.order_id}).scalar_one()
-        statement = settling(before, after, orders.c.order_id == THIS)
+        statement = settling(before, after, IS_CHANGED)
         change = Change(request.order_id, call.xid)
         settle(connection, self.operation, [change], statement, expected=1)
 
@@ -96,6 +99,16 @@ class Ship(_ShopMove):
 
     operation, during = "ship", StatusEx.SHIPPING
     source, target = Status.PAID, Status.SHIPPED
+
+    def try_(self, call: Call[ShipRequest], connection: Connection) -> None:
+        """Mark the orders; refuse if a refund has changed the number of pieces."""
+        super().try_(call, connection)
+        request = call.request
+        left = select(func.sum(orders.c.quantity - orders.c.refunded_quantity)).where(
+            self._these(request), orders.c.level == 3
+        )
+        if request.pieces and request.pieces != connection.scalar(left):
+            raise Refuse(f"{ORDER_CHANGED}: pieces of order {request.shop_order_id} were refunded")
 
     def record(self, request: ShipRequest, connection: Connection) -> None:
         """Insert the parcel, or the code of a booking."""
@@ -107,7 +120,7 @@ class Ship(_ShopMove):
             "express_company": request.express_company,
             "parcel_number": request.parcel_number,
         }
-        connection.execute(insert(order_ship).values(parcel))
+        connection.execute(insert(order_ship).values(with_shard(parcel)))
 
 
 class Receive(_ShopMove):
@@ -120,7 +133,7 @@ class Receive(_ShopMove):
         """Mark the orders; refuse a wrong, missing or redeemed code."""
         request = call.request
         lock(connection, request.order_id)
-        query = select(order_ship).where(order_ship.c.order_id == request.shop_order_id)
+        query = select(order_ship).where(by_order(order_ship.c.order_id, request.shop_order_id))
         shipped = connection.execute(query).first()
         if request.code != (shipped.code if shipped else ""):
             raise Refuse(f"wrong_code: this is not the code of order {request.shop_order_id}")
@@ -131,7 +144,7 @@ class Receive(_ShopMove):
 
     def record(self, request: ReceiveRequest, connection: Connection) -> None:
         """Write the time of the receipt."""
-        parcel = order_ship.c.order_id == request.shop_order_id
+        parcel = by_order(order_ship.c.order_id, request.shop_order_id)
         connection.execute(update(order_ship).where(parcel).values(receive_time=func.now()))
 
 
@@ -154,7 +167,7 @@ class Settle(_ShopMove):
 def shop_order_of(connection: Connection, order_id: int, shop_order_id: int) -> Row[Any]:
     """Return a shop's order of a locked payment order. Raises Refuse for an unknown one."""
     query = select(orders).where(
-        orders.c.order_id == shop_order_id, orders.c.parent_order_id == order_id
+        by_order(orders.c.order_id, shop_order_id), orders.c.parent_order_id == order_id
     )
     row = connection.execute(query).first()
     if row is None:

@@ -8,6 +8,7 @@ from trypact_shop.order import returns
 from trypact_shop.order.actions.shop_order import shop_order_of
 from trypact_shop.order.marks import lock
 from trypact_shop.order.requests import ExpireRequest, ReceiveRequest, ReturnDueRequest
+from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Reverse, Status, orders, outbox
 
 
@@ -36,7 +37,7 @@ def settle_due(call: Call[ReceiveRequest], connection: Connection) -> None:
     shop_order = shop_order_of(connection, request.order_id, request.shop_order_id)
     if shop_order.status != Status.RECEIVED:
         return
-    this = orders.c.order_id == shop_order.order_id
+    this = by_order(orders.c.order_id, shop_order.order_id)
     connection.execute(update(orders).where(this).values(is_settle_due=True))
     if shop_order.reverse_status not in (Reverse.OPEN, Reverse.REFUNDING):
         returns.request_settlement(connection, shop_order.order_id)

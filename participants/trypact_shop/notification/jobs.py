@@ -1,0 +1,32 @@
+"""The background job: send the texts of the outbox by SMS."""
+
+from typing import Any
+
+import grpc.aio
+from trypact.outbox import Delivered, PublishResult
+
+from trypact_shop.providers import TIMEOUT_S, Provider, SentMessage, TextMessage
+from trypact_shop.topic_publisher import TopicPublisher
+from trypact_shop.v1 import member_pb2, member_pb2_grpc
+
+
+class SmsPublisher(TopicPublisher):
+    """Sends each text to the phone number of its user's default address, if there is one.
+
+    Args:
+        members: the channel to the member service.
+        provider: sends text messages.
+    """
+
+    def __init__(self, members: grpc.aio.Channel, provider: Provider) -> None:
+        self._members = member_pb2_grpc.MemberServiceStub(members)
+        self._provider = provider
+        self.topics = {"sms": self._send}
+
+    async def _send(self, request: dict[str, Any]) -> PublishResult:
+        query = member_pb2.ListAddressesRequest(user_id=request["user_id"])
+        if addresses := (await self._members.ListAddresses(query, timeout=TIMEOUT_S)).addresses:
+            mobile = addresses[0].recipient.mobile
+            message = TextMessage(request["reference"], mobile, request["text"])
+            await self._provider.call(message, SentMessage)
+        return Delivered()
