@@ -7,6 +7,7 @@ from tests.bench.participant_isolation import TWO_FAST, TWO_SLOW
 from tests.bench.results import BenchmarkResults, Load, Recovery
 
 COORDINATOR_US_MAX = 150.0
+ORDER_MS_MAX = 12.0
 RECORDS_MAX = 3.0
 BASELINE_RATIO_MIN = 0.5
 BASELINE_P50_RATIO_MAX = 1.5
@@ -65,6 +66,13 @@ def _cpu(results: BenchmarkResults) -> Iterator[Budget]:
     if (load := _tcc(results, _JOURNAL, MANY)) is not None:
         name = f"coordinator CPU per transaction, {MANY} clients"
         yield at_most(name, load.cpu_ms["coordinator"], COORDINATOR_US_MAX, "{:.0f} µs")
+
+
+def _order_cpu(results: BenchmarkResults) -> Iterator[Budget]:
+    if (load := results.load("shop", _JOURNAL, MANY)) is not None:
+        order_ms = sum(cpu for name, cpu in load.cpu_ms.items() if name != "client") / 1_000
+        name = f"CPU of all servers per order of the shop, {MANY} buyers"
+        yield at_most(name, order_ms, ORDER_MS_MAX, "{:.1f} ms")
 
 
 def _records(results: BenchmarkResults) -> Iterator[Budget]:
@@ -160,6 +168,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _cpu,
+    _order_cpu,
     _records,
     _throughput,
     _latency,

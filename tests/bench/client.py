@@ -1,11 +1,13 @@
 """Runs the clients of one load: `python -m tests.bench.client SPEC`, a `LoadSpec` as JSON.
 
-They run in a separate process, so that their CPU is measured separately. The process prints when
-the measured time starts and ends, and then a `LoadReport`.
+They run in a separate process, so that their CPU is measured separately. SIGUSR1 starts the
+measured time after the warm-up. The process prints its progress, and then a `LoadReport`.
 """
 
+import asyncio
 import contextlib
 import itertools
+import signal
 import sys
 from collections.abc import AsyncIterator, Iterator
 
@@ -131,9 +133,11 @@ KINDS = {"one shot": one_shot, "interactive": interactive, "baseline": baseline,
 
 async def main(order: LoadSpec) -> None:
     """Run the load and print its report."""
+    start = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, start.set)
     async with KINDS[order.kind](order) as execute:
         measured = await closed_loop(
-            execute, order.clients, order.warm_up_seconds, order.seconds, send_line
+            execute, order.clients, order.warm_up_seconds, order.seconds, send_line, start
         )
     send_line(f"seen {msgspec.json.encode(report_of(measured, order.intervals)).decode()}")
 

@@ -75,6 +75,7 @@ async def closed_loop(
     warm_up_seconds: float,
     seconds: float,
     notify: Callable[[str], None],
+    start: asyncio.Event,
 ) -> Measurement:
     """Run a load.
 
@@ -82,9 +83,10 @@ async def closed_loop(
         execute: runs a transaction.
         clients: the number of concurrent clients.
         warm_up_seconds: the time before the measured time.
-        seconds: the measured time. It is extended until at least one transaction has ended.
-        notify: receives "watching" when the measured time starts, "second N" after each second, and
-            "watched" when it ends.
+        seconds: the measured time. It is extended until it contains a whole transaction.
+        notify: receives "warmed up", then "second N" after each measured second, and "watched" when
+            the measured time ends.
+        start: the warm-up continues until this event is set.
     """
     measured = Measurement()
     watching = stopping = False
@@ -103,13 +105,15 @@ async def closed_loop(
     async def watch() -> None:
         nonlocal watching, stopping, watched_from
         await elapse(warm_up_seconds)
-        notify("watching")
+        notify("warmed up")
+        await start.wait()
         watching, watched_from = True, time.perf_counter()
         for second in range(1, int(seconds) + 1):
             await elapse(watched_from + second - time.perf_counter())
             notify(f"second {second}")
         await elapse(watched_from + seconds - time.perf_counter())
-        while not measured.latencies_ms:
+        # The first transaction of each client began during the warm-up.
+        while len(measured.latencies_ms) <= clients:
             await elapse(_EXTENSION_SECONDS)
         watching = False
         measured.seconds = time.perf_counter() - watched_from

@@ -4,27 +4,27 @@ import os
 import platform
 import subprocess
 import sys
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.repo_rules.repository import ROOT
 
-TICKS = os.sysconf("SC_CLK_TCK")
-
 
 def cpu_ms(pid: int, with_children: bool = False) -> float:
     """Return the CPU time of a process in milliseconds, optionally with its running children."""
     pids = [pid, *(children_of(pid) if with_children else [])]
-    return sum(_ticks(one) for one in pids) * 1000 / TICKS
+    return sum(_cpu_seconds(one) for one in pids) * 1000
 
 
-def _ticks(pid: int) -> int:
+def _cpu_seconds(pid: int) -> float:
+    """Read the CPU clock of a process; 0 if it has exited. /proc has a resolution of only 10 ms."""
+    # The result of clock_getcpuclockid(3) on Linux. Python does not provide that function.
+    clock = ~pid << 3 | 2
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except FileNotFoundError:
-        return 0
-    # User and system time; proc(5), fields 14 and 15.
-    return int(fields[11]) + int(fields[12])
+        return time.clock_gettime(clock)
+    except OSError:
+        return 0.0
 
 
 def children_of(pid: int) -> list[int]:

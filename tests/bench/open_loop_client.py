@@ -25,6 +25,8 @@ PATH = "/trypact.v1.TransactionService/ExecuteStream"
 # The interval at which due requests are sent.
 TICK_SECONDS = 0.002
 CONFIRMED = transaction_pb2.TRANSACTION_STATE_CONFIRMED
+# How long a load without a confirmed transaction continues after its measured time.
+EXTENSION_SECONDS_MAX = 100
 
 
 @dataclass
@@ -56,6 +58,8 @@ class LoadStats:
 class StreamInitiator:
     """One ExecuteStream with a closed-loop or an open-loop load.
 
+    The measured time is extended until one of its transactions is confirmed.
+
     Args:
         coordinator: the address of the coordinator.
         participants: each transaction has a tcc branch for each participant.
@@ -81,9 +85,7 @@ class StreamInitiator:
         self._closed_loop = self._done = False
         self._stats = LoadStats(0.0)
         self._window_start = float("inf")
-        self._window_end = float("-inf")
         self._tasks: list[asyncio.Task[None]] = []
-        self._done = False
 
     async def run_closed_loop(
         self, clients: int, warm_up_seconds: float, seconds: float
@@ -93,7 +95,9 @@ class StreamInitiator:
         self._set_window(warm_up_seconds, seconds)
         self._enqueue([time.perf_counter()] * clients)
         self._start()
-        await self._wait_until(self._window_end)
+        await self._wait_until(self._window_start + seconds)
+        while self._is_measuring(now := time.perf_counter()):
+            await self._wait_until(now + TICK_SECONDS)
         return await self._end()
 
     async def run_open_loop(self, rate: float, warm_up_seconds: float, seconds: float) -> LoadStats:
@@ -101,7 +105,7 @@ class StreamInitiator:
         self._set_window(warm_up_seconds, seconds)
         self._start()
         began, sent = time.perf_counter(), 0
-        while (now := time.perf_counter()) < self._window_end:
+        while self._is_measuring(now := time.perf_counter()):
             due = int((now - began) * rate)
             self._enqueue([began + number / rate for number in range(sent, due)])
             sent = due
@@ -118,7 +122,15 @@ class StreamInitiator:
     def _set_window(self, warm_up_seconds: float, seconds: float) -> None:
         self._stats = LoadStats(seconds)
         self._window_start = time.perf_counter() + warm_up_seconds
-        self._window_end = self._window_start + seconds
+
+    def _is_measuring(self, now: float) -> bool:
+        """Return whether the load continues. It ends early if the stream fails."""
+        if any(task.done() for task in self._tasks):
+            return False
+        extension = now - self._window_start - self._stats.seconds
+        if extension > EXTENSION_SECONDS_MAX and not self._stats.latencies_ms:
+            raise TimeoutError(f"no transaction was confirmed within {EXTENSION_SECONDS_MAX} s")
+        return extension < 0 or not self._stats.latencies_ms
 
     def _start(self) -> None:
         self._tasks = [
@@ -150,12 +162,12 @@ class StreamInitiator:
             now = time.perf_counter()
             for item in response.items:
                 self._record(item, now)
-            if self._closed_loop and now < self._window_end:
+            if self._closed_loop:
                 self._enqueue([now] * len(response.items))
 
     def _record(self, item: initiator_pb2.ExecuteStreamResponse.Item, now: float) -> None:
         asked_at = self._due_at.pop(item.id)
-        if not self._window_start <= asked_at < self._window_end:
+        if asked_at < self._window_start:
             if now >= self._window_start and item.HasField("execute"):
                 self._stats.answered_at.append(now - self._window_start)
             return
@@ -170,7 +182,8 @@ class StreamInitiator:
             self._stats.failed += 1
 
     async def _end(self) -> LoadStats:
-        """Wait for pending responses and close the stream."""
+        """End the measured time, wait for pending responses and close the stream."""
+        self._stats.seconds = time.perf_counter() - self._window_start
         self._closed_loop, self._done = False, True
         self._wake.set()
         reading, writing = self._tasks

@@ -5,6 +5,8 @@ Processes that several cases share are started once, on first use.
 
 import contextlib
 import json
+import os
+import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -123,8 +125,9 @@ class Processes:
             usage = ResourceUsage(
                 {**pids, "client": client.pid}, self._postgres if on_postgres else None
             )
-            client.wait_for("^watching$")
+            client.wait_for("^warmed up$")
             usage.start()
+            os.kill(client.pid, signal.SIGUSR1)
             for second in range(1, int(order.seconds) + 1):
                 client.wait_for(f"^second {second}$")
                 on_second(second)

@@ -26,9 +26,10 @@ DESCRIPTIONS = {
     "rollback": "TCC of 4 branches. The third one refuses, so the others are cancelled.",
     "interactive": "TCC of 4 branches in the interactive form: each Try is a separate request.",
     "shop": (
-        "An order in the sample application: three tcc branches, a message and a notice. Six "
-        "participant processes have a database each, of the same type as the journal. "
-        "*participant* is the CPU of all six."
+        "An order in the sample application: three tcc branches, a message and a notice, and its "
+        "parcel in dispatch and warehouse. The order is submitted without a cart, and the balance "
+        "pays it. Each participant has a database of the same type as the journal. *participant* "
+        "is the CPU of all their processes."
     ),
 }
 PAGE = """\

@@ -1,7 +1,7 @@
-"""Orders in the sample application: six of its participants, with a database each.
+"""Orders in the sample application: all participants that an order uses, with a database each.
 
 An order has three tcc branches, a message and a notice. Most of the time is spent on the local
-commits of the participants.
+commits of the participants. The message leads to the parcels in dispatch and warehouse.
 """
 
 import contextlib
@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 
 import grpc
-from trypact_shop.endpoints import environment_variable
+from trypact_shop.endpoints import REDIS_VARIABLE, environment_variable
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
 from tests.bench.client import LoadSpec
@@ -18,8 +18,13 @@ from tests.bench.processes import Processes, load_result, path_of, pids_of, temp
 from tests.bench.results import BenchmarkResults, Load
 from tests.servers.process import ServerProcess, start_coordinator
 
-# The participants of an order that the balance pays, without the order service itself.
-PARTICIPANTS = ("inventory", "coupon", "balance", "member", "notification")
+# The participants of an order that the balance pays. Each group needs the addresses of the earlier
+# ones. `checkout` runs the Redis server for the order numbers.
+_GROUPS = (
+    ("inventory", "coupon", "balance", "member", "notification", "checkout"),
+    ("order",),
+    ("dispatch", "warehouse"),
+)
 BUYERS = 64
 PIECES = 1_000_000
 MONEY_CENTS = 100_000_000
@@ -69,25 +74,28 @@ class _ShopRun:
 def start_participants(
     processes: Processes, stack: contextlib.ExitStack, kind: str, coordinator: str
 ) -> dict[str, ServerProcess]:
-    """Start the participants. The order service starts last, with the addresses of the others."""
+    """Start the participants."""
     folder = stack.enter_context(temporary_folder())
     participants: dict[str, ServerProcess] = {}
+    redis = f"embedded:{path_of(folder, 'checkout')}"
 
     def start(name: str, environment: dict[str, str]) -> None:
         database = f"sqlite:///{path_of(folder, name)}.db"
-        if kind == "postgresql":
+        if name == "checkout":
+            database = redis
+        elif kind == "postgresql":
             database = stack.enter_context(processes.journal(kind))
         command = [sys.executable, "-m", f"trypact_shop.{name}", "--database", database]
         command += ["--coordinator", coordinator, "--listen", "127.0.0.1:0"]
         participants[name] = ServerProcess(command, environment)
         stack.callback(participants[name].kill)
 
-    for name in PARTICIPANTS:
-        start(name, {})
-    start(
-        "order",
-        {environment_variable(name): endpoint_of(one) for name, one in participants.items()},
-    )
+    environment = {REDIS_VARIABLE: redis}
+    for group in _GROUPS:
+        for name in group:
+            start(name, environment)
+        for name in group:
+            environment[environment_variable(name)] = endpoint_of(participants[name])
     return participants
 
 

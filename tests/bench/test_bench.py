@@ -59,10 +59,11 @@ def collected() -> BenchmarkResults:
 @pytest.mark.parametrize(
     ("case", "records"), [("tcc", 3), ("saga", 2), ("rollback", 3), ("interactive", 6)]
 )
+@pytest.mark.long
 def test_load_counts_journal_records_and_commits(
     processes: Processes, collected: BenchmarkResults, case: str, records: int
 ) -> None:
-    for step in getattr(cases, case)(TINY):
+    for step in getattr(cases, case)(replace(TINY, seconds=0.0)):
         step.run(processes, collected)
 
     (load,) = collected.loads
@@ -77,6 +78,7 @@ def test_load_counts_journal_records_and_commits(
     assert load.journal_bytes > 0
 
 
+@pytest.mark.long
 def test_baseline_writes_three_records_in_at_most_three_commits(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -93,6 +95,7 @@ def test_baseline_writes_three_records_in_at_most_three_commits(
         assert load.rate > 0
 
 
+@pytest.mark.long
 def test_recovery_closes_all_transactions_after_restart(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -105,6 +108,7 @@ def test_recovery_closes_all_transactions_after_restart(
     assert one.idle_mib > 0
 
 
+@pytest.mark.long
 def test_slowdown_settles_all_transactions(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -117,6 +121,7 @@ def test_slowdown_settles_all_transactions(
     assert one.settled_s > 0
 
 
+@pytest.mark.long
 def test_turns_compare_loads_with_and_without_tokens_and_consoles(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +134,7 @@ def test_turns_compare_loads_with_and_without_tokens_and_consoles(
     assert all(float(cpu_us) > 0 for *_, cpu_us in rows)
 
 
+@pytest.mark.long
 def test_coordinators_of_one_journal_are_loaded_together(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +148,7 @@ def test_coordinators_of_one_journal_are_loaded_together(
     assert float(rate.replace(",", "")) > 0
 
 
+@pytest.mark.long
 def test_soak_records_coordinator_memory(processes: Processes, collected: BenchmarkResults) -> None:
     for step in soak(TINY):
         step.run(processes, collected)
@@ -150,6 +157,7 @@ def test_soak_records_coordinator_memory(processes: Processes, collected: Benchm
     assert [moment.coordinator_mib > 0 for moment in one.samples] == [True]
 
 
+@pytest.mark.long
 def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkResults) -> None:
     for step in shop(TINY):
         step.run(processes, collected)
@@ -161,6 +169,7 @@ def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkRe
     assert load.records > 2
 
 
+@pytest.mark.long
 def test_local_transactions_report_every_variant(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -172,11 +181,14 @@ def test_local_transactions_report_every_variant(
     assert {len(row) for row in table.rows} == {len(table.columns)}
 
 
+@pytest.mark.long
 def test_overload_reports_throughput_relative_to_capacity(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.bench.overload.ROUNDS", 1)
-    for step in overload(replace(TINY, seconds=0.5)):
+    monkeypatch.setattr("tests.bench.overload.ROUND_SECONDS_MIN", 0.0)
+    # No transaction ends within this time, so each load must extend it.
+    for step in overload(replace(TINY, seconds=0.0001)):
         step.run(processes, collected)
 
     assert [one.rate > 0 for one in collected.overloads] == [True] * 9

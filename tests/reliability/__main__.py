@@ -13,8 +13,15 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=SUITES, default=list(SUITES))
     parser.add_argument("--seeds", type=int, default=Extent().seeds, help="runs of the simulation")
     parser.add_argument("--soak-seconds", type=float, default=Extent().soak_seconds)
+    parser.add_argument(
+        "--shop-simulation-seconds", type=float, default=Extent().shop_simulation_seconds
+    )
     arguments = parser.parse_args()
-    extent = Extent(seeds=arguments.seeds, soak_seconds=arguments.soak_seconds)
+    extent = Extent(
+        seeds=arguments.seeds,
+        soak_seconds=arguments.soak_seconds,
+        shop_simulation_seconds=arguments.shop_simulation_seconds,
+    )
     for name in arguments.only:
         print(f"{name} ...", flush=True)
         host = describe_host()

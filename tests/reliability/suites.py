@@ -1,6 +1,7 @@
 """Runs the test suites that inject faults, and returns their figures as tables."""
 
 import asyncio
+import itertools
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from tests.model.configurations import configurations, ownership_models
 from tests.model.explorer import explore
 from tests.model.protocol import Model
 from tests.repo_rules.repository import ROOT
+from tests.shop_sim.runner import run_seeds
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.lost_commits import LostCommits
 from tests.sim.simulation import Simulation, run_seed
@@ -38,6 +40,7 @@ class Extent(NamedTuple):
     branches: int = 4
     seeds: int = 2_000
     soak_seconds: float = 600.0
+    shop_simulation_seconds: float = 3_600.0
     # The tests that kill processes, and those that inject bugs.
     crash_tests: str = "tests/crash"
     mutant_tests: tuple[str, ...] = ("tests/model", "tests/sim", "tests/shop_sim")
@@ -85,6 +88,30 @@ def _simulate(kind: type[Simulation], seeds: int) -> Iterator[str]:
     yield f"{sum(jobs for jobs, _ in runs):,}"
     yield f"{sum(us for _, us in runs) / 3.6e9:.1f}"
     yield "0"
+
+
+def shop_simulation(extent: Extent) -> Table:
+    """The sample application with random races and faults on virtual time."""
+    totals = run_seeds(itertools.count(1), extent.shop_simulation_seconds)
+    assert not totals.failed_seeds, str(totals)
+    events = totals.events
+    figures = {
+        "runs": totals.runs,
+        "orders": events["orders"],
+        "crashes": sum(count for event, count in events.items() if event.endswith(" crashed")),
+        "calls with a fault": events["calls with an injected fault"],
+        "sums checked": events["invariants checked"],
+        "violations": len(totals.failed_seeds),
+    }
+    return Table(
+        "Simulation of the sample application",
+        "Buyers, sellers and timers change the same orders concurrently, on virtual time. "
+        "Processes crash, and calls and payment callbacks are lost or repeated. Afterwards pieces, "
+        "coupons, coins, points and money must add up, and match the bills of the gateways. The "
+        f"runs took {totals.seconds:,.0f} s of real time. `make shop-sim SEED=17` repeats one run.",
+        list(figures),
+        [[f"{figure:,}" for figure in figures.values()]],
+    )
 
 
 def crashes(extent: Extent) -> Table:
@@ -170,6 +197,7 @@ SUITES: dict[str, Callable[[Extent], Table]] = {
     "shop": shop,
     "crashes": crashes,
     "simulation": simulation,
+    "shop-simulation": shop_simulation,
     "model": model,
     "bugs": injected_bugs,
 }

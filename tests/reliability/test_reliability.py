@@ -1,7 +1,7 @@
 """The page with the figures of the fault suites."""
 
 from tests.reliability.page import PAGE, load, render
-from tests.reliability.suites import Extent, simulation
+from tests.reliability.suites import Extent, shop_simulation, simulation
 
 
 def test_reliability_page_contains_the_stored_figures() -> None:
@@ -16,3 +16,10 @@ def test_simulation_suite_counts_runs() -> None:
         ["three coordinators, and a failover that loses commits", "2"],
     ]
     assert all(len(row) == len(table.header) for row in table.rows)
+
+
+def test_shop_simulation_suite_counts_runs_orders_and_sums() -> None:
+    table = shop_simulation(Extent(shop_simulation_seconds=0))
+    figures = dict(zip(table.header, table.rows[0], strict=True))
+    assert figures["runs"] == "1"
+    assert "0" not in (figures["orders"], figures["sums checked"])
