@@ -305,6 +305,10 @@ class Journal(AuditStorage, AlertStorage, Protocol):
         """
         ...
 
+    async def read_members(self) -> Sequence[Member]:
+        """Return all members like `renew`, without a write."""
+        ...
+
     async def confirm_history(self) -> None:
         """Show the other coordinators that the journal has not lost history."""
         ...

@@ -134,6 +134,12 @@ class MemoryJournal:
         store = self.store
         store.batch += 1
         store.members[self._epoch] = replace(store.members[self._epoch], heartbeat=store.batch)
+        return await self.read_members()
+
+    async def read_members(self) -> Sequence[Member]:
+        """See Journal."""
+        self._check_open()
+        store = self.store
         ended = set(store.shards.values()) - set(store.members)
         members = [*store.members.values(), *(Member(epoch, "", "", "", 0, 0) for epoch in ended)]
         members.sort(key=lambda member: member.epoch)

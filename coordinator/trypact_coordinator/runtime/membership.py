@@ -95,6 +95,10 @@ class Membership:
         # Epoch of another coordinator with the address of this one -> its first known heartbeat.
         self._same_address: dict[int, int] = {}
 
+    async def read_members(self) -> Sequence[Member]:
+        """Return the current members, including those that started after the last heartbeat."""
+        return await self._journal.read_members()
+
     def heartbeat_age_s(self, member: Member) -> float:
         """Return the seconds since the heartbeat of a coordinator has changed."""
         return self._detector.unchanged_for(member.epoch, self._lease.elapsed())

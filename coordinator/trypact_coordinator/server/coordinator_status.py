@@ -34,7 +34,9 @@ class CoordinatorStatus:
 
     async def own(self) -> admin_pb2.Coordinator:
         """Return the release of this coordinator, and the names of those that it cannot reach."""
-        others = [each for each in self._members if each.has_lease and not self._is_self(each)]
+        # The members of the last heartbeat, so that this also works without the journal.
+        members = self._coordinator.membership.members
+        others = [each for each in members if each.has_lease and not self._is_self(each)]
         reached = await asyncio.gather(*map(self._is_reachable, others))
         unreachable = [each.name for each, yes in zip(others, reached, strict=True) if not yes]
         return admin_pb2.Coordinator(release=version("trypact"), unreachable=unreachable)
@@ -45,14 +47,11 @@ class CoordinatorStatus:
         Args:
             context: of the incoming call, whose token is sent to the others.
         """
+        members = await self._coordinator.membership.read_members()
         open_transactions = await self._coordinator.open_by_coordinator()
         return await asyncio.gather(
-            *(self._describe(each, open_transactions, context) for each in self._members)
+            *(self._describe(each, open_transactions, context) for each in members)
         )
-
-    @property
-    def _members(self) -> list[Member]:
-        return list(self._coordinator.membership.members)
 
     def _is_self(self, member: Member) -> bool:
         term = self._coordinator.term

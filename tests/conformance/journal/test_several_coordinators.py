@@ -152,6 +152,20 @@ async def test_loss_is_shared_until_it_is_accepted(
     await again.close()
 
 
+async def test_read_members_returns_the_members_of_renew_without_a_heartbeat(
+    coordinators: list[Coordinator],
+) -> None:
+    a, b, _ = coordinators
+    assert await b.journal.end_lease(await b.member(a.epoch))
+    renewed = await b.journal.renew()
+    members = await b.journal.read_members()
+    assert [each.has_lease for each in members] == [False, True, True]
+    assert [replace(each, heartbeat=0) for each in members] == [
+        replace(each, heartbeat=0) for each in renewed
+    ]
+    assert await b.journal.read_members() == members
+
+
 async def test_coordinator_without_lease_cannot_write(coordinators: list[Coordinator]) -> None:
     a, b, _ = coordinators
     await a.begin("x")

@@ -3,10 +3,11 @@
 import json
 import re
 
+from msgspec.structs import replace
 from trypact_coordinator.journal.memory import MemoryStore
 
 from tests.integration.cli.process import run
-from tests.integration.server.harness import run_harness
+from tests.integration.server.harness import SETTINGS, run_harness
 
 
 async def test_cluster_lists_coordinators_and_failed_connections() -> None:
@@ -30,3 +31,15 @@ async def test_cluster_lists_coordinators_and_failed_connections() -> None:
         ("second", []),
     ]
     assert (listed[0]["open_transactions"], listed[1]["release"]) == (1, "")
+
+
+async def test_cluster_lists_a_coordinator_that_started_after_the_last_heartbeat() -> None:
+    store = MemoryStore()
+    settings = replace(SETTINGS, lease_ms=3_600_000, renewal_interval_max_ms=600_000)
+    async with (
+        run_harness(store, settings=settings, name="first") as first,
+        run_harness(store, settings=settings, name="second", registers=False),
+    ):
+        shown = await run("cluster", "-o", "json", server=first.server.address)
+
+    assert [row["name"] for row in json.loads(shown.out)] == ["first", "second"]

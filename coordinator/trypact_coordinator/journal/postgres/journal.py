@@ -161,6 +161,10 @@ class PostgresJournal(SqlReader):
         self._writer.on_heartbeats(number, members)
         return members
 
+    async def read_members(self) -> Sequence[Member]:
+        """See Journal."""
+        return [Member(*row) for row in await self._read(self._sql["read_members"], {})]
+
     async def confirm_history(self) -> None:
         """See Journal."""
         await self._run_with_lease("confirm_history", {})

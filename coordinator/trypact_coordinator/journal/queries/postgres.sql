@@ -139,6 +139,18 @@ SELECT holder, '', '', '', 0, shards, false FROM lease, held
 WHERE NOT EXISTS (SELECT FROM coordinators c WHERE c.epoch = holder)
 ORDER BY 1;
 
+-- name: read_members
+-- The rows of `renew`, without its lock and its write.
+SELECT
+    coalesce(c.epoch, held.holder),
+    coalesce(c.id, ''), coalesce(c.name, ''), coalesce(c.address, ''),
+    coalesce((SELECT max(number) FROM heartbeats h WHERE h.epoch = c.epoch), 0),
+    coalesce(held.shards, 0), coalesce(c.is_confirmed, false)
+FROM coordinators c
+FULL JOIN (SELECT holder, count(*) AS shards FROM shards GROUP BY holder) held
+    ON held.holder = c.epoch
+ORDER BY 1;
+
 -- name: end_lease
 -- A locked row has a batch that is being written.
 WITH lease AS (

@@ -141,6 +141,10 @@ class SqliteJournal(SqlReader):
 
     async def renew(self) -> Sequence[Member]:
         """See Journal. The lock of the file is the lease, so this writes nothing."""
+        return await self.read_members()
+
+    async def read_members(self) -> Sequence[Member]:
+        """See Journal. There is no other coordinator."""
         _require_open(self._write_thread)
         return (self._member,)
 
