@@ -1,7 +1,7 @@
-"""Helpers for tests that inject a bug and run the simulation until it is detected."""
+"""Helpers for tests that run seeds until an injected bug is detected or an event occurs."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import pytest
 from trypact_coordinator.core import step
@@ -10,7 +10,7 @@ from trypact_coordinator.core.events import Recovered
 
 from tests import detecting_seeds
 from tests.sim.oracle import OracleFailed
-from tests.sim.simulation import Simulation
+from tests.sim.simulation import Simulation, run_seed
 
 SEEDS = range(1, 401)
 
@@ -26,6 +26,22 @@ def assert_detected(failure: str, simulation: type[Simulation] = Simulation) -> 
         return False
 
     detecting_seeds.assert_detected(is_detected, SEEDS)
+
+
+def missing_from_traces(
+    texts: Iterable[str], simulation: type[Simulation] = Simulation
+) -> set[str]:
+    """Run seeds until each text has occurred in a trace; return the texts that never occur.
+
+    A change of the runtime changes what each seed does, so no fixed seed has a given event.
+    """
+    missing = set(texts)
+    for seed in SEEDS:
+        trace = "\n".join(line for _, line in run_seed(seed, simulation).trace)
+        missing = {text for text in missing if text not in trace}
+        if not missing:
+            break
+    return missing
 
 
 def patch_recovery(monkeypatch: pytest.MonkeyPatch, change: Callable[[Draft, list], None]) -> None:

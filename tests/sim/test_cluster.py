@@ -12,7 +12,7 @@ from trypact_coordinator.runtime.failure_detector import FailureDetector
 from trypact_coordinator.runtime.membership import Lease
 
 from tests.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimulation
-from tests.sim.mutants import assert_detected
+from tests.sim.mutants import assert_detected, missing_from_traces
 from tests.sim.simulation import run_seed
 
 SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200")) // 10
@@ -26,9 +26,7 @@ def test_coordinators_keep_the_invariants_under_random_faults(first: int):
 
 
 def test_cluster_simulation_covers_every_fault():
-    lines = [line for seed in range(8, 11) for _, line in run_seed(seed, ClusterSimulation).trace]
-    trace = "\n".join(lines)
-    for text in (
+    expected = (
         "partition from 3 networks",
         "partition from 1 networks",
         "partition from coordinators",
@@ -36,8 +34,8 @@ def test_cluster_simulation_covers_every_fault():
         "forwards execute",
         "forwards decision",
         "crashed ",
-    ):
-        assert text in trace, f"{text!r} never occurred"
+    )
+    assert not missing_from_traces(expected, ClusterSimulation)
 
 
 class FrozenDatabase(ClusterSimulation):

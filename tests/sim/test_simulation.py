@@ -7,6 +7,7 @@ import os
 
 import pytest
 
+from tests.sim.mutants import missing_from_traces
 from tests.sim.simulation import Simulation, run_seed
 
 SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200"))
@@ -32,10 +33,7 @@ def test_simulation_depends_on_the_seed():
 
 @pytest.mark.long
 def test_simulation_covers_every_fault_and_outcome():
-    """Check that the traces contain every fault and every outcome."""
-    lines = [line for seed in range(1, 80) for _, line in run_seed(seed).trace]
-    trace = "\n".join(lines)
-    for text in (
+    expected = (
         "crashed between two events",
         "crashed before a commit",
         "crashed after a commit",
@@ -78,5 +76,5 @@ def test_simulation_covers_every_fault_and_outcome():
         "CANCEL x",
         "DELIVER x",
         "closed True",
-    ):
-        assert text in trace, f"{text!r} never occurred"
+    )
+    assert not missing_from_traces(expected)
