@@ -116,6 +116,12 @@ async def pay_at(purchase: Purchase, page: str, callback: str = CallbackFault.NO
     return not paid.is_error
 
 
+async def query_trades(purchase: Purchase) -> None:
+    """Request the query for lost callbacks, as the page of an unpaid order does."""
+    request = payment_pb2.QueryTradesRequest(order_ids=[purchase.order_id])
+    await purchase.payments.QueryTrades(request, timeout=TIMEOUT_S)
+
+
 async def cancel(purchase: Purchase) -> None:
     """Cancel the order as its buyer."""
     request = order_pb2.CancelOrderRequest(order_id=purchase.order_id, reason=longest_text())
@@ -310,6 +316,7 @@ _DELIVERED = (*_SHIPPED, order_pb2.ORDER_STATUS_RECEIVED)
 
 ACTIONS = (
     Action(pay, 60, _CREATED),
+    Action(query_trades, 8, _CREATED),
     Action(cancel, 8, _CREATED),
     Action(reprice, 6, _CREATED),
     Action(reprice_with_same_total, 12, _CREATED),

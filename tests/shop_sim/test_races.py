@@ -6,6 +6,7 @@ are atomic here, so the tests of row locks are in tests/integration/shop.
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from unittest import mock
 
 import pytest
 from grpc.aio import AioRpcError
@@ -13,6 +14,7 @@ from sqlalchemy import update
 from trypact_shop.gateway.faults import CallbackFault, ResponseFault
 from trypact_shop.inventory.jobs import cancelled_orders
 from trypact_shop.order.tables import order_submission
+from trypact_shop.payment.lost_callbacks import REQUEST_PAUSE_S, REQUESTED_MAX
 from trypact_shop.seed import GOODS
 from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2, return_pb2, warehouse_pb2
 from trypact_shop.v1.inventory_pb2_grpc import InventoryServiceStub
@@ -27,6 +29,7 @@ from tests.shop_sim.actions import (
     open_page,
     pack,
     pay_at,
+    query_trades,
     receive,
     redeem,
     refund,
@@ -283,6 +286,42 @@ async def test_order_is_paid_by_a_query_when_the_callback_is_lost(market: Market
     await asyncio.sleep(QUERY_INTERVAL_S + 1)
     assert (await purchase.read()).status == order_pb2.ORDER_STATUS_PAID
     await market.settle()
+
+
+async def test_requested_query_finds_the_lost_callback_of_its_order(market: Market) -> None:
+    (viewed, _), (other, _) = [await pay_without_callback(market) for _ in range(2)]
+    await query_trades(viewed)
+    await asyncio.sleep(1)
+    assert (await viewed.read()).status == order_pb2.ORDER_STATUS_PAID
+    assert (await other.read()).status == order_pb2.ORDER_STATUS_CREATED
+    await market.settle()
+
+
+async def test_repeated_requests_query_a_trade_once_in_each_pause(market: Market) -> None:
+    purchase, gateway = await market.buy(), market.sandbox.gateways["alipay"]
+    await open_page(purchase)
+    with mock.patch.object(gateway, "query", wraps=gateway.query) as query:
+        for _ in range(15):
+            await query_trades(purchase)
+            await asyncio.sleep(REQUEST_PAUSE_S / 10)
+    assert query.call_count == 2
+    await market.settle()
+
+
+@pytest.mark.parametrize(
+    ("others", "status"),
+    [
+        (REQUESTED_MAX - 1, order_pb2.ORDER_STATUS_PAID),
+        (REQUESTED_MAX, order_pb2.ORDER_STATUS_CREATED),
+    ],
+)
+async def test_requested_queries_are_limited(market: Market, others: int, status: int) -> None:
+    purchase, _ = await pay_without_callback(market)
+    request = payment_pb2.QueryTradesRequest(order_ids=[*range(others), purchase.order_id])
+    await purchase.payments.QueryTrades(request)
+    await asyncio.sleep(1)
+    assert (await purchase.read()).status == status
+    assert await market.settle() == ["PAID"]
 
 
 async def test_cancellation_closes_the_open_trade(market: Market) -> None:

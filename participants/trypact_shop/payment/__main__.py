@@ -31,13 +31,9 @@ from trypact_shop.payment import actions, tables
 from trypact_shop.payment.accounts import open_gateways, payment_links, return_url
 from trypact_shop.payment.cashier import Cashier, now_s
 from trypact_shop.payment.gateways import Gateways
-from trypact_shop.payment.jobs import (
-    FlowPublisher,
-    GatewayPublisher,
-    compare_bills,
-    find_lost_callbacks,
-)
+from trypact_shop.payment.jobs import FlowPublisher, GatewayPublisher, compare_bills
 from trypact_shop.payment.links import PaymentLinks
+from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.queries import PaymentService
 from trypact_shop.payment.web import application
 from trypact_shop.service import Service, run
@@ -85,15 +81,17 @@ async def run_service(
     cashier = Cashier(engine, orders, gateways)
     completer = actions.participant(SqlAlchemyFence(engine)).completer(client)
     requests = GatewayPublisher(engine, completer, gateways)
+    trades = TradeQueries(engine, gateways, now_s)
     async with (
         Relay(engine, tables.outbox, FlowPublisher(engine, client), config=_FLOWS),
         Relay(engine, tables.gateway_request, requests, config=_REQUESTS),
     ):
         jobs = [
-            asyncio.create_task(find_lost_callbacks(engine, gateways, interval_s, now_s)),
+            asyncio.create_task(trades.run_periodically(interval_s)),
+            asyncio.create_task(trades.run_on_request()),
             asyncio.create_task(compare_bills(engine, gateways, now_s)),
         ]
-        servicer = PaymentService(engine, cashier, gateways, links)
+        servicer = PaymentService(engine, cashier, gateways, links, trades)
         add = payment_pb2_grpc.add_PaymentServiceServicer_to_server
         web = application(engine, cashier, gateways, links, return_url())
         yield lambda server: add(servicer, server), web

@@ -1,8 +1,8 @@
-"""The background jobs of payments: flows, requests to the gateways, lost callbacks, and bills."""
+"""The background jobs of payments: flows, requests to the gateways, and bills."""
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import trypact
@@ -21,7 +21,7 @@ from trypact_shop.errors import NotAnswering
 from trypact_shop.flows.pay import Pay
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.payment import payments
-from trypact_shop.payment.gateways import EXPIRES_AFTER_S, Gateways, RefundRefused
+from trypact_shop.payment.gateways import Gateways, RefundRefused
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Status, pay_order, refund
 from trypact_shop.topic_publisher import TopicPublisher
@@ -140,31 +140,6 @@ class GatewayPublisher(TopicPublisher):
         return Delivered()
 
 
-async def find_lost_callbacks(
-    engine: Engine, gateways: Gateways, interval_s: float, now: Callable[[], int]
-) -> None:
-    """Call `query_unpaid` at each interval. `now` returns seconds since 1970."""
-    while True:
-        await asyncio.sleep(interval_s)
-        try:
-            await query_unpaid(engine, gateways, now())
-        except SQLAlchemyError as error:
-            logger.warning("the query for lost callbacks is repeated later: %s", error)
-
-
-async def query_unpaid(engine: Engine, gateways: Gateways, now: int) -> None:
-    """Query the gateways for each trade without a callback, and record the payments."""
-    for number, gateway in await in_thread(engine, _unpaid, now):
-        try:
-            receipt = await gateways[gateway].query(number)
-        except NotAnswering as error:
-            logger.warning("trade %s is queried again later: %s", number, error)
-            continue
-        if receipt is not None:
-            logger.info("trade %s is paid; its callback was not received", number)
-            await in_thread(engine, payments.receive, receipt)
-
-
 async def compare_bills(engine: Engine, gateways: Gateways, now: Callable[[], float]) -> None:
     """Compare the movements of money with the gateways' bills each night, and log differences.
 
@@ -179,16 +154,6 @@ async def compare_bills(engine: Engine, gateways: Gateways, now: Callable[[], fl
             continue
         for difference in differences:
             logger.warning("the bill differs from the records: %s", difference)
-
-
-def _unpaid(connection: Connection, now: int) -> Sequence[Any]:
-    """Return the trades that the buyer can still have paid, the closed ones included."""
-    # The gateway accepts a payment until the trade expires, and its callback takes some time.
-    since = now - EXPIRES_AFTER_S
-    query = select(pay_order.c.out_trade_no, pay_order.c.gateway).where(
-        pay_order.c.status.in_((Status.OPEN, Status.CLOSED)), pay_order.c.expire_time > since
-    )
-    return connection.execute(query.order_by(pay_order.c.pay_id)).all()
 
 
 def _refund_of(connection: Connection, refund_id: int) -> Any:

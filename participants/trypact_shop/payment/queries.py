@@ -12,6 +12,7 @@ from trypact_shop.errors import ShopError
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import Gateways
 from trypact_shop.payment.links import PaymentLinks
+from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Party, Status, ledger, pay_flow, pay_order
 from trypact_shop.rpc import abort, answering
@@ -33,13 +34,19 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     """Serves proto/trypact_shop/v1/payment.proto."""
 
     def __init__(
-        self, engine: Engine, cashier: Cashier, gateways: Gateways, links: PaymentLinks
+        self,
+        engine: Engine,
+        cashier: Cashier,
+        gateways: Gateways,
+        links: PaymentLinks,
+        trades: TradeQueries,
     ) -> None:
         self._engine = engine
         self._reading = reading(engine)
         self._cashier = cashier
         self._gateways = gateways
         self._links = links
+        self._trades = trades
 
     async def OpenPayment(  # noqa: N802 (the wire's name)
         self, request: payment_pb2.OpenPaymentRequest, context: Any
@@ -58,6 +65,13 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """Return the link to the payment page of an order."""
         checks.identity("order_id", request.order_id)
         return payment_pb2.GetPaymentLinkResponse(path=self._links.path(request.order_id))
+
+    async def QueryTrades(  # noqa: N802
+        self, request: payment_pb2.QueryTradesRequest, context: Any
+    ) -> payment_pb2.QueryTradesResponse:
+        """Schedule a query of the orders' trades at the gateways."""
+        self._trades.request(request.order_ids)
+        return payment_pb2.QueryTradesResponse()
 
     @answering
     def ListPayments(  # noqa: N802

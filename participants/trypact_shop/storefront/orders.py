@@ -76,6 +76,7 @@ class Orders:
             self._services.goods(),
             self._services.returns(user_id=visit.user.user_id),
         )
+        await self._services.query_trades(orders)
         steps = {order.order_id: next_steps(order, returns) for order in orders}
         return await self._site.render(
             visit, "orders.html", orders=orders, goods=goods, deleted=deleted, next_steps=steps
@@ -95,6 +96,7 @@ class Orders:
             self._services.payment_link(order.order_id),
         )
         _show_payment_as_pending(order, payments)
+        await self._services.query_trades([order])
         return await self._site.render(
             visit,
             "order.html",

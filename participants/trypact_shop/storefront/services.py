@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Collection, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -36,7 +36,8 @@ from trypact_shop.v1 import (
 _SERVICES = ("balance", "checkout", "coupon", "inventory", "member", "order", "payment")
 # Longer than a transaction may take.
 TIMEOUT_S = 25.0
-
+# For calls without which a page is still complete.
+_OPTIONAL_TIMEOUT_S = 1.0
 
 # The number of orders and payments that a page lists.
 _LISTED_MAX = 100
@@ -320,7 +321,7 @@ class Services:
         return (await self._return.ChangeReturn(request, timeout=TIMEOUT_S)).return_request
 
     async def returns(self, order_id: int = 0, *, user_id: int = 0) -> Sequence[return_pb2.Return]:
-        """Return the returns of an order, of a buyer, or of all orders, newest first."""
+        """Return the returns of an order or of a buyer, newest first."""
         request = return_pb2.ListReturnsRequest(order_id=order_id, buyer_user_id=user_id)
         return (await self._return.ListReturns(request, timeout=TIMEOUT_S)).returns
 
@@ -350,6 +351,14 @@ class Services:
         """Return the path of an order's page at the payment service."""
         request = payment_pb2.GetPaymentLinkRequest(order_id=order_id)
         return (await self._payment.GetPaymentLink(request, timeout=TIMEOUT_S)).path
+
+    async def query_trades(self, orders: Sequence[order_pb2.Order]) -> None:
+        """Request a search for lost callbacks of the unpaid orders. Errors are ignored."""
+        unpaid = [each.order_id for each in orders if each.status == order_pb2.ORDER_STATUS_CREATED]
+        if unpaid:
+            request = payment_pb2.QueryTradesRequest(order_ids=unpaid)
+            with suppress(AioRpcError):
+                await self._payment.QueryTrades(request, timeout=_OPTIONAL_TIMEOUT_S)
 
     async def payments(self, order_id: int) -> Sequence[payment_pb2.Payment]:
         """Return the payments of an order, oldest first."""

@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dtrypact_shop/v1/payment.proto\x12\x0ftrypact_shop.v1\"\xd4\x01\n\x07Payment\x12\x0e\n\x06pay_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\x12\x14\n\x0cout_trade_no\x18\x03 \x01(\t\x12\x14\n\x0c\x61mount_cents\x18\x04 \x01(\x03\x12\x12\n\npaid_cents\x18\x05 \x01(\x03\x12.\n\x06status\x18\x06 \x01(\x0e\x32\x1e.trypact_shop.v1.PaymentStatus\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x0f\n\x07gateway\x18\x08 \x01(\t\x12\x16\n\x0e\x64iscount_cents\x18\t \x01(\x03\")\n\x15GetPaymentLinkRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\"&\n\x16GetPaymentLinkResponse\x12\x0c\n\x04path\x18\x01 \x01(\t\"7\n\x12OpenPaymentRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\x12\x0f\n\x07gateway\x18\x02 \x01(\t\"M\n\x13OpenPaymentResponse\x12)\n\x07payment\x18\x01 \x01(\x0b\x32\x18.trypact_shop.v1.Payment\x12\x0b\n\x03url\x18\x02 \x01(\t\"\'\n\x13ListPaymentsRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\"B\n\x14ListPaymentsResponse\x12*\n\x08payments\x18\x01 \x03(\x0b\x32\x18.trypact_shop.v1.Payment\"\x8d\x01\n\x04\x46low\x12\x0e\n\x06pay_id\x18\x01 \x01(\x03\x12\x14\n\x0cout_trade_no\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_cents\x18\x03 \x01(\x03\x12\x16\n\x0eout_request_no\x18\x04 \x01(\t\x12\x10\n\x08order_id\x18\x05 \x01(\x03\x12\x0f\n\x07gateway\x18\x06 \x01(\t\x12\x0e\n\x06time_s\x18\x07 \x01(\x03\"4\n\x10ListFlowsRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\x12\x0e\n\x06newest\x18\x02 \x01(\x05\"9\n\x11ListFlowsResponse\x12$\n\x05\x66lows\x18\x01 \x03(\x0b\x32\x15.trypact_shop.v1.Flow\"\x12\n\x10ReconcileRequest\"E\n\x11ReconcileResponse\x12\x30\n\x0b\x64ifferences\x18\x01 \x03(\x0b\x32\x1b.trypact_shop.v1.Difference\"\xa8\x01\n\nDifference\x12\x14\n\x0cout_trade_no\x18\x01 \x01(\t\x12\x16\n\x0eout_request_no\x18\x02 \x01(\t\x12\x1b\n\x0erecorded_cents\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0c\x62illed_cents\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08repaired\x18\x05 \x01(\x08\x42\x11\n\x0f_recorded_centsB\x0f\n\r_billed_cents\"(\n\x16ListSettlementsRequest\x12\x0e\n\x06newest\x18\x01 \x01(\x05\"K\n\x17ListSettlementsResponse\x12\x30\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x1b.trypact_shop.v1.Settlement\"\x89\x01\n\nSettlement\x12\x10\n\x08order_id\x18\x01 \x01(\x03\x12\x15\n\rshop_order_id\x18\x02 \x01(\x03\x12\x0f\n\x07shop_id\x18\x03 \x01(\x03\x12\x13\n\x0b\x62uyer_cents\x18\x04 \x01(\x03\x12\x14\n\x0cseller_cents\x18\x05 \x01(\x03\x12\x16\n\x0eplatform_cents\x18\x06 \x01(\x03*\xfb\x01\n\rPaymentStatus\x12\x1e\n\x1aPAYMENT_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13PAYMENT_STATUS_OPEN\x10\x01\x12\x1b\n\x17PAYMENT_STATUS_RECEIVED\x10\x02\x12\x1b\n\x17PAYMENT_STATUS_ACCEPTED\x10\x03\x12\x1c\n\x18PAYMENT_STATUS_REFUNDING\x10\x04\x12\x1b\n\x17PAYMENT_STATUS_REFUNDED\x10\x05\x12\x19\n\x15PAYMENT_STATUS_CLOSED\x10\x06\x12!\n\x1dPAYMENT_STATUS_REFUND_REFUSED\x10\x07\x32\xb8\x04\n\x0ePaymentService\x12X\n\x0bOpenPayment\x12#.trypact_shop.v1.OpenPaymentRequest\x1a$.trypact_shop.v1.OpenPaymentResponse\x12\x61\n\x0eGetPaymentLink\x12&.trypact_shop.v1.GetPaymentLinkRequest\x1a\'.trypact_shop.v1.GetPaymentLinkResponse\x12[\n\x0cListPayments\x12$.trypact_shop.v1.ListPaymentsRequest\x1a%.trypact_shop.v1.ListPaymentsResponse\x12R\n\tListFlows\x12!.trypact_shop.v1.ListFlowsRequest\x1a\".trypact_shop.v1.ListFlowsResponse\x12R\n\tReconcile\x12!.trypact_shop.v1.ReconcileRequest\x1a\".trypact_shop.v1.ReconcileResponse\x12\x64\n\x0fListSettlements\x12\'.trypact_shop.v1.ListSettlementsRequest\x1a(.trypact_shop.v1.ListSettlementsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dtrypact_shop/v1/payment.proto\x12\x0ftrypact_shop.v1\"\xd4\x01\n\x07Payment\x12\x0e\n\x06pay_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\x12\x14\n\x0cout_trade_no\x18\x03 \x01(\t\x12\x14\n\x0c\x61mount_cents\x18\x04 \x01(\x03\x12\x12\n\npaid_cents\x18\x05 \x01(\x03\x12.\n\x06status\x18\x06 \x01(\x0e\x32\x1e.trypact_shop.v1.PaymentStatus\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x0f\n\x07gateway\x18\x08 \x01(\t\x12\x16\n\x0e\x64iscount_cents\x18\t \x01(\x03\")\n\x15GetPaymentLinkRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\"&\n\x16GetPaymentLinkResponse\x12\x0c\n\x04path\x18\x01 \x01(\t\"7\n\x12OpenPaymentRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\x12\x0f\n\x07gateway\x18\x02 \x01(\t\"M\n\x13OpenPaymentResponse\x12)\n\x07payment\x18\x01 \x01(\x0b\x32\x18.trypact_shop.v1.Payment\x12\x0b\n\x03url\x18\x02 \x01(\t\"\'\n\x12QueryTradesRequest\x12\x11\n\torder_ids\x18\x01 \x03(\x03\"\x15\n\x13QueryTradesResponse\"\'\n\x13ListPaymentsRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\"B\n\x14ListPaymentsResponse\x12*\n\x08payments\x18\x01 \x03(\x0b\x32\x18.trypact_shop.v1.Payment\"\x8d\x01\n\x04\x46low\x12\x0e\n\x06pay_id\x18\x01 \x01(\x03\x12\x14\n\x0cout_trade_no\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_cents\x18\x03 \x01(\x03\x12\x16\n\x0eout_request_no\x18\x04 \x01(\t\x12\x10\n\x08order_id\x18\x05 \x01(\x03\x12\x0f\n\x07gateway\x18\x06 \x01(\t\x12\x0e\n\x06time_s\x18\x07 \x01(\x03\"4\n\x10ListFlowsRequest\x12\x10\n\x08order_id\x18\x01 \x01(\x03\x12\x0e\n\x06newest\x18\x02 \x01(\x05\"9\n\x11ListFlowsResponse\x12$\n\x05\x66lows\x18\x01 \x03(\x0b\x32\x15.trypact_shop.v1.Flow\"\x12\n\x10ReconcileRequest\"E\n\x11ReconcileResponse\x12\x30\n\x0b\x64ifferences\x18\x01 \x03(\x0b\x32\x1b.trypact_shop.v1.Difference\"\xa8\x01\n\nDifference\x12\x14\n\x0cout_trade_no\x18\x01 \x01(\t\x12\x16\n\x0eout_request_no\x18\x02 \x01(\t\x12\x1b\n\x0erecorded_cents\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0c\x62illed_cents\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08repaired\x18\x05 \x01(\x08\x42\x11\n\x0f_recorded_centsB\x0f\n\r_billed_cents\"(\n\x16ListSettlementsRequest\x12\x0e\n\x06newest\x18\x01 \x01(\x05\"K\n\x17ListSettlementsResponse\x12\x30\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x1b.trypact_shop.v1.Settlement\"\x89\x01\n\nSettlement\x12\x10\n\x08order_id\x18\x01 \x01(\x03\x12\x15\n\rshop_order_id\x18\x02 \x01(\x03\x12\x0f\n\x07shop_id\x18\x03 \x01(\x03\x12\x13\n\x0b\x62uyer_cents\x18\x04 \x01(\x03\x12\x14\n\x0cseller_cents\x18\x05 \x01(\x03\x12\x16\n\x0eplatform_cents\x18\x06 \x01(\x03*\xfb\x01\n\rPaymentStatus\x12\x1e\n\x1aPAYMENT_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13PAYMENT_STATUS_OPEN\x10\x01\x12\x1b\n\x17PAYMENT_STATUS_RECEIVED\x10\x02\x12\x1b\n\x17PAYMENT_STATUS_ACCEPTED\x10\x03\x12\x1c\n\x18PAYMENT_STATUS_REFUNDING\x10\x04\x12\x1b\n\x17PAYMENT_STATUS_REFUNDED\x10\x05\x12\x19\n\x15PAYMENT_STATUS_CLOSED\x10\x06\x12!\n\x1dPAYMENT_STATUS_REFUND_REFUSED\x10\x07\x32\x92\x05\n\x0ePaymentService\x12X\n\x0bOpenPayment\x12#.trypact_shop.v1.OpenPaymentRequest\x1a$.trypact_shop.v1.OpenPaymentResponse\x12\x61\n\x0eGetPaymentLink\x12&.trypact_shop.v1.GetPaymentLinkRequest\x1a\'.trypact_shop.v1.GetPaymentLinkResponse\x12X\n\x0bQueryTrades\x12#.trypact_shop.v1.QueryTradesRequest\x1a$.trypact_shop.v1.QueryTradesResponse\x12[\n\x0cListPayments\x12$.trypact_shop.v1.ListPaymentsRequest\x1a%.trypact_shop.v1.ListPaymentsResponse\x12R\n\tListFlows\x12!.trypact_shop.v1.ListFlowsRequest\x1a\".trypact_shop.v1.ListFlowsResponse\x12R\n\tReconcile\x12!.trypact_shop.v1.ReconcileRequest\x1a\".trypact_shop.v1.ReconcileResponse\x12\x64\n\x0fListSettlements\x12\'.trypact_shop.v1.ListSettlementsRequest\x1a(.trypact_shop.v1.ListSettlementsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'trypact_shop.v1.payment_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PAYMENTSTATUS']._serialized_start=1372
-  _globals['_PAYMENTSTATUS']._serialized_end=1623
+  _globals['_PAYMENTSTATUS']._serialized_start=1436
+  _globals['_PAYMENTSTATUS']._serialized_end=1687
   _globals['_PAYMENT']._serialized_start=51
   _globals['_PAYMENT']._serialized_end=263
   _globals['_GETPAYMENTLINKREQUEST']._serialized_start=265
@@ -43,28 +43,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_OPENPAYMENTREQUEST']._serialized_end=403
   _globals['_OPENPAYMENTRESPONSE']._serialized_start=405
   _globals['_OPENPAYMENTRESPONSE']._serialized_end=482
-  _globals['_LISTPAYMENTSREQUEST']._serialized_start=484
-  _globals['_LISTPAYMENTSREQUEST']._serialized_end=523
-  _globals['_LISTPAYMENTSRESPONSE']._serialized_start=525
-  _globals['_LISTPAYMENTSRESPONSE']._serialized_end=591
-  _globals['_FLOW']._serialized_start=594
-  _globals['_FLOW']._serialized_end=735
-  _globals['_LISTFLOWSREQUEST']._serialized_start=737
-  _globals['_LISTFLOWSREQUEST']._serialized_end=789
-  _globals['_LISTFLOWSRESPONSE']._serialized_start=791
-  _globals['_LISTFLOWSRESPONSE']._serialized_end=848
-  _globals['_RECONCILEREQUEST']._serialized_start=850
-  _globals['_RECONCILEREQUEST']._serialized_end=868
-  _globals['_RECONCILERESPONSE']._serialized_start=870
-  _globals['_RECONCILERESPONSE']._serialized_end=939
-  _globals['_DIFFERENCE']._serialized_start=942
-  _globals['_DIFFERENCE']._serialized_end=1110
-  _globals['_LISTSETTLEMENTSREQUEST']._serialized_start=1112
-  _globals['_LISTSETTLEMENTSREQUEST']._serialized_end=1152
-  _globals['_LISTSETTLEMENTSRESPONSE']._serialized_start=1154
-  _globals['_LISTSETTLEMENTSRESPONSE']._serialized_end=1229
-  _globals['_SETTLEMENT']._serialized_start=1232
-  _globals['_SETTLEMENT']._serialized_end=1369
-  _globals['_PAYMENTSERVICE']._serialized_start=1626
-  _globals['_PAYMENTSERVICE']._serialized_end=2194
+  _globals['_QUERYTRADESREQUEST']._serialized_start=484
+  _globals['_QUERYTRADESREQUEST']._serialized_end=523
+  _globals['_QUERYTRADESRESPONSE']._serialized_start=525
+  _globals['_QUERYTRADESRESPONSE']._serialized_end=546
+  _globals['_LISTPAYMENTSREQUEST']._serialized_start=548
+  _globals['_LISTPAYMENTSREQUEST']._serialized_end=587
+  _globals['_LISTPAYMENTSRESPONSE']._serialized_start=589
+  _globals['_LISTPAYMENTSRESPONSE']._serialized_end=655
+  _globals['_FLOW']._serialized_start=658
+  _globals['_FLOW']._serialized_end=799
+  _globals['_LISTFLOWSREQUEST']._serialized_start=801
+  _globals['_LISTFLOWSREQUEST']._serialized_end=853
+  _globals['_LISTFLOWSRESPONSE']._serialized_start=855
+  _globals['_LISTFLOWSRESPONSE']._serialized_end=912
+  _globals['_RECONCILEREQUEST']._serialized_start=914
+  _globals['_RECONCILEREQUEST']._serialized_end=932
+  _globals['_RECONCILERESPONSE']._serialized_start=934
+  _globals['_RECONCILERESPONSE']._serialized_end=1003
+  _globals['_DIFFERENCE']._serialized_start=1006
+  _globals['_DIFFERENCE']._serialized_end=1174
+  _globals['_LISTSETTLEMENTSREQUEST']._serialized_start=1176
+  _globals['_LISTSETTLEMENTSREQUEST']._serialized_end=1216
+  _globals['_LISTSETTLEMENTSRESPONSE']._serialized_start=1218
+  _globals['_LISTSETTLEMENTSRESPONSE']._serialized_end=1293
+  _globals['_SETTLEMENT']._serialized_start=1296
+  _globals['_SETTLEMENT']._serialized_end=1433
+  _globals['_PAYMENTSERVICE']._serialized_start=1690
+  _globals['_PAYMENTSERVICE']._serialized_end=2348
 # @@protoc_insertion_point(module_scope)

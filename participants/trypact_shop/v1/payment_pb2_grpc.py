@@ -45,6 +45,11 @@ class PaymentServiceStub(object):
                 request_serializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkRequest.SerializeToString,
                 response_deserializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkResponse.FromString,
                 _registered_method=True)
+        self.QueryTrades = channel.unary_unary(
+                '/trypact_shop.v1.PaymentService/QueryTrades',
+                request_serializer=trypact__shop_dot_v1_dot_payment__pb2.QueryTradesRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_payment__pb2.QueryTradesResponse.FromString,
+                _registered_method=True)
         self.ListPayments = channel.unary_unary(
                 '/trypact_shop.v1.PaymentService/ListPayments',
                 request_serializer=trypact__shop_dot_v1_dot_payment__pb2.ListPaymentsRequest.SerializeToString,
@@ -81,6 +86,14 @@ class PaymentServiceServicer(object):
 
     def GetPaymentLink(self, request, context):
         """The link that opens a payment in a browser. The caller must show it to the order's buyer only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def QueryTrades(self, request, context):
+        """Schedules a query of the orders' unpaid trades at the gateways, and returns at once. A payment
+        whose callback was lost then pays its order before the next periodic query.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -126,6 +139,11 @@ def add_PaymentServiceServicer_to_server(servicer, server):
                     servicer.GetPaymentLink,
                     request_deserializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkRequest.FromString,
                     response_serializer=trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkResponse.SerializeToString,
+            ),
+            'QueryTrades': grpc.unary_unary_rpc_method_handler(
+                    servicer.QueryTrades,
+                    request_deserializer=trypact__shop_dot_v1_dot_payment__pb2.QueryTradesRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_payment__pb2.QueryTradesResponse.SerializeToString,
             ),
             'ListPayments': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPayments,
@@ -203,6 +221,33 @@ class PaymentService(object):
             '/trypact_shop.v1.PaymentService/GetPaymentLink',
             trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkRequest.SerializeToString,
             trypact__shop_dot_v1_dot_payment__pb2.GetPaymentLinkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def QueryTrades(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.PaymentService/QueryTrades',
+            trypact__shop_dot_v1_dot_payment__pb2.QueryTradesRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_payment__pb2.QueryTradesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,10 @@ class PaymentServiceStub:
     """
     GetPaymentLink: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentLinkRequest, _payment_pb2.GetPaymentLinkResponse]
     """The link that opens a payment in a browser. The caller must show it to the order's buyer only."""
+    QueryTrades: _grpc.UnaryUnaryMultiCallable[_payment_pb2.QueryTradesRequest, _payment_pb2.QueryTradesResponse]
+    """Schedules a query of the orders' unpaid trades at the gateways, and returns at once. A payment
+    whose callback was lost then pays its order before the next periodic query.
+    """
     ListPayments: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]
     ListFlows: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListFlowsRequest, _payment_pb2.ListFlowsResponse]
     """The movements of money at the gateways, oldest first."""
@@ -60,6 +64,10 @@ class PaymentServiceAsyncStub(PaymentServiceStub):
     """
     GetPaymentLink: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentLinkRequest, _payment_pb2.GetPaymentLinkResponse]  # type: ignore[assignment]
     """The link that opens a payment in a browser. The caller must show it to the order's buyer only."""
+    QueryTrades: _aio.UnaryUnaryMultiCallable[_payment_pb2.QueryTradesRequest, _payment_pb2.QueryTradesResponse]  # type: ignore[assignment]
+    """Schedules a query of the orders' unpaid trades at the gateways, and returns at once. A payment
+    whose callback was lost then pays its order before the next periodic query.
+    """
     ListPayments: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]  # type: ignore[assignment]
     ListFlows: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListFlowsRequest, _payment_pb2.ListFlowsResponse]  # type: ignore[assignment]
     """The movements of money at the gateways, oldest first."""
@@ -90,6 +98,16 @@ class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_payment_pb2.GetPaymentLinkResponse, _abc.Awaitable[_payment_pb2.GetPaymentLinkResponse]]:
         """The link that opens a payment in a browser. The caller must show it to the order's buyer only."""
+
+    @_abc_1.abstractmethod
+    def QueryTrades(
+        self,
+        request: _payment_pb2.QueryTradesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_payment_pb2.QueryTradesResponse, _abc.Awaitable[_payment_pb2.QueryTradesResponse]]:
+        """Schedules a query of the orders' unpaid trades at the gateways, and returns at once. A payment
+        whose callback was lost then pays its order before the next periodic query.
+        """
 
     @_abc_1.abstractmethod
     def ListPayments(

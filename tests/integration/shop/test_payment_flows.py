@@ -27,9 +27,9 @@ from trypact_shop.payment.jobs import (
     FlowPublisher,
     GatewayPublisher,
     compare_bills,
-    query_unpaid,
 )
 from trypact_shop.payment.links import PaymentLinks
+from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.payments import Bill
 from trypact_shop.payment.reconciliation import Difference, reconcile
 from trypact_shop.payment.tables import Status, gateway_request, outbox
@@ -219,7 +219,7 @@ async def test_lost_callback_is_found_after_a_malformed_response(shop: Shop) -> 
     # An amount with more digits than the format allows.
     shop.trades.get("7_1", now=0).total_cents = 10**13
 
-    await query_unpaid(shop.engine, shop.gateways, now=EXPIRES_AFTER_S)
+    await TradeQueries(shop.engine, shop.gateways, now=lambda: EXPIRES_AFTER_S).query()
 
     assert shop.statuses() == [Status.OPEN, Status.RECEIVED]
 
