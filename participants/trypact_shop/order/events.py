@@ -64,7 +64,7 @@ def write(connection: Connection, messages: Sequence[Message]) -> None:
 def of_change(old: Any, new: Any) -> Iterator[Message]:
     """Return the events for a change of an order, given by its rows before and after."""
     if topic := _topic(old, new):
-        yield _event(new, _total_cents(new)).message(topic)
+        yield _event(new, sum(_amounts(new))).message(topic)
     refunded_cents = new.refunded_cents - old.refunded_cents
     if new.level == 1 and refunded_cents:
         yield _event(new, refunded_cents).message("order.refunded")
@@ -76,13 +76,13 @@ def _topic(old: Any, new: Any) -> str | None:
         return "order.paid"
     if before != after:
         return None if after is None else _TOPICS.get((new.level, after))
-    is_repriced = after == Status.CREATED and _total_cents(old) != _total_cents(new)
+    is_repriced = after == Status.CREATED and _amounts(old) != _amounts(new)
     return "order.repriced" if is_repriced else None
 
 
-def _total_cents(order: Any) -> int:
-    """Return the price after all discounts, with the shipping fee."""
-    return int(order.cost_cents + order.ship_expense_cents)
+def _amounts(order: Any) -> tuple[int, int]:
+    """Return the price after all discounts and the shipping fee, in cents."""
+    return order.cost_cents, order.ship_expense_cents
 
 
 def _status(order: Any) -> Status | None:

@@ -88,6 +88,16 @@ def test_new_price_of_an_order_is_an_event(harness_of: HarnessOf) -> None:
     assert written(harness)[1:] == [("order.repriced", 0, 1000)]
 
 
+def test_new_price_is_an_event_when_the_total_is_unchanged(harness_of: HarnessOf) -> None:
+    harness = harness_of(harnesses.ORDER)
+    harness.confirm("create", harnesses.an_order(), "a")
+    payment, shop, item = harnesses.REPRICE["prices"]
+    fee = {"ship_expense_cents": 100}
+    prices = [payment | fee | {"price_cents": 1000}, shop | fee, item]
+    harness.confirm("reprice", harnesses.REPRICE | {"prices": prices}, "b")
+    assert written(harness) == [("order.created", 0, 1100), ("order.repriced", 0, 1100)]
+
+
 def test_order_that_is_paid_at_once_has_one_event(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.ORDER)
     harness.confirm("create", harnesses.an_order() | {"money_paid_cents": 1100}, "a")
