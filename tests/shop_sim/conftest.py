@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import Any
 
 import pytest
+from trypact import Participant
 from trypact.testing import Environment, assert_atomic
 from trypact_shop.endpoints import (
     ANSWER_WITHIN_VARIABLE,
@@ -82,7 +83,15 @@ def databases(simulated: Simulator) -> Mapping[str, Database]:
 
 
 @pytest.fixture
-async def market(databases: Mapping[str, Database]) -> AsyncIterator[Market]:
+def other_participants() -> list[Participant]:
+    """The participants of `market` without an SQL database."""
+    return []
+
+
+@pytest.fixture
+async def market(
+    databases: Mapping[str, Database], other_participants: list[Participant]
+) -> AsyncIterator[Market]:
     """A new shop without random faults. Orders must be paid within 30 s."""
     settings = {
         PAY_WITHIN_VARIABLE: str(PAY_WITHIN_S),
@@ -94,7 +103,7 @@ async def market(databases: Mapping[str, Database]) -> AsyncIterator[Market]:
     }
     loop: Any = asyncio.get_running_loop()
     with virtual_system(loop):
-        async with Environment(participants_of(databases)) as env:
+        async with Environment([*participants_of(databases), *other_participants]) as env:
             opened = Market(databases, env, settings, 60)
             await opened.start()
             yield opened

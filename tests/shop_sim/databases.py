@@ -18,7 +18,7 @@ from trypact_shop.service import Service
 
 from tests.shop_sim.column_lengths import enforce_lengths
 
-# `checkout` needs a Redis server, which cannot be on virtual time.
+# `checkout` needs a Redis server; see test_checkout_token.py.
 PARTICIPANTS = tuple(name for name in ENDPOINTS if name != "checkout")
 
 

@@ -94,6 +94,46 @@ async def test_order_has_one_outcome_when_two_actions_race(
     assert set(await market.settle()) == outcomes
 
 
+async def parcel_states(purchase: Purchase) -> set[int]:
+    query = warehouse_pb2.ListShipmentsRequest(order_id=purchase.order_id)
+    found = await purchase.shop.stub(WarehouseServiceStub, "warehouse").ListShipments(query)
+    return {parcel.state for parcel in found.shipments}
+
+
+async def test_refund_is_refused_while_the_warehouse_ships(market: Market) -> None:
+    purchase = await market.buy()
+    await pay(purchase)
+    await asyncio.sleep(5)
+    market.env.faults("order.ship", "confirm").retry_later(seconds=5)
+    await pack(purchase)
+    await asyncio.sleep(2)
+    assert (await purchase.read()).status == order_pb2.ORDER_STATUS_PAID
+
+    request = order_pb2.RefundOrderRequest(order_id=purchase.order_id, reason="by the buyer")
+    answer = await purchase.orders.RefundOrder(request)
+
+    (shop,) = answer.order.shops
+    assert answer.refusal.reason == f"illegal_refund: order {shop.order_id} is SHIPPED"
+    assert await market.settle() == ["COMPLETED"]
+    assert await parcel_states(purchase) == {warehouse_pb2.SHIPMENT_STATE_SHIPPED}
+
+
+async def test_shipment_of_the_warehouse_is_refused_during_a_refund(market: Market) -> None:
+    purchase = await market.buy()
+    await pay(purchase)
+    await asyncio.sleep(5)
+    market.env.faults("order.refund", "confirm").retry_later(seconds=5)
+    market.env.faults("warehouse.put_back", "deliver").retry_later(seconds=15)
+
+    await asyncio.gather(refund(purchase), after(1, pack, purchase))
+
+    assert await market.settle() == ["CLOSED"]
+    (shipping,) = (each for each in market.env.transactions() if each.spec.name == "order.ship")
+    (shop,) = purchase.answers[-1].shops
+    assert shipping.reason == f"illegal_ship: order {shop.order_id} is CLOSED"
+    assert await parcel_states(purchase) == {warehouse_pb2.SHIPMENT_STATE_PUT_BACK}
+
+
 @pytest.mark.parametrize("refund_s", [0, 3])
 async def test_parcel_is_packed_again_when_its_shipment_overtakes_a_refund(
     market: Market, refund_s: int

@@ -2,10 +2,11 @@
 
 import itertools
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import pytest
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.endpoints import CONSOLE_VARIABLE
+from trypact_shop.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
 from trypact_shop.processes import Children
 from trypact_shop.v1 import member_pb2
 
@@ -100,6 +101,26 @@ def cluster(
         made.member.Register(request, timeout=TIMEOUT)
         yield made
         made.close()
+
+
+@contextmanager
+def restarted(cluster: ShopCluster, name: str, settings: dict[str, str]) -> Iterator[None]:
+    """Run a participant with other settings."""
+    child = cluster.participants[name]
+    child.stop()
+    child.start(cluster.environment() | settings)
+    try:
+        yield
+    finally:
+        child.stop()
+        child.start(cluster.environment())
+
+
+@pytest.fixture
+def no_periodic_query(cluster: ShopCluster) -> Iterator[None]:
+    """The payment service searches for lost callbacks only on request."""
+    with restarted(cluster, "payment", {QUERY_INTERVAL_VARIABLE: "3600"}):
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""Orders of other types than goods from the stock, on virtual time and through all processes."""
+"""Orders of other types than goods from the stock, on virtual time."""
 
 from collections.abc import AsyncIterator, Callable
 from datetime import date

@@ -216,7 +216,7 @@ def test_payment_at_wechat_pays_the_order_and_is_refunded(payer: Payer) -> None:
     assert payer.flows() == [1000, -1000]
 
 
-def test_forged_callback_is_logged_and_answered_with_error(payer: Payer) -> None:
+def test_forged_callback_is_answered_with_error(payer: Payer) -> None:
     number = payer.open().payment.out_trade_no
     form = {"out_trade_no": number, "trade_status": "TRADE_SUCCESS", "total_amount": "10.00"}
     url = f"http://{payer.cluster.payment_http}/payed/notify"

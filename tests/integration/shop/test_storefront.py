@@ -12,6 +12,7 @@ import pytest
 from trypact_shop import seed
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
+from trypact_shop.gateway import buyer as browser
 from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2
 
 from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
@@ -538,13 +539,34 @@ def test_storefront_shows_the_order_as_placed_to_buyer_and_seller(
     assert seller.status == 404
 
 
+@pytest.mark.usefixtures("no_periodic_query")
+def test_pages_of_an_unpaid_order_find_its_lost_callback(
+    cluster: ShopCluster, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    for is_list in (True, False):
+        user.place_order(goods)
+        order_id = int(user.path.rpartition("/")[2])
+        opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
+        browser.pay(cluster.payment.OpenPayment(opening, timeout=TIMEOUT).url, "lost")
+        user.open("/orders" if is_list else user.path)
+
+        def is_paid(order_id: int = order_id) -> bool:
+            query = order_pb2.GetOrderRequest(order_id=order_id)
+            order = cluster.order.GetOrder(query, timeout=TIMEOUT).order
+            return order.status == order_pb2.ORDER_STATUS_PAID
+
+        wait_for("the order is paid", is_paid, TIMEOUT)
+
+
+@pytest.mark.usefixtures("no_periodic_query")
 def test_storefront_compares_payments_with_the_bill(
     cluster: ShopCluster, platform: StorefrontUser
 ) -> None:
     payer = Payer(cluster)
     payer.pay("lost")
     platform.post("/platform/payments")
-    assert "Recorded now" in platform.page or "All movements are the same" in platform.page
+    assert "Recorded now" in platform.page
 
     platform.post("/platform/payments")
 
