@@ -2,6 +2,7 @@
 
 import ast
 import importlib.metadata
+import re
 import subprocess
 import sys
 import tomllib
@@ -75,6 +76,21 @@ def test_imports_are_declared_in_pyproject() -> None:
                     undeclared.append(f"{source.path}: imports {module} of {sorted(names)}")
 
     assert not undeclared, "\n".join(["", *undeclared])
+
+
+def test_grpc_options_exist_in_the_library() -> None:
+    """gRPC ignores unknown options. Their names often differ from those of its C macros."""
+    library = Path(importlib.import_module("grpc._cython.cygrpc").__file__ or "").read_bytes()
+    options = {
+        node.value
+        for source in python()
+        for node in ast.walk(source.tree)
+        if isinstance(node, ast.Constant)
+        and re.fullmatch(r"grpc\.[a-z][a-z0-9_.]+", str(node.value))
+    }
+
+    assert "grpc.keepalive_time_ms" in options
+    assert {name for name in options if str(name).encode() not in library} == set()
 
 
 def imported_modules(tree: ast.Module) -> set[str]:

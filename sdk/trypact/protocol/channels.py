@@ -36,7 +36,7 @@ NO_RESPONSE = frozenset({"UNAVAILABLE", "CANCELLED"})
 # reads several pings at once, so 20 of them may arrive earlier.
 ACCEPTED_PINGS: Options = (
     ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
     ("grpc.http2.max_ping_strikes", 20),
 )
 
