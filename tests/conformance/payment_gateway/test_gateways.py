@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 from trypact_shop.errors import Conflict, Invalid, NotAnswering
+from trypact_shop.gateway import signing
 from trypact_shop.payment.gateways import BillRow, Gateway, Receipt, RefundRefused
 
 from tests.unit.shop.payment_sandbox import PaymentSandbox
@@ -158,3 +159,29 @@ async def test_response_with_an_invalid_signature_is_not_trusted(shop: Shop) -> 
     port = shop.open_gateways(trusted=shop.keys.shop)[shop.name]
     with pytest.raises(NotAnswering, match="signature"):
         await port.query(NUMBER)
+
+
+def alipay_error(code: str, sub_code: str) -> httpx.Response:
+    fields = {"code": code, "sub_code": sub_code}
+    body = signing.response_body("alipay.trade.refund", fields, PaymentSandbox.keys.alipay)
+    return httpx.Response(200, text=body)
+
+
+@pytest.mark.parametrize(
+    ("name", "response"),
+    [
+        ("alipay", alipay_error("20000", "aop.unknow-error")),
+        ("alipay", alipay_error("40002", "isv.invalid-signature")),
+        ("alipay", alipay_error("40004", "aop.ACQ.SYSTEM_ERROR")),
+        ("wechat", httpx.Response(403, json={"code": "NO_AUTH"})),
+        # The response of a proxy.
+        ("wechat", httpx.Response(404)),
+    ],
+)
+async def test_refund_is_not_refused_by_an_error_about_another_subject(
+    name: str, response: httpx.Response
+) -> None:
+    shop = Shop(name)
+    shop.http = httpx.AsyncClient(transport=httpx.MockTransport(lambda request: response))
+    with pytest.raises(NotAnswering):
+        await shop.open_gateways()[name].refund(NUMBER, "r1", 1_200, CENTS)

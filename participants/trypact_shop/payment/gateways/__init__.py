@@ -60,7 +60,7 @@ class BillRow:
 
 
 class RefundRefused(Exception):
-    """The gateway refused a refund for good."""
+    """The gateway has refused a refund permanently."""
 
 
 class Gateway(Protocol):
@@ -97,7 +97,8 @@ class Gateway(Protocol):
     ) -> None:
         """Refund a part or all of a payment of `paid_cents`.
 
-        A repeated request number changes nothing. Raises RefundRefused.
+        A repeated request number changes nothing. Raises RefundRefused only if no request with this
+        number was paid, and NotAnswering after all other errors.
         """
         ...
 

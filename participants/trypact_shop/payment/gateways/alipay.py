@@ -28,8 +28,10 @@ _PAID = ("TRADE_SUCCESS", "TRADE_FINISHED")
 _SUCCESS = "10000"
 _BILL = "alipay.data.dataservice.bill.downloadurl.query"
 _NO_TRADE = "ACQ.TRADE_NOT_EXIST"
-# Errors after which the same request can succeed.
-_TEMPORARY = ("ACQ.SYSTEM_ERROR", "aop.ACQ.SYSTEM_ERROR", "isp.unknow-error")
+# The code of errors about a trade. Other codes report an outage, a rate limit or a wrong setting.
+_BUSINESS_ERROR = "40004"
+# Has this code too, but leaves the outcome unknown.
+_SYSTEM_ERROR = "ACQ.SYSTEM_ERROR"
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +129,7 @@ class Alipay:
             raise NotAnswering(f"the bill: {type(error).__name__}: {error}") from None
 
     async def _call(self, method: str, **content: str) -> dict[str, Any]:
+        """Return a success or a business error. Raises NotAnswering for all other responses."""
         fields = self._sign(method, content)
         try:
             response = await self._http.post(self._account.url, data=fields, timeout=TIMEOUT_S)
@@ -134,8 +137,9 @@ class Alipay:
             found = signing.read_response(method, response.text, self._account.gateway_key)
         except (httpx.HTTPError, ValueError, KeyError) as error:
             raise NotAnswering(f"{method}: {type(error).__name__}: {error}") from None
-        if found.get("sub_code") in _TEMPORARY:
-            raise NotAnswering(f"{method}: {found['sub_code']}")
+        code, sub_code = found.get("code"), str(found.get("sub_code"))
+        if code not in (_SUCCESS, _BUSINESS_ERROR) or sub_code.endswith(_SYSTEM_ERROR):
+            raise NotAnswering(f"{method}: {code} {sub_code}")
         return found
 
     def _sign(self, method: str, content: Mapping[str, str]) -> dict[str, str]:

@@ -29,6 +29,17 @@ _PAID = ("SUCCESS", "REFUND")
 # After PROCESSING the gateway pays the refund by itself.
 _REFUNDED = ("SUCCESS", "PROCESSING")
 _NO_TRADE = "ORDER_NOT_EXIST"
+# The statuses and error codes of a refund that is not paid. After any other error, an earlier
+# request with the same number may have been paid.
+_NOT_REFUNDED = (
+    "ABNORMAL",
+    "CLOSED",
+    "INVALID_REQUEST",
+    "NOT_ENOUGH",
+    "RESOURCE_NOT_EXISTS",
+    "USER_ACCOUNT_ABNORMAL",
+    _NO_TRADE,
+)
 _CLOSED = ("ORDER_CLOSED", _NO_TRADE)
 # The same request can succeed after a wrong signature (a setting) and too many requests.
 _TEMPORARY = (401, 429)
@@ -140,10 +151,13 @@ class WeChatPay:
         content = {"out_trade_no": out_trade_no, "out_refund_no": out_request_no, "amount": amount}
         try:
             response = await self._call("POST", "/v3/refund/domestic/refunds", content)
+            result = str(response.get("status"))
         except _Rejected as error:
-            raise RefundRefused(error.code) from None
-        if response.get("status") not in _REFUNDED:
-            raise RefundRefused(str(response.get("status")))
+            result = error.code
+        if result in _NOT_REFUNDED:
+            raise RefundRefused(result)
+        if result not in _REFUNDED:
+            raise NotAnswering(f"refund {out_request_no}: {result}")
 
     async def bill(self) -> list[BillRow]:
         """Request the address of the bill, and download it."""
