@@ -5,7 +5,7 @@ other flows of the order, so two flows cannot wait for each other.
 """
 
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Literal, Protocol
 
 import trypact
 
@@ -65,23 +65,16 @@ async def run(client: trypact.Client, flow: Flow) -> Refused | None:
     """
     number = 1
     while True:
-        xid = _xid(flow) + (f"-{number}" if number > 1 else "")
-        is_last = number >= TRANSACTIONS_MAX and not await is_begun(client, xid)
+        xid = _xid(flow.name, flow.key, number)
+        is_last = number >= TRANSACTIONS_MAX and not await _is_begun(client, xid)
         try:
-            await client.execute(
-                flow.name,
-                flow.branches(),
-                xid=xid,
-                timeout=TIMEOUT_S,
-                labels=labels(flow.order_id, flow.buyer_user_id),
-                wait_until="settled",
-            )
+            await _execute(client, flow, xid, TIMEOUT_S, "settled")
         except trypact.TransactionCancelled as cancelled:
             if cancelled.refused_branch_id:
                 return refusal(cancelled.outcome)
             if is_last:
                 raise
-            number += 1
+            number = max(number + 1, await _last_number(client, flow.name, flow.key, number))
         except trypact.errors.XidConflict:
             # Of a request with other content, such as another reason. Both can run, because the
             # branch `order` excludes one of them.
@@ -90,19 +83,28 @@ async def run(client: trypact.Client, flow: Flow) -> Refused | None:
             return None
 
 
-async def begin(client: trypact.Client, flow: Flow) -> None:
-    """Start a flow without waiting for its outcome. Repeating it starts no second one.
+async def begin(client: trypact.Client, flow: Flow) -> str:
+    """Start a flow without waiting for its outcome; return the xid for `wait`.
+
+    A repeated call starts another transaction only if the last one was cancelled without a refusal.
 
     Raises TrypactErrors if it is unknown whether the flow was started.
     """
-    await client.execute(
-        flow.name,
-        flow.branches(),
-        xid=_xid(flow),
-        timeout=BACKGROUND_TIMEOUT_S,
-        labels=labels(flow.order_id, flow.buyer_user_id),
-        wait_until="begun",
-    )
+    number = max(1, await _last_number(client, flow.name, flow.key))
+    xid = _xid(flow.name, flow.key, number)
+    try:
+        await _execute(client, flow, xid, BACKGROUND_TIMEOUT_S, "begun")
+    except trypact.TransactionCancelled as cancelled:
+        if not cancelled.refused_branch_id:
+            xid = _xid(flow.name, flow.key, number + 1)
+            await _execute(client, flow, xid, BACKGROUND_TIMEOUT_S, "begun")
+    return xid
+
+
+async def find(client: trypact.Client, name: str, key: str) -> str:
+    """Return the xid of the last transaction of a flow; "" if none was started."""
+    number = await _last_number(client, name, key)
+    return _xid(name, key, number) if number else ""
 
 
 async def wait(client: trypact.Client, xid: str, wait_s: float) -> Refused | None:
@@ -117,18 +119,46 @@ async def wait(client: trypact.Client, xid: str, wait_s: float) -> Refused | Non
     return refusal(outcome) if outcome.cancelled else None
 
 
-async def is_begun(client: trypact.Client, xid: str) -> bool:
+async def _is_begun(client: trypact.Client, xid: str) -> bool:
     """Return whether an earlier call has started the transaction."""
     return (await client.decision(xid)).decision is not trypact.Decision.UNKNOWN
 
 
-def xid_of(name: str, key: str) -> str:
-    """Return the id of the first transaction of a flow."""
-    return f"{name}-{key}"
+async def _last_number(client: trypact.Client, name: str, key: str, begun: int = 0) -> int:
+    """Return the number of the last transaction of a flow, which is at least `begun`.
+
+    Each attempt during an outage adds a transaction. An exponential search therefore finds the
+    last one, so that a call does not take longer after a long outage.
+    """
+    step = 1
+    while await _is_begun(client, _xid(name, key, begun + step)):
+        begun, step = begun + step, 2 * step
+    while step := step // 2:
+        if await _is_begun(client, _xid(name, key, begun + step)):
+            begun += step
+    return begun
 
 
-def _xid(flow: Flow) -> str:
-    return xid_of(flow.name, flow.key)
+async def _execute(
+    client: trypact.Client,
+    flow: Flow,
+    xid: str,
+    timeout_s: float,
+    wait_until: Literal["begun", "settled"],
+) -> None:
+    await client.execute(
+        flow.name,
+        flow.branches(),
+        xid=xid,
+        timeout=timeout_s,
+        labels=labels(flow.order_id, flow.buyer_user_id),
+        wait_until=wait_until,
+    )
+
+
+def _xid(name: str, key: str, number: int) -> str:
+    """Return the id of a transaction of a flow; the first one has the number 1."""
+    return f"{name}-{key}" + (f"-{number}" if number > 1 else "")
 
 
 def labels(order_id: int, buyer_user_id: int) -> dict[str, str]:

@@ -36,7 +36,9 @@ def return_key(return_id: int, version: int) -> str:
     return f"return-{return_id}-{version}"
 
 
-def refund_key(order_id: int, version: int, pieces: Mapping[int, int]) -> str:
+def refund_key(
+    order_id: int, version: int, pieces: Mapping[int, int], goods: GoodsAfterRefund
+) -> str:
     """Return the key of a refund before the shipment.
 
     Concurrent refunds of different pieces are different transactions. The order accepts one.
@@ -45,8 +47,9 @@ def refund_key(order_id: int, version: int, pieces: Mapping[int, int]) -> str:
         order_id: the payment order.
         version: of the order that is refunded.
         pieces: by the order of the sku.
+        goods: distinguishes a shortage from the buyer's refund of the same pieces.
     """
-    text = ",".join(f"{item}:{pieces[item]}" for item in sorted(pieces))
+    text = ",".join([goods, *(f"{item}:{pieces[item]}" for item in sorted(pieces))])
     return f"{order_id}-{version}-{crc32(text.encode()):08x}"
 
 
@@ -93,7 +96,7 @@ class RefundOrder:
         if self.request.return_id:
             return return_key(self.request.return_id, self.return_version)
         pieces = {item.order_id: item.quantity for item in self.request.items}
-        return refund_key(self.order_id, self.request.version, pieces)
+        return refund_key(self.order_id, self.request.version, pieces, self.goods)
 
     @property
     def order_id(self) -> int:

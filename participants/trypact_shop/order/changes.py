@@ -166,10 +166,9 @@ class OrderChanges:
             order = await self._get(order_id)
             if not pieces and order.status == order_pb2.ORDER_STATUS_CLOSED:
                 return order, None
-            key = refund_key(order_id, version, pieces or refunds.pieces_left(order))
-            xid = flows.xid_of(REFUND, key)
             if version and order.version != version:
-                if not await self._is_begun(xid):
+                key = refund_key(order_id, version, pieces or refunds.pieces_left(order), goods)
+                if not (xid := await self._find_refund(key)):
                     raise _outdated(order, version)
             else:
                 flow = refunds.refund(order, pieces, reason, goods)
@@ -191,13 +190,12 @@ class OrderChanges:
         row = await in_thread(self._engine, queries.return_of, return_id)
         if row.state != ReturnState.REFUNDING:
             return True
-        xid = flows.xid_of(REFUND, return_key(return_id, row.version))
-        if not await self._is_begun(xid):
+        if not (xid := await self._find_refund(return_key(return_id, row.version))):
             flow = _refund_of(await self._get(row.order_id), row)
             if isinstance(flow, Refused):
                 await self._refuse(row, flow)
                 return True
-            await self._begin(flow)
+            xid = await self._begin(flow)
         refused = await self._wait(xid)
         if refused is not None:
             await self._refuse(row, refused)
@@ -354,14 +352,13 @@ class OrderChanges:
 
     async def _begin(self, flow: flows.Flow) -> str:
         """Start a flow; return its xid."""
-        await _known(flows.begin(self._client, flow))
-        return flows.xid_of(flow.name, flow.key)
+        return await _known(flows.begin(self._client, flow))
 
     async def _wait(self, xid: str) -> Refused | None:
         return await _known(flows.wait(self._client, xid, REFUND_WAIT_S))
 
-    async def _is_begun(self, xid: str) -> bool:
-        return await _known(flows.is_begun(self._client, xid))
+    async def _find_refund(self, key: str) -> str:
+        return await _known(flows.find(self._client, REFUND, key))
 
 
 async def _known(running: Awaitable[_Result]) -> _Result:

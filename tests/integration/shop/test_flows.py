@@ -1,6 +1,7 @@
 """Flows whose transactions lapse, on virtual time."""
 
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 from trypact import TransactionCancelled
@@ -54,3 +55,27 @@ async def test_flow_succeeds_after_a_lapsed_one_with_other_content(
         with pytest.raises(TransactionCancelled):
             await flows.run(env, lapsing)
         assert await flows.run(env, other) is None
+
+
+async def test_flow_needs_few_requests_after_many_lapsed_transactions(
+    harness_of: Callable[[Fixture], ParticipantHarness],
+) -> None:
+    opened = [
+        harness_of(fixture)
+        for fixture in (harnesses.ORDER, harnesses.NOTIFICATION, harnesses.DISPATCH)
+    ]
+    opened[0].confirm("create", harnesses.an_order(), "create")
+    opened[0].confirm("pay", harnesses.PAYMENT, "pay")
+    flow = Ship(ShipRequest(**harnesses.SHIP), buyer_user_id=1, version=4)
+    async with Environment([each.participant for each in opened]) as env:
+        env.faults("order.ship", "try").retry_later(seconds=60, times=40)
+        for transactions in range(3, 41):
+            with pytest.raises(TransactionCancelled):
+                await flows.run(env, flow)
+            assert len(env.transactions()) == transactions
+
+        with mock.patch.object(env, "_send", wraps=env._send) as send:
+            assert await flows.run(env, flow) is None
+
+        assert send.call_count <= 20
+        assert await flows.find(env, flow.name, flow.key) == f"order.ship-{flow.key}-41"

@@ -260,12 +260,11 @@ async def test_order_stays_paid_when_the_gateway_refuses_its_refund(shop: Shop) 
     await shop.pay()
     await shop.run_jobs()
     shop.refund_by_hand("7_1", 1)
-    close = a_refund(version=3)
-    await flows.begin(shop.env, close)
+    xid = await flows.begin(shop.env, a_refund(version=3))
     await shop.env.advance(seconds=1)
     await shop.run_jobs()
 
-    refused = await flows.wait(shop.env, flows.xid_of(close.name, close.key), 10)
+    refused = await flows.wait(shop.env, xid, 10)
 
     assert refused is not None
     assert refused.reason == "refund_refused: ACQ.REFUND_AMT_NOT_EQUAL_TOTAL"
@@ -317,11 +316,11 @@ async def test_refund_of_an_order_pays_back_its_accepted_payment(shop: Shop) -> 
     assert shop.statuses() == [Status.REFUND_REFUSED, Status.ACCEPTED]
 
     refund = a_refund(version=3)
-    await flows.begin(shop.env, refund)
+    xid = await flows.begin(shop.env, refund)
     await shop.env.advance(seconds=1)
     await shop.run_jobs()
 
-    assert await flows.wait(shop.env, flows.xid_of(refund.name, refund.key), 10) is None
+    assert await flows.wait(shop.env, xid, 10) is None
     assert shop.statuses() == [Status.REFUND_REFUSED, Status.REFUNDED]
     assert shop.flows() == [CENTS + 1, CENTS, -CENTS]
 
