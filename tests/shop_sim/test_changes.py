@@ -5,7 +5,10 @@ import asyncio
 import pytest
 from grpc.aio import AioRpcError
 from trypact_shop import flows
-from trypact_shop.v1 import order_pb2
+from trypact_shop.callers import UNRESTRICTED, Caller, Role
+from trypact_shop.order import queries
+from trypact_shop.v1 import coupon_pb2, order_pb2, return_pb2
+from trypact_shop.v1.coupon_pb2_grpc import CouponServiceStub
 
 from tests.shop_sim.actions import attempt, open_page, pay_at, refund, reprice_with_same_total, ship
 from tests.shop_sim.conftest import Market
@@ -67,3 +70,45 @@ async def test_refund_succeeds_after_its_first_transaction_has_lapsed(
     await refund(purchase)
 
     assert await market.settle() == ["CLOSED"]
+
+
+async def test_coupon_of_a_shop_goes_back_with_a_refunded_membership(market: Market) -> None:
+    coupons = market.stub(CouponServiceStub, "coupon")
+    await coupons.IssueCoupon(
+        coupon_pb2.IssueCouponRequest(coupon_id=77, user_id=1, coupon_price_cents=300, shop_id=22)
+    )
+    await refund(await market.buy(sku_id=1007, money_paid_cents=None, coupon_ids=[77]))
+
+    assert await market.settle() == ["CLOSED"]
+    found = await coupons.GetCoupon(coupon_pb2.GetCouponRequest(coupon_id=77))
+    assert found.coupon.state == coupon_pb2.COUPON_STATE_FREE
+
+
+async def test_seller_lists_an_order_that_its_buyer_has_deleted(market: Market) -> None:
+    purchase = await market.buy(money_paid_cents=None)
+    await ship(purchase)
+    assert await market.settle() == ["COMPLETED"]
+
+    await purchase.orders.DeleteOrder(
+        order_pb2.DeleteOrderRequest(
+            order_id=purchase.order_id, deletion=order_pb2.DELETION_FOR_EVER
+        )
+    )
+
+    with market.databases["order"].engine.connect() as connection:
+        for caller, count in ((Caller(Role.SELLER, frozenset({22})), 1), (UNRESTRICTED, 0)):
+            listed = queries.list_orders(connection, order_pb2.ListOrdersRequest(), caller)
+            assert len(listed.orders) == count
+
+
+async def test_return_of_a_refused_parcel_cannot_keep_the_goods(market: Market) -> None:
+    purchase = await market.buy(money_paid_cents=None)
+    await ship(purchase)
+    request = return_pb2.ApplyForReturnRequest(
+        shop_order_id=purchase.answers[-1].shops[0].order_id,
+        reason=return_pb2.RETURN_REASON_REFUSED,
+        keeps_goods=True,
+    )
+    with pytest.raises(AioRpcError, match="keeps_goods: the carrier returns a refused parcel"):
+        await purchase.returns.ApplyForReturn(request)
+    assert await market.settle() == ["COMPLETED"]

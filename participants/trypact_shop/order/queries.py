@@ -215,7 +215,8 @@ def list_orders(
     visible = func.coalesce(order_submission.c.refused_visible, orders.c.visible, Visible.NORMAL)
     if request.deleted:
         query = query.where(visible == Visible.DELETED)
-    else:
+    elif not caller.is_seller:
+        # A deletion changes only the buyer's list.
         query = query.where(visible.not_in((Visible.DELETED, Visible.DELETED_FOR_EVER)))
     if request.buyer_user_id:
         query = query.where(order_submission.c.buyer_user_id == request.buyer_user_id)

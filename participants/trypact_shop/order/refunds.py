@@ -21,7 +21,6 @@ from trypact_shop.payment.requests import RecordSettlementRequest
 from trypact_shop.prices import Refundable, RefundableLine, SoldLine, settle
 from trypact_shop.v1 import order_pb2
 
-_PAID = order_pb2.ORDER_STATUS_PAID
 _RETURNABLE = (Status.SHIPPED, Status.RECEIVED)
 _SHIPPED = (order_pb2.ORDER_STATUS_SHIPPED, order_pb2.ORDER_STATUS_RECEIVED)
 
@@ -191,7 +190,7 @@ def _unused_coupons(order: order_pb2.Order, left: Refundable) -> dict[int, int]:
     unused = {
         shop.order_id: shop.coupon_id
         for shop in order.shops
-        if shop.coupon_id and _is_undelivered(shop) and not left.pieces_of(shop.shop_id)
+        if shop.coupon_id and _can_give_back_coupon(shop) and not left.pieces_of(shop.shop_id)
     }
     was_shipped = any(shop.HasField("parcel") for shop in order.shops)
     if order.coupon_id and not was_shipped and not any(map(left.pieces_of, _shop_ids(order))):
@@ -199,10 +198,9 @@ def _unused_coupons(order: order_pb2.Order, left: Refundable) -> dict[int, int]:
     return unused
 
 
-def _is_undelivered(shop: order_pb2.ShopOrder) -> bool:
-    """Whether the goods are neither shipped in a parcel nor received."""
-    is_voucher = shop.status == order_pb2.ORDER_STATUS_SHIPPED and not shop.HasField("parcel")
-    return shop.status == _PAID or is_voucher
+def _can_give_back_coupon(shop: order_pb2.ShopOrder) -> bool:
+    """Whether the shop has shipped no parcel, and no earlier refund has given its coupon back."""
+    return not shop.HasField("parcel") and shop.status != order_pb2.ORDER_STATUS_CLOSED
 
 
 def _shop_ids(order: order_pb2.Order) -> set[int]:

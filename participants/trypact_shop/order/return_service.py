@@ -49,6 +49,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         self, request: return_pb2.ChangeReturnRequest, context: Any
     ) -> return_pb2.ChangeReturnResponse:
         """Continue a return with an answer of the buyer, the seller or the platform."""
+        expected = request.expected_state
         try:
             await self._changes.locally(
                 returns.change,
@@ -57,6 +58,9 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
                 remark=request.remark,
                 express_company=request.parcel.express_company,
                 parcel_number=request.parcel.parcel_number,
+                expected_state=_known(ReturnState, "expected_state", expected)
+                if expected
+                else None,
             )
             changed = await asyncio.to_thread(self._get, request.return_id)
         except (ShopError, SQLAlchemyError) as error:

@@ -116,6 +116,8 @@ def apply(
     is_refused = reason == ReturnReason.REFUSED
     if is_refused and order.status != Status.SHIPPED:
         raise PreconditionFailed(f"order {shop_order_id} was received; allowed: another reason")
+    if is_refused and keeps_goods:
+        raise Invalid("keeps_goods", "the carrier returns a refused parcel", "another reason")
     return_id = insert_numbered(
         connection,
         order_return,
@@ -176,8 +178,9 @@ def change(
     remark: str = "",
     express_company: str = "",
     parcel_number: str = "",
+    expected_state: ReturnState | None = None,
 ) -> None:
-    """Continue a return with an answer.
+    """Continue a return with an answer; with `expected_state`, only in this state.
 
     Raises Invalid, NotFound, Forbidden or PreconditionFailed, and RetryLater while a transaction
     changes the order.
@@ -185,6 +188,8 @@ def change(
     row = _lock_return(connection, return_id)
     state = ReturnState(row.state)
     _check_caller(row, step)
+    if expected_state not in (None, state):
+        raise PreconditionFailed(f"return {return_id} has changed; read it again before you answer")
     target = _NEXT.get((state, step))
     if target is None:
         allowed = ", ".join(each.name for start, each in _NEXT if start == state) or "none"

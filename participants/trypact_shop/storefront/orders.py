@@ -180,7 +180,10 @@ class Orders:
             express_company=visit.text("express_company"),
             parcel_number=visit.text("parcel_number"),
         )
-        await self._services.change_return(return_id, step, visit.text("remark"), parcel)
+        request = return_pb2.ChangeReturnRequest(
+            return_id=return_id, step=step, remark=visit.text("remark"), parcel=parcel
+        )
+        await self._services.change_return(request)
 
     async def _find(self, visit: Visit, order_id: int) -> order_pb2.Order | None:
         """Return the user's order with this number."""

@@ -62,8 +62,13 @@ class Returns:
 
     async def _answer(self, visit: Visit) -> Response:
         return_id, is_agreed = visit.number("return_id"), visit.text("answer") == "agree"
-        step = return_pb2.RETURN_STEP_AGREE if is_agreed else return_pb2.RETURN_STEP_REJECT
-        changed = await self._services.change_return(return_id, step, visit.text("remark"))
+        request = return_pb2.ChangeReturnRequest(
+            return_id=return_id,
+            step=return_pb2.RETURN_STEP_AGREE if is_agreed else return_pb2.RETURN_STEP_REJECT,
+            remark=visit.text("remark"),
+            expected_state=return_pb2.ReturnState.ValueType(visit.count("state")),
+        )
+        changed = await self._services.change_return(request)
         visit.link_to_buyer(changed)
         notice = f"Return {return_id} {'approved' if is_agreed else 'rejected'}."
         if changed.state == return_pb2.RETURN_STATE_AGREED:

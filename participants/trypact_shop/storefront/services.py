@@ -307,17 +307,8 @@ class Services:
         """Apply for a return of shipped goods."""
         await self._return.ApplyForReturn(request, timeout=TIMEOUT_S)
 
-    async def change_return(
-        self,
-        return_id: int,
-        step: return_pb2.ReturnStep.ValueType,
-        remark: str,
-        parcel: order_pb2.Parcel | None = None,
-    ) -> return_pb2.Return:
+    async def change_return(self, request: return_pb2.ChangeReturnRequest) -> return_pb2.Return:
         """Continue a return with an answer; return its new state."""
-        request = return_pb2.ChangeReturnRequest(
-            return_id=return_id, step=step, remark=remark, parcel=parcel
-        )
         return (await self._return.ChangeReturn(request, timeout=TIMEOUT_S)).return_request
 
     async def returns(self, order_id: int = 0, *, user_id: int = 0) -> Sequence[return_pb2.Return]:

@@ -190,6 +190,7 @@ class ApplyForReturnRequest(_message.Message):
     reason: Global___ReturnReason.ValueType
     note: _builtins.str
     keeps_goods: _builtins.bool
+    """Not allowed with the reason REFUSED."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[_order_pb2.ItemPieces]:
         """Empty for all pieces that are not refunded."""
@@ -239,9 +240,12 @@ class ChangeReturnRequest(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     REMARK_FIELD_NUMBER: _builtins.int
     PARCEL_FIELD_NUMBER: _builtins.int
+    EXPECTED_STATE_FIELD_NUMBER: _builtins.int
     return_id: _builtins.int
     step: Global___ReturnStep.ValueType
     remark: _builtins.str
+    expected_state: Global___ReturnState.ValueType
+    """If set, FAILED_PRECONDITION in other states. AGREE pays the refund in some states only."""
     @_builtins.property
     def parcel(self) -> _order_pb2.Parcel:
         """Required for SEND_BACK."""
@@ -253,10 +257,11 @@ class ChangeReturnRequest(_message.Message):
         step: Global___ReturnStep.ValueType = ...,
         remark: _builtins.str = ...,
         parcel: _order_pb2.Parcel | None = ...,
+        expected_state: Global___ReturnState.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel", "remark", b"remark", "return_id", b"return_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_state", b"expected_state", "parcel", b"parcel", "remark", b"remark", "return_id", b"return_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

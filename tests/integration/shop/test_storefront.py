@@ -13,7 +13,7 @@ from trypact_shop import seed
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.gateway import buyer as browser
-from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2
+from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2, return_pb2
 
 from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
@@ -585,6 +585,34 @@ def place_shipped_order(
     )
     cluster.order.ShipOrder(parcel, timeout=TIMEOUT)
     return order
+
+
+def test_answer_from_an_outdated_page_does_not_refund_a_return(
+    cluster: ShopCluster, storefront: str, seller: StorefrontUser, goods: Buyer
+) -> None:
+    buyer = StorefrontUser(storefront)
+    buyer.register()
+    (shop,) = place_shipped_order(cluster, buyer, goods).shops
+    application = return_pb2.ApplyForReturnRequest(
+        shop_order_id=shop.order_id, reason=return_pb2.RETURN_REASON_DAMAGED
+    )
+    return_id = cluster.returns.ApplyForReturn(
+        application, timeout=TIMEOUT
+    ).return_request.return_id
+    page = seller.open("/office/returns")
+    (state,) = re.findall(
+        f'value="{return_id}"><input type="hidden" name="state" value="(.)"', page
+    )
+    parcel = order_pb2.Parcel(express_company="SF Express", parcel_number="SF2")
+    for step in (return_pb2.RETURN_STEP_AGREE, return_pb2.RETURN_STEP_SEND_BACK):
+        answer = return_pb2.ChangeReturnRequest(return_id=return_id, step=step, parcel=parcel)
+        cluster.returns.ChangeReturn(answer, timeout=TIMEOUT)
+
+    seller.post("/office/returns", return_id=str(return_id), state=state, answer="agree")
+
+    assert seller.problem().startswith(f"Return {return_id} has changed")
+    seller.post("/office/returns", return_id=str(return_id), answer="agree")
+    assert "The refund has started" in seller.page
 
 
 def test_storefront_refunds_single_pieces(
