@@ -12,6 +12,7 @@ from starlette.applications import Starlette
 from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from trypact_shop.errors import (
     Conflict,
@@ -71,7 +72,7 @@ async def serve_until_signal(app: Starlette, bound: socket.socket) -> None:
 async def serve_http(app: Starlette, bound: socket.socket) -> AsyncIterator[None]:
     """Serve an application on a socket, which is closed at the end."""
     config = uvicorn.Config(
-        RequestBodyLimitMiddleware(app, max_body_size=BODY_BYTES_MAX),
+        RequestBodyLimitMiddleware(_without_multipart(app), max_body_size=BODY_BYTES_MAX),
         loop="none",
         ws="none",
         lifespan="off",
@@ -91,3 +92,14 @@ async def serve_http(app: Starlette, bound: socket.socket) -> AsyncIterator[None
         server.should_exit = True
         await running
         await server.shutdown([bound])
+
+
+def _without_multipart(app: ASGIApp) -> ASGIApp:
+    """Reject multipart requests. No form sends them, and their parser raises for some charsets."""
+
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        is_multipart = "multipart/" in Request(scope).headers.get("content-type", "").lower()
+        rejection = PlainTextResponse("allowed: application/x-www-form-urlencoded\n", 415)
+        await (rejection if is_multipart else app)(scope, receive, send)
+
+    return serve

@@ -15,7 +15,6 @@ from trypact_shop.order.tables import RateStatus, Status, item_order_ex, orders,
 from trypact_shop.v1 import rating_pb2
 
 STARS_MAX = 5
-RATING_CHARACTERS_MAX = 1_000
 _LISTED_MAX = 100
 
 
@@ -25,7 +24,7 @@ def rate(connection: Connection, order_id: int, stars: int, text: str) -> None:
     Raises Invalid, NotFound or PreconditionFailed.
     """
     checks.whole("stars", stars, 0, STARS_MAX)
-    checks.text("text", text, least=0 if stars else 1, most=RATING_CHARACTERS_MAX)
+    checks.text("text", text, least=0 if stars else 1, most=checks.RATING_CHARACTERS_MAX)
     query = select(orders).where(by_order(orders.c.order_id, order_id), orders.c.level == 3)
     item = connection.execute(query.with_for_update()).first()
     if item is None:
@@ -61,7 +60,7 @@ def _set_status(connection: Connection, order_id: int, status: RateStatus) -> No
 
 def answer(connection: Connection, order_id: int, text: str) -> None:
     """Write the answer of the seller. Raises Invalid, NotFound or Forbidden."""
-    checks.text("answer", text, most=RATING_CHARACTERS_MAX)
+    checks.text("answer", text, most=checks.RATING_CHARACTERS_MAX)
     this = rating.c.order_id == order_id
     shop_id = connection.scalar(select(rating.c.shop_id).where(this))
     if shop_id is None:

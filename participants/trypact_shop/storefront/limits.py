@@ -3,9 +3,12 @@
 import time
 from collections.abc import Callable
 
-# A form may have this many fields of this size.
-FIELDS_MAX = 50
-FIELD_BYTES_MAX = 4_096
+from trypact_shop.validation import LINES_MAX, RATING_CHARACTERS_MAX
+
+# The largest form is a return, with two fields for each line of an order.
+FIELDS_MAX = 2 * LINES_MAX + 20
+# The longest field is a rating. A percent-encoded character has up to 12 bytes.
+FIELD_BYTES_MAX = 12 * RATING_CHARACTERS_MAX + 100
 # Failed sign-ins from one address within the period, in seconds.
 FAILED_SIGN_INS_MAX = 10
 PERIOD_S = 60

@@ -9,6 +9,7 @@ from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.storefront.app import storefront as application
 from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX
 from trypact_shop.storefront.services import Services
+from trypact_shop.validation import LINES_MAX, RATING_CHARACTERS_MAX
 
 from tests.integration.shop.storefront_user import StorefrontUser, new_name, token_of
 
@@ -55,6 +56,25 @@ def test_storefront_rejects_large_forms(user: StorefrontUser) -> None:
     user.post("/sign-in", name="a" * FIELD_BYTES_MAX, password="long enough")
 
     assert (user.status, "Field exceeded maximum size" in user.page) == (400, True)
+
+
+def test_storefront_accepts_the_largest_forms_of_its_pages(user: StorefrontUser) -> None:
+    fields = {
+        "form_token": user.token(),
+        "text": "🍵" * RATING_CHARACTERS_MAX,
+        "item": ["1"] * LINES_MAX,
+        "pieces": ["1"] * LINES_MAX,
+        **dict.fromkeys(
+            ("action", "shop_order_id", "version", "reason", "note", "keeps_goods"), "1"
+        ),
+    }
+    assert user.http.post("/sign-in", data=fields).status_code == 422
+
+
+def test_storefront_rejects_multipart_forms(user: StorefrontUser) -> None:
+    body = '--b\r\nContent-Disposition: form-data; name="form_token"\r\n\r\n+2AA-\r\n--b--\r\n'
+    headers = {"content-type": "multipart/form-data; boundary=b; charset=utf-7"}
+    assert user.http.post("/sign-in", content=body, headers=headers).status_code == 415
 
 
 @pytest.mark.parametrize("path", ["/", "/orders", "/orders/x/y", "/static/shop.css"])
