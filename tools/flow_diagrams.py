@@ -166,8 +166,8 @@ def background_examples() -> list[Example]:
         Example(
             "order.return",
             "A durable timer limits the time for the next answer in a return. It has no effect if"
-            " the return has changed meanwhile.",
-            ReturnTimer(ReturnDueRequest(1, 0), 7, 1).branches(),
+            " the return has changed meanwhile. The buyer gets a text when the buyer answers next.",
+            ReturnTimer(ReturnDueRequest(1, 1), 7, 1, answer="agreed").branches(),
         ),
         Example(
             "order.settle_timer",

@@ -4,15 +4,17 @@ import asyncio
 
 import pytest
 from grpc.aio import AioRpcError
+from sqlalchemy import select
 from trypact_shop import flows
 from trypact_shop.callers import UNRESTRICTED, Caller, Role
+from trypact_shop.notification.tables import sent_log
 from trypact_shop.order import queries
 from trypact_shop.v1 import coupon_pb2, order_pb2, return_pb2
 from trypact_shop.v1.coupon_pb2_grpc import CouponServiceStub
 
 from tests.shop_sim.actions import attempt, open_page, pay_at, refund, reprice_with_same_total, ship
 from tests.shop_sim.conftest import Market
-from tests.shop_sim.test_races import VOUCHER, after, pay
+from tests.shop_sim.test_races import VOUCHER, after, pay, return_all
 
 
 async def test_points_follow_a_new_price_with_the_same_total(market: Market) -> None:
@@ -112,3 +114,24 @@ async def test_return_of_a_refused_parcel_cannot_keep_the_goods(market: Market) 
     with pytest.raises(AioRpcError, match="keeps_goods: the carrier returns a refused parcel"):
         await purchase.returns.ApplyForReturn(request)
     assert await market.settle() == ["COMPLETED"]
+
+
+async def test_buyer_gets_no_text_for_the_steps_of_the_seller_in_a_return(market: Market) -> None:
+    purchase = await market.buy(money_paid_cents=None)
+    await ship(purchase)
+    await return_all(purchase)
+    parcel = order_pb2.Parcel(express_company="SF Express", parcel_number="SF2")
+    for step in ("AGREE", "SEND_BACK", "REJECT"):
+        await asyncio.sleep(2)
+        await purchase.returns.ChangeReturn(
+            return_pb2.ChangeReturnRequest(return_id=1, step=f"RETURN_STEP_{step}", parcel=parcel)
+        )
+    await asyncio.sleep(2)
+
+    with market.databases["notification"].engine.connect() as connection:
+        texts = connection.scalars(select(sent_log.c.text).order_by(sent_log.c.id)).all()
+    assert texts[2:] == [
+        f"Please send back the goods of your order {purchase.order_id}.",
+        f"A return of your order {purchase.order_id} has been rejected.",
+    ]
+    await market.settle()

@@ -19,6 +19,8 @@ class ReturnTimer:
     order_id: int
     buyer_user_id: int
     answer_within_s: float = ANSWER_WITHIN_S
+    # The seller's answer, if the buyer answers next: "agreed" or "rejected".
+    answer: str = ""
 
     @property
     def name(self) -> str:
@@ -32,8 +34,8 @@ class ReturnTimer:
 
     def branches(self) -> list[Branch]:
         """See `Flow`."""
-        text = SendRequest(self.order_id, self.buyer_user_id, flow=self.name)
-        return [
-            message("order.return_due", self.request, id="timer", delay=self.answer_within_s),
-            notice("notification.send", text, id="sms"),
-        ]
+        timer = message("order.return_due", self.request, id="timer", delay=self.answer_within_s)
+        if not self.answer:
+            return [timer]
+        text = SendRequest(self.order_id, self.buyer_user_id, flow=f"{self.name}.{self.answer}")
+        return [timer, notice("notification.send", text, id="sms")]

@@ -62,7 +62,7 @@ class FlowPublisher(TopicPublisher):
 
     async def _start_return_timer(self, request: dict[str, Any]) -> PublishResult:
         """Start `order.return`."""
-        await self._changes.start_return_timer(request["return_id"], request["version"])
+        await self._changes.start_return_timer(**request)
         return Delivered()
 
 

@@ -134,7 +134,7 @@ def apply(
         parcel_number=parcel.parcel_number if is_refused else "",
     )
     _set_reverse(connection, order.payment_order_id, shop_order_id, Reverse.OPEN)
-    _start_timer(connection, return_id, version=0)
+    _start_timer(connection, return_id, 0, ReturnState.APPLIED)
     return return_id
 
 
@@ -291,13 +291,15 @@ def _move(
         refund = {"return_id": row.return_id}
         outbox.add(connection, Message("order.refund", refund, key=str(row.order_id)))
     elif target in _OVERDUE:
-        _start_timer(connection, row.return_id, version)
+        _start_timer(connection, row.return_id, version, target)
     elif target in _REVERSE:
         _settle_if_due(connection, row.shop_order_id)
 
 
-def _start_timer(connection: Connection, return_id: int, version: int) -> None:
-    timer = {"return_id": return_id, "version": version}
+def _start_timer(connection: Connection, return_id: int, version: int, state: ReturnState) -> None:
+    buyer_answers = state in (ReturnState.AGREED, ReturnState.REJECTED)
+    answer = state.name.lower() if buyer_answers else ""
+    timer = {"return_id": return_id, "version": version, "answer": answer}
     outbox.add(connection, Message("order.return_due", timer, key=str(return_id)))
 
 
