@@ -220,6 +220,19 @@ async def test_foreign_page_can_neither_send_forms_nor_embed_the_console(
 
 
 @pytest.mark.parametrize("view", VIEWS)
+async def test_long_branch_name_stays_in_its_column(
+    coordinator: Harness, open_page: Open, view: str
+) -> None:
+    name = "ledger" * 8
+    await coordinator.register(coordinator.participant.endpoint, name)
+    await coordinator.execute(branch(name, action=f"{name}.reserve"), xid=f"long-{view}")
+    page = await open_page(f"/transaction?xid=long-{view}", **VIEWS[view])
+
+    overflows = "cell => cell.scrollWidth > cell.clientWidth"
+    assert not await page.locator(".row .branch").evaluate(overflows)
+
+
+@pytest.mark.parametrize("view", VIEWS)
 @pytest.mark.long
 async def test_pages_are_accessible_and_fit_the_window(
     coordinator: Harness, open_page: Open, view: str
