@@ -92,6 +92,8 @@ def from_rpc_error(error: "grpc.RpcError", what: str, participant: str, endpoint
         fix = "`trypact shop list` shows the orders and their status."
         if participant == "checkout":
             fix = "`trypact shop cart` shows and changes the cart."
+        elif participant == "warehouse":
+            fix = "`trypact shop parcels --state open` lists the parcels that can be packed."
         return Failure(what, details, fix)
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)

@@ -216,7 +216,7 @@ def pieces(shops: Iterable[Any], items: Iterable[tuple[int, int]]) -> list[Any]:
 
 @click.command()
 @click.argument("order_id", type=NUMBER)
-@click.option("--snapshots", is_flag=True, help="As the buyer saw it: placed, and repriced.")
+@click.option("--snapshots", is_flag=True, help="Print its snapshots: as placed, and repriced.")
 @output
 def show(order_id: int, snapshots: bool, as_json: bool) -> None:
     """Show one order."""

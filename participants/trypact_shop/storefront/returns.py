@@ -70,7 +70,7 @@ class Returns:
         )
         changed = await self._services.change_return(request)
         visit.link_to_buyer(changed)
-        notice = f"Return {return_id} {'approved' if is_agreed else 'rejected'}."
+        notice = f"Return {return_id} {'agreed' if is_agreed else 'rejected'}."
         if changed.state == return_pb2.RETURN_STATE_AGREED:
             notice += " The buyer sends the goods back next."
         elif is_agreed:

@@ -145,7 +145,7 @@ def test_platform_decides_appeals(
     assert "it was not" in platform.open("/platform/appeals")
     platform.post("/platform/appeals", return_id=str(return_id), answer="agree")
 
-    assert f"Return {return_id} approved." in platform.page
+    assert f"Return {return_id} agreed." in platform.page
     query = return_pb2.ListReturnsRequest(order_id=order.order_id)
     (found,) = cluster.returns.ListReturns(query, timeout=TIMEOUT).returns
     assert found.state == return_pb2.RETURN_STATE_AGREED

@@ -540,23 +540,25 @@ def test_storefront_shows_the_order_as_placed_to_buyer_and_seller(
 
 
 @pytest.mark.usefixtures("no_periodic_query")
-def test_pages_of_an_unpaid_order_find_its_lost_callback(
-    cluster: ShopCluster, user: StorefrontUser, goods: Buyer
+@pytest.mark.parametrize(
+    ("path", "text"), [("/orders", "Waiting for payment"), ("/orders/{}", "If you have paid")]
+)
+def test_page_of_an_unpaid_order_finds_its_lost_callback(
+    cluster: ShopCluster, user: StorefrontUser, goods: Buyer, path: str, text: str
 ) -> None:
     user.register()
-    for is_list in (True, False):
-        user.place_order(goods)
-        order_id = int(user.path.rpartition("/")[2])
-        opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
-        browser.pay(cluster.payment.OpenPayment(opening, timeout=TIMEOUT).url, "lost")
-        user.open("/orders" if is_list else user.path)
+    order = goods.request(buyer_user_id=user.user_id(cluster), coupon_ids=[], money_paid_cents=0)
+    order_id = goods.submit(order).order_id
+    opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
+    browser.pay(cluster.payment.OpenPayment(opening, timeout=TIMEOUT).url, "lost")
 
-        def is_paid(order_id: int = order_id) -> bool:
-            query = order_pb2.GetOrderRequest(order_id=order_id)
-            order = cluster.order.GetOrder(query, timeout=TIMEOUT).order
-            return order.status == order_pb2.ORDER_STATUS_PAID
+    assert text in user.open(path.format(order_id))
 
-        wait_for("the order is paid", is_paid, TIMEOUT)
+    def status() -> int:
+        query = order_pb2.GetOrderRequest(order_id=order_id)
+        return cluster.order.GetOrder(query, timeout=TIMEOUT).order.status
+
+    wait_for("the order is paid", lambda: status() == order_pb2.ORDER_STATUS_PAID, TIMEOUT)
 
 
 @pytest.mark.usefixtures("no_periodic_query")
