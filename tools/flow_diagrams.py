@@ -78,7 +78,9 @@ These processes need no global transaction:
   changes several databases.
 * **Ratings and addresses.** Each change is in one database, and an order keeps a copy of its
   recipient.
-* **Preview and reconciliation.** They read, and a wrong result has no effect.
+* **The preview.** It changes no order, and the submission checks its prices again.
+* **The reconciliation.** It records a payment whose callback was lost in one database. That starts
+  `order.pay`, as a callback does.
 
 The diagrams show the branches of one example for each transaction. A solid arrow is the order of
 the Tries. Dashed branches are delivered after the decision.
@@ -128,7 +130,9 @@ def order_examples() -> list[Example]:
         ),
         Example(
             "order.ship",
-            "A refund can be first. Then the parcels stay in the warehouse.",
+            "If a refund is confirmed first, the order refuses the shipment, and the parcels stay"
+            " in the warehouse. If the seller ships, `dispatch.ship` replaces"
+            " `warehouse.outbound`.",
             Ship(ShipRequest(7, 1007, "-", "-"), 1, 3, from_warehouse=True).branches(),
         ),
         Example(
@@ -159,8 +163,8 @@ def background_examples() -> list[Example]:
         Example(
             "order.dispatch",
             "The warehouse cannot refuse the parcels of new orders, so a message is enough. After a"
-            " payment, a cancellation or a refund, the action is `warehouse.deduct`,"
-            " `warehouse.unlock` or `warehouse.put_back`.",
+            " payment, a cancellation, a refund or a seller's shipment, the action is"
+            " `warehouse.deduct`, `warehouse.unlock`, `warehouse.put_back` or `warehouse.ship`.",
             [message("warehouse.lock", {}, id="parcels")],
         ),
         Example(

@@ -23,6 +23,8 @@ PAYMENT_HTTP_VARIABLE = "TRYPACT_SHOP_PAYMENT_HTTP"
 # The web pages.
 STOREFRONT = "127.0.0.1:7070"
 STOREFRONT_VARIABLE = "TRYPACT_SHOP_STOREFRONT"
+# Set if a proxy serves the web pages by HTTPS.
+HTTPS_VARIABLE = "TRYPACT_SHOP_HTTPS"
 # The public URL of the coordinator's console, for links to transactions.
 CONSOLE_VARIABLE = "TRYPACT_SHOP_CONSOLE"
 # The console that `trypact dev` starts.

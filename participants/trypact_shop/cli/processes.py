@@ -19,6 +19,7 @@ from trypact_shop.endpoints import (
     GATEWAY,
     GATEWAY_URL,
     GATEWAY_VARIABLE,
+    HTTPS_VARIABLE,
     KEYS,
     KEYS_VARIABLE,
     PAYMENT_HTTP,
@@ -247,7 +248,7 @@ def _is_local(storefront: str, settings: Mapping[str, str]) -> bool:
     """Return whether the web pages listen on loopback, and no proxy for HTTPS is configured."""
     from ipaddress import ip_address
 
-    if settings.get("TRYPACT_SHOP_HTTPS"):
+    if settings.get(HTTPS_VARIABLE):
         return False
     host = storefront.rpartition(":")[0]
     try:

@@ -20,7 +20,12 @@ from trypact_shop.dispatch.tables import dispatch_item, dispatch_order, split_or
 from trypact_shop.inventory.requests import Line
 from trypact_shop.topic_publisher import TopicPublisher
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
-from trypact_shop.warehouse.requests import Parcel, ParcelsRequest, PutBackRequest, ShipRequest
+from trypact_shop.warehouse.requests import (
+    Parcel,
+    ParcelsRequest,
+    PutBackRequest,
+    ShipParcelsRequest,
+)
 
 _TIMEOUT_S = 5.0
 # The name of the transactions.
@@ -101,7 +106,9 @@ class DispatchPublisher(TopicPublisher):
     async def _ship(self, request: dict[str, Any]) -> PublishResult:
         """Let the warehouse record that the parcels of a shop's order have left."""
         if parcels := await self._split([request["order_id"]]):
-            branch = message("warehouse.ship", ShipRequest(request["shop_order_id"], parcels))
+            branch = message(
+                "warehouse.ship", ShipParcelsRequest(request["shop_order_id"], parcels)
+            )
             await self._client.execute(_NAME, [branch], wait_until="begun")
         return Delivered()
 

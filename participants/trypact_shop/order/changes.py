@@ -30,9 +30,8 @@ from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
 from trypact_shop.order import queries, refunds, returns
 from trypact_shop.order.deliveries import order_of
-from trypact_shop.order.marks import ORDER_CHANGED
 from trypact_shop.order.repricing import reprice
-from trypact_shop.order.requests import ReceiveRequest, ReturnDueRequest, ShipRequest
+from trypact_shop.order.requests import ORDER_CHANGED, ReceiveRequest, ReturnDueRequest, ShipRequest
 from trypact_shop.order.submit import PAY_WITHIN_S, end_pending
 from trypact_shop.order.tables import ReturnReason, ReturnState
 from trypact_shop.v1 import order_pb2

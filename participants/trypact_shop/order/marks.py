@@ -21,7 +21,8 @@ from trypact import Refuse, RetryLater
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import BUSY_RETRY_S, must_change
 from trypact_shop.order import events
-from trypact_shop.order.shards import batch_parameters, by_order, in_shards
+from trypact_shop.order.requests import ORDER_CHANGED
+from trypact_shop.order.shards import batch_parameters, by_order, in_shard_of_batch
 from trypact_shop.order.tables import (
     Status,
     StatusEx,
@@ -30,8 +31,6 @@ from trypact_shop.order.tables import (
     orders,
 )
 
-# The code of a refusal after which the caller reads the order again, and repeats its request.
-ORDER_CHANGED = "order_changed"
 # The columns with the notes of a seller.
 _NOTES = ("seller_comment", "tags", "external_id")
 
@@ -73,7 +72,7 @@ def with_version(values: dict[str, Any]) -> dict[str, Any]:
 THIS: Any = bindparam("this", type_=orders.c.order_id.type)
 _ORDER_IDS: Any = bindparam("order_ids", expanding=True)
 # Conditions for `settling`: only the orders of the changes, or all their levels.
-IS_CHANGED = orders.c.order_id.in_(_ORDER_IDS)
+IN_BATCH = orders.c.order_id.in_(_ORDER_IDS)
 _ALL_LEVELS = orders.c.payment_order_id.in_(_ORDER_IDS)
 
 
@@ -83,11 +82,13 @@ def settling(
     these: ColumnElement[bool] = _ALL_LEVELS,
 ) -> Update:
     """Return the update that applies the decision to marked orders: by default to all levels."""
-    marked = and_(these, in_shards(orders), *(orders.c[key] == before[key] for key in before))
+    marked = and_(
+        these, in_shard_of_batch(orders), *(orders.c[key] == before[key] for key in before)
+    )
     return update(orders).where(marked).values(with_version(after))
 
 
-_ORDERS = select(orders).where(IS_CHANGED, in_shards(orders))
+_ORDERS = select(orders).where(IN_BATCH, in_shard_of_batch(orders))
 
 
 class Change(NamedTuple):

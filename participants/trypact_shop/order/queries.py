@@ -30,7 +30,7 @@ from trypact_shop.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.order.levels import Rows, order_rows
 from trypact_shop.order.requests import CreateRequest, apply_coupons
 from trypact_shop.order.seller_notes import notes_of
-from trypact_shop.order.shards import batch_parameters, by_order, in_shard, in_shards
+from trypact_shop.order.shards import batch_parameters, by_order, in_shard, in_shard_of_batch
 from trypact_shop.order.submit import PricedOrder, xid_of
 from trypact_shop.order.tables import (
     RateStatus,
@@ -77,9 +77,9 @@ _submissions = select(
     orders,
 )
 _of_submission = orders.c.order_id == order_submission.c.order_id
-_submissions_by_id = _submissions.outerjoin(orders, _of_submission & in_shards(orders)).where(
-    order_submission.c.order_id.in_(bindparam("order_ids", expanding=True))
-)
+_submissions_by_id = _submissions.outerjoin(
+    orders, _of_submission & in_shard_of_batch(orders)
+).where(order_submission.c.order_id.in_(bindparam("order_ids", expanding=True)))
 # Each shop's order, followed by its items.
 _suborders = (
     select(
@@ -91,11 +91,14 @@ _suborders = (
         order_ship.c.code,
     )
     .outerjoin(
-        item_order_ex, (item_order_ex.c.order_id == orders.c.order_id) & in_shards(item_order_ex)
+        item_order_ex,
+        (item_order_ex.c.order_id == orders.c.order_id) & in_shard_of_batch(item_order_ex),
     )
-    .outerjoin(order_ship, (order_ship.c.order_id == orders.c.order_id) & in_shards(order_ship))
+    .outerjoin(
+        order_ship, (order_ship.c.order_id == orders.c.order_id) & in_shard_of_batch(order_ship)
+    )
     .where(orders.c.payment_order_id.in_(bindparam("order_ids", expanding=True)))
-    .where(in_shards(orders))
+    .where(in_shard_of_batch(orders))
     .where(orders.c.level > 1)
     .order_by(orders.c.order_id)
 )
@@ -190,7 +193,7 @@ def shop_order_ids(connection: Connection, order_ids: Sequence[int]) -> list[ord
         orders.c.order_id.label("shop_order_id"),
     ).where(
         orders.c.payment_order_id.in_(bindparam("order_ids", expanding=True)),
-        in_shards(orders),
+        in_shard_of_batch(orders),
         orders.c.level == 2,
     )
     rows = connection.execute(query, batch_parameters(order_ids))

@@ -14,8 +14,7 @@ from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.flows.settle import Settle
 from trypact_shop.inventory.requests import Line
 from trypact_shop.order.deliveries import RULES
-from trypact_shop.order.marks import ORDER_CHANGED
-from trypact_shop.order.requests import ItemRefund, RefundRequest, SettleRequest
+from trypact_shop.order.requests import ORDER_CHANGED, ItemRefund, RefundRequest, SettleRequest
 from trypact_shop.order.tables import Status
 from trypact_shop.payment.requests import RecordSettlementRequest
 from trypact_shop.prices import Refundable, RefundableLine, SoldLine, settle

@@ -11,6 +11,9 @@ from trypact_shop.errors import Invalid
 from trypact_shop.order.tables import ClientType
 from trypact_shop.prices import Cart, Line, Shop
 
+# The code of a refusal after which the caller reads the order again, and repeats its request.
+ORDER_CHANGED = "order_changed"
+
 
 @dataclass(frozen=True, slots=True)
 class Item:

@@ -55,7 +55,7 @@ def by_order(column: ColumnElement[Any], order_id: Any) -> ColumnElement[bool]:
     return and_(column == order_id, in_shard(column.table, order_id))
 
 
-def in_shards(table: Table) -> ColumnElement[bool]:
+def in_shard_of_batch(table: Table) -> ColumnElement[bool]:
     """Return the condition for the shard of one buyer's orders; see `batch_parameters`.
 
     Orders of several buyers are searched in all shards. With a list of digits, the database would
@@ -66,7 +66,7 @@ def in_shards(table: Table) -> ColumnElement[bool]:
 
 
 def batch_parameters(order_ids: Sequence[int]) -> dict[str, Any]:
-    """Return the parameter `order_ids`, and the parameter of `in_shards`."""
+    """Return the parameter `order_ids`, and the parameter of `in_shard_of_batch`."""
     digits = {order_id % _BUYERS for order_id in order_ids}
     return {"order_ids": list(order_ids), "digits": digits.pop() if len(digits) == 1 else None}
 

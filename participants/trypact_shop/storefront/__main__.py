@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from trypact_shop.endpoints import CONSOLE_VARIABLE, PAYMENT_HTTP, STOREFRONT
+from trypact_shop.endpoints import CONSOLE_VARIABLE, HTTPS_VARIABLE, PAYMENT_HTTP, STOREFRONT
 from trypact_shop.errors import Invalid
 from trypact_shop.http_server import bind, serve_until_signal
 from trypact_shop.storefront.app import storefront
@@ -36,7 +36,7 @@ from trypact_shop.storefront.services import Services
 )
 @click.option(
     "--https",
-    envvar="TRYPACT_SHOP_HTTPS",
+    envvar=HTTPS_VARIABLE,
     is_flag=True,
     help="Browsers use HTTPS, through a proxy: send the session cookie only by HTTPS.",
 )

@@ -32,7 +32,7 @@ _WORDINGS: dict[str, Callable[[re.Match[str]], str]] = {
 }
 
 
-def plain(message: str) -> str:
+def user_message(message: str) -> str:
     """Reword a known message of a service for users; return other texts unchanged."""
     for pattern, wording in _WORDINGS.items():
         if found := re.fullmatch(pattern, message):
@@ -65,7 +65,7 @@ def reason_text(refusal: Any, goods: Mapping[int, Any] = MappingProxyType({})) -
         sku_id = int(sku[1])
         return str(goods[sku_id].name) if sku_id in goods else sku[0]
 
-    return _SKU.sub(name, plain(refusal.reason).removeprefix(f"{refusal.code}: "))
+    return _SKU.sub(name, user_message(refusal.reason).removeprefix(f"{refusal.code}: "))
 
 
 def delivery(order: Any) -> str:
@@ -87,7 +87,7 @@ FILTERS: dict[str, Callable[..., str]] = {
     "delivery": delivery,
     "money": money,
     "picture": picture,
-    "plain": plain,
+    "user_message": user_message,
     "reason": reason_text,
     "sentence": sentence,
     "status": status,

@@ -21,7 +21,7 @@ from starlette.templating import Jinja2Templates
 
 from trypact_shop.callers import UNRESTRICTED, Caller, Role, acting_for
 from trypact_shop.storefront import work
-from trypact_shop.storefront.filters import FILTERS, plain
+from trypact_shop.storefront.filters import FILTERS, user_message
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
 from trypact_shop.v1 import order_pb2, return_pb2
@@ -247,7 +247,7 @@ def problem_of(error: AioRpcError) -> str:
     """Return why a service rejected the input of a user. Raises all other errors."""
     if error.code() not in _CORRECTABLE:
         raise error
-    return plain(error.details() or error.code().name)
+    return user_message(error.details() or error.code().name)
 
 
 def local_path(path: str) -> str:

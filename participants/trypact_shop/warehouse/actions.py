@@ -21,7 +21,7 @@ from trypact_shop.warehouse.requests import (
     Parcel,
     ParcelsRequest,
     PutBackRequest,
-    ShipRequest,
+    ShipParcelsRequest,
 )
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item
 
@@ -46,7 +46,7 @@ def participant(fence: Fence) -> Participant:
     warehouse.message("deduct", request=ParcelsRequest)(deduct)
     warehouse.message("unlock", request=ParcelsRequest)(unlock)
     warehouse.message("put_back", request=PutBackRequest)(put_back)
-    warehouse.message("ship", request=ShipRequest)(ship)
+    warehouse.message("ship", request=ShipParcelsRequest)(ship)
     warehouse.tcc("outbound", request=OutboundRequest)(Outbound)
     return warehouse
 
@@ -68,7 +68,7 @@ def unlock(call: Call[ParcelsRequest], connection: Connection) -> None:
     shipments.put_back(connection, known)
 
 
-def ship(call: Call[ShipRequest], connection: Connection) -> None:
+def ship(call: Call[ShipParcelsRequest], connection: Connection) -> None:
     """Record that a seller has shipped the pieces of parcels, deducted or not."""
     known = _record(connection, call.request.parcels, State.OPEN)
     shipments.deduct(connection, known)

@@ -11,6 +11,7 @@ from trypact.clock import now_us
 from trypact.outbox import Delivered, PublishResult, Sent
 
 from trypact_shop.database import in_thread
+from trypact_shop.order.requests import ORDER_CHANGED
 from trypact_shop.topic_publisher import TopicPublisher
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 from trypact_shop.warehouse import shipments
@@ -23,7 +24,7 @@ logger = logging.getLogger(__name__)
 _TIMEOUT_S = 2.0
 _PACK_INTERVAL_S = 1.0
 # The refusals after which the relay reads the parcels again, and repeats the report.
-_RETRIED = ("failed", "order_changed", "parcels_differ")
+_RETRIED = ("failed", ORDER_CHANGED, "parcels_differ")
 
 
 class OrderPublisher(TopicPublisher):
@@ -60,7 +61,7 @@ class OrderPublisher(TopicPublisher):
         if answer.refusal.code in _RETRIED:
             return Sent(answer.refusal.reason)
         if answer.HasField("refusal"):
-            # The message of a refund, or of the seller's own shipment, changes the parcels.
+            # No retry: `warehouse.put_back` or `warehouse.ship` updates the parcels.
             logger.info("order %d is not shipped: %s", shop_order_id, answer.refusal.reason)
         return Delivered()
 

@@ -40,7 +40,7 @@ class ParcelsRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class ShipRequest:
+class ShipParcelsRequest:
     """Ship the parcels of a shop's order. `parcels` also has those of the order's other shops."""
 
     shop_order_id: int

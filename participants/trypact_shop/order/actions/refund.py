@@ -12,7 +12,7 @@ from trypact import Call
 from trypact_shop.database import must_change
 from trypact_shop.order import returns
 from trypact_shop.order.marks import (
-    IS_CHANGED,
+    IN_BATCH,
     THIS,
     Change,
     check_version,
@@ -28,7 +28,7 @@ from trypact_shop.order.shards import batch_parameters, by_order
 from trypact_shop.order.tables import Status, StatusEx, order_refund, orders
 
 _MARKED = {"status_ex": StatusEx.REFUNDING}
-_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IS_CHANGED)
+_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IN_BATCH)
 _COLUMNS = ("status", "refunded_cents", "refunded_quantity", "is_coupon_returned")
 _RECORD = (
     update(orders)
@@ -64,7 +64,7 @@ class Refund:
                 "refunded_money_cents": orders.c.refunded_money_cents + request.money_cents,
             }
             released = connection.execute(
-                settling(_MARKED, after, IS_CHANGED), batch_parameters([request.order_id])
+                settling(_MARKED, after, IN_BATCH), batch_parameters([request.order_id])
             )
             must_change(released, 1, f"order {request.order_id}")
         connection.execute(insert(order_refund).values(_refund(request)))

@@ -8,7 +8,7 @@ from trypact import Call
 from trypact_shop.database import must_change
 from trypact_shop.order import queries, snapshots
 from trypact_shop.order.marks import (
-    IS_CHANGED,
+    IN_BATCH,
     THIS,
     Change,
     check_version,
@@ -26,7 +26,7 @@ from trypact_shop.order.tables import Status, StatusEx, orders
 from trypact_shop.v1.order_pb2 import Order
 
 _MARKED = {"status_ex": StatusEx.REPRICING}
-_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IS_CHANGED)
+_RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IN_BATCH)
 _COLUMNS = (
     "price_cents",
     "promotion_amount_cents",

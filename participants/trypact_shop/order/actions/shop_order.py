@@ -10,8 +10,7 @@ from trypact import Call, Refuse
 from trypact_shop.database import time_s
 from trypact_shop.order import deliveries
 from trypact_shop.order.marks import (
-    IS_CHANGED,
-    ORDER_CHANGED,
+    IN_BATCH,
     THIS,
     Change,
     check_version,
@@ -21,7 +20,7 @@ from trypact_shop.order.marks import (
     settle,
     settling,
 )
-from trypact_shop.order.requests import ReceiveRequest, SettleRequest, ShipRequest
+from trypact_shop.order.requests import ORDER_CHANGED, ReceiveRequest, SettleRequest, ShipRequest
 from trypact_shop.order.shards import by_order, with_shard
 from trypact_shop.order.tables import Reverse, Status, StatusEx, order_ship, orders
 
@@ -89,7 +88,7 @@ class _ShopMove(ABC):
         statement = settling(before, after, these)
         settle(connection, self.operation, [change], statement, expected=max(count, 1))
         after["status"] = connection.execute(_LOWEST, {"this": request.order_id}).scalar_one()
-        statement = settling(before, after, IS_CHANGED)
+        statement = settling(before, after, IN_BATCH)
         change = Change(request.order_id, call.xid)
         settle(connection, self.operation, [change], statement, expected=1)
 
