@@ -69,7 +69,8 @@ async def test_refund_succeeds_after_its_first_transaction_has_lapsed(
     await asyncio.sleep(30)
     assert not (await purchase.read()).refunded_cents
 
-    await refund(purchase)
+    request = order_pb2.RefundOrderRequest(order_id=purchase.order_id, reason="another reason")
+    await purchase.orders.RefundOrder(request)
 
     assert await market.settle() == ["CLOSED"]
 

@@ -4,6 +4,7 @@ The branch `order` runs first and the others after it. Its mark on the order's r
 other flows of the order, so two flows cannot wait for each other.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
@@ -86,18 +87,17 @@ async def run(client: trypact.Client, flow: Flow) -> Refused | None:
 async def begin(client: trypact.Client, flow: Flow) -> str:
     """Start a flow without waiting for its outcome; return the xid for `wait`.
 
-    A repeated call starts another transaction only if the last one was cancelled without a refusal.
+    A repeated call starts another transaction only if the last one was cancelled.
 
     Raises TrypactErrors if it is unknown whether the flow was started.
     """
-    number = max(1, await _last_number(client, flow.name, flow.key))
+    number = await _last_number(client, flow.name, flow.key)
     xid = _xid(flow.name, flow.key, number)
-    try:
+    if not number or (await client.decision(xid)).decision is trypact.Decision.CANCEL:
+        xid = _xid(flow.name, flow.key, number + 1)
+    # `wait` returns the refusal.
+    with suppress(trypact.TransactionCancelled):
         await _execute(client, flow, xid, BACKGROUND_TIMEOUT_S, "begun")
-    except trypact.TransactionCancelled as cancelled:
-        if not cancelled.refused_branch_id:
-            xid = _xid(flow.name, flow.key, number + 1)
-            await _execute(client, flow, xid, BACKGROUND_TIMEOUT_S, "begun")
     return xid
 
 

@@ -30,9 +30,8 @@ _PAID = ("SUCCESS", "REFUND")
 _REFUNDED = ("SUCCESS", "PROCESSING")
 _NO_TRADE = "ORDER_NOT_EXIST"
 # The statuses and error codes of a refund that is not paid. After any other error, an earlier
-# request with the same number may have been paid.
+# request with the same number may have been paid. The merchant completes an ABNORMAL one by hand.
 _NOT_REFUNDED = (
-    "ABNORMAL",
     "CLOSED",
     "INVALID_REQUEST",
     "NOT_ENOUGH",
