@@ -79,8 +79,8 @@ These processes need no global transaction:
 * **Ratings and addresses.** Each change is in one database, and an order keeps a copy of its
   recipient.
 * **The preview.** It changes no order, and the submission checks its prices again.
-* **The reconciliation.** It records a payment whose callback was lost in one database. That starts
-  `order.pay`, as a callback does.
+* **The reconciliation.** It changes one database: it records a payment whose callback was lost.
+  That starts `order.pay`, as a callback does.
 
 The diagrams show the branches of one example for each transaction. A solid arrow is the order of
 the Tries. Dashed branches are delivered after the decision.
@@ -171,7 +171,7 @@ def background_examples() -> list[Example]:
             "order.return",
             "A durable timer limits the time for the next answer in a return. It has no effect if"
             " the return has changed meanwhile. The buyer gets a text when the buyer answers next.",
-            ReturnTimer(ReturnDueRequest(1, 1), 7, 1, answer="agreed").branches(),
+            ReturnTimer(ReturnDueRequest(1, 1), 7, 1, seller_answer="agreed").branches(),
         ),
         Example(
             "order.settle_timer",

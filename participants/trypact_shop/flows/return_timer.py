@@ -20,7 +20,7 @@ class ReturnTimer:
     buyer_user_id: int
     answer_within_s: float = ANSWER_WITHIN_S
     # The seller's answer, if the buyer answers next: "agreed" or "rejected".
-    answer: str = ""
+    seller_answer: str = ""
 
     @property
     def name(self) -> str:
@@ -35,7 +35,8 @@ class ReturnTimer:
     def branches(self) -> list[Branch]:
         """See `Flow`."""
         timer = message("order.return_due", self.request, id="timer", delay=self.answer_within_s)
-        if not self.answer:
+        if not self.seller_answer:
             return [timer]
-        text = SendRequest(self.order_id, self.buyer_user_id, flow=f"{self.name}.{self.answer}")
+        flow = f"{self.name}.{self.seller_answer}"
+        text = SendRequest(self.order_id, self.buyer_user_id, flow)
         return [timer, notice("notification.send", text, id="sms")]

@@ -299,7 +299,7 @@ def _move(
 def _start_timer(connection: Connection, return_id: int, version: int, state: ReturnState) -> None:
     buyer_answers = state in (ReturnState.AGREED, ReturnState.REJECTED)
     answer = state.name.lower() if buyer_answers else ""
-    timer = {"return_id": return_id, "version": version, "answer": answer}
+    timer = {"return_id": return_id, "version": version, "seller_answer": answer}
     outbox.add(connection, Message("order.return_due", timer, key=str(return_id)))
 
 

@@ -555,6 +555,8 @@ def test_page_of_an_unpaid_order_finds_its_lost_callback(
     assert text in user.open(path.format(order_id))
 
     def status() -> int:
+        # The page ignores a failed request, so it is reloaded as its script does.
+        user.open(path.format(order_id))
         query = order_pb2.GetOrderRequest(order_id=order_id)
         return cluster.order.GetOrder(query, timeout=TIMEOUT).order.status
 
