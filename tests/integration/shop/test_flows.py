@@ -4,7 +4,7 @@ from collections.abc import Callable
 from unittest import mock
 
 import pytest
-from trypact import TransactionCancelled
+from trypact import Participant, TransactionCancelled
 from trypact.testing import Environment
 from trypact_shop import flows
 from trypact_shop.flows.ship import Ship
@@ -15,17 +15,23 @@ from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
 
 
-async def test_flow_succeeds_when_it_is_repeated_after_an_outage(
-    harness_of: Callable[[Fixture], ParticipantHarness],
-) -> None:
+@pytest.fixture
+def participants(harness_of: Callable[[Fixture], ParticipantHarness]) -> list[Participant]:
+    """The participants of `order.ship`, with a paid order."""
     opened = [
         harness_of(fixture)
         for fixture in (harnesses.ORDER, harnesses.NOTIFICATION, harnesses.DISPATCH)
     ]
     opened[0].confirm("create", harnesses.an_order(), "create")
     opened[0].confirm("pay", harnesses.PAYMENT, "pay")
+    return [each.participant for each in opened]
+
+
+async def test_flow_succeeds_when_it_is_repeated_after_an_outage(
+    participants: list[Participant],
+) -> None:
     flow = Ship(ShipRequest(**harnesses.SHIP), buyer_user_id=1, version=4)
-    async with Environment([each.participant for each in opened]) as env:
+    async with Environment(participants) as env:
         env.faults("order.ship", "try").retry_later(seconds=60, times=4)
         for transactions in (3, 4):
             with pytest.raises(TransactionCancelled):
@@ -38,15 +44,9 @@ async def test_flow_succeeds_when_it_is_repeated_after_an_outage(
 
 
 async def test_flow_succeeds_after_a_lapsed_one_with_other_content(
-    harness_of: Callable[[Fixture], ParticipantHarness],
+    participants: list[Participant],
 ) -> None:
-    opened = [
-        harness_of(fixture)
-        for fixture in (harnesses.ORDER, harnesses.NOTIFICATION, harnesses.DISPATCH)
-    ]
-    opened[0].confirm("create", harnesses.an_order(), "create")
-    opened[0].confirm("pay", harnesses.PAYMENT, "pay")
-    async with Environment([each.participant for each in opened]) as env:
+    async with Environment(participants) as env:
         env.faults("order.ship", "try").retry_later(seconds=60, times=3)
         lapsing, other = (
             Ship(ShipRequest(**harnesses.SHIP | {"parcel_number": number}), 1, version=4)
@@ -58,16 +58,10 @@ async def test_flow_succeeds_after_a_lapsed_one_with_other_content(
 
 
 async def test_flow_needs_few_requests_after_many_lapsed_transactions(
-    harness_of: Callable[[Fixture], ParticipantHarness],
+    participants: list[Participant],
 ) -> None:
-    opened = [
-        harness_of(fixture)
-        for fixture in (harnesses.ORDER, harnesses.NOTIFICATION, harnesses.DISPATCH)
-    ]
-    opened[0].confirm("create", harnesses.an_order(), "create")
-    opened[0].confirm("pay", harnesses.PAYMENT, "pay")
     flow = Ship(ShipRequest(**harnesses.SHIP), buyer_user_id=1, version=4)
-    async with Environment([each.participant for each in opened]) as env:
+    async with Environment(participants) as env:
         env.faults("order.ship", "try").retry_later(seconds=60, times=40)
         for transactions in range(3, 41):
             with pytest.raises(TransactionCancelled):
