@@ -237,6 +237,7 @@ def test_budget_verdict_states_deviation() -> None:
     assert at_least("a share", 0.4, 0.8, "{:.0%}").verdict == "missed by 50%"
 
 
+@pytest.mark.long
 def test_report_is_reproducible_from_saved_results(tmp_path: Path) -> None:
     path = tmp_path / "latest.json"
     results.save(EXAMPLE, path)

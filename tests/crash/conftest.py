@@ -9,7 +9,7 @@ import pytest
 from tests.servers.process import ServerProcess, free_address, start_coordinator
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=[pytest.param("sqlite", marks=pytest.mark.long), "postgresql"])
 def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """Return the URL of an empty journal."""
     if request.param == "sqlite":

@@ -23,6 +23,7 @@ from trypact_shop.warehouse.tables import shipment
 from tests import detecting_seeds
 from tests.shop_sim.simulation import ShopFailed, Simulator
 
+pytestmark = pytest.mark.long
 # Some bugs need a rare order of messages. The recorded seed runs first.
 SEEDS = range(1, 301)
 

@@ -20,6 +20,7 @@ CHUNK = 10
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
+@pytest.mark.long
 def test_coordinators_keep_the_invariants_under_random_faults(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed, ClusterSimulation)

@@ -170,6 +170,7 @@ def test_reservation_end_cancels_a_transaction_without_initiator():
     run_scenario(scene)
 
 
+@pytest.mark.long
 def test_delayed_message_is_delivered_after_restarts():
     """The delay is kept in the journal across three restarts."""
 

@@ -10,6 +10,7 @@ from tests.sim.test_cluster import CHUNK, SEEDS
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
+@pytest.mark.long
 def test_lost_decisions_are_not_contradicted(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed, LostCommits)

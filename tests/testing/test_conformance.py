@@ -35,6 +35,7 @@ def test_every_conformance_case_has_a_broken_fence() -> None:
 
 
 @pytest.mark.parametrize("broken", BROKEN_FENCES, ids=lambda fence: fence.__name__)
+@pytest.mark.long
 async def test_broken_fence_fails_its_conformance_case(
     broken: type[CorrectFence],
 ) -> None:

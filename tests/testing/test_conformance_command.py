@@ -245,6 +245,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         (crash_during_cancel, "did not undo the Try once"),
     ],
 )
+@pytest.mark.long
 async def test_conformance_finds_effects_outside_the_transaction_by_kill(
     tmp_path: Path, case: Callable[[CaseRun], Awaitable[None]], why: str
 ) -> None:

@@ -86,6 +86,7 @@ def test_simulation_of_a_correct_fence_passes_with_all_faults() -> None:
     ],
     ids=lambda fence: fence.__name__,
 )
+@pytest.mark.long
 def test_simulation_finds_a_broken_fence_and_its_seed_reproduces_it(
     fence: type[CorrectFence], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
         decode(tx.xid, *blobs)
 
 
+@pytest.mark.long
 async def test_coordinators_are_upgraded_one_after_the_other(tmp_path: Path) -> None:
     previous = previous_release(tmp_path / "previous")
     async with running_orders(tmp_path, random.Random(1), previous) as faults:

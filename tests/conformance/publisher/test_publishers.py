@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
 import trypact
 from trypact.fence import sqlite_engine
 from trypact.outbox import (
@@ -72,6 +73,7 @@ async def test_publisher_fails_only_the_rejected_message(destination: Destinatio
     assert len(await destination.received(2)) == 2
 
 
+@pytest.mark.long
 async def test_publisher_returns_unknown_while_its_server_is_down(destination: Destination) -> None:
     before, after = Message(TOPIC, 1), Message(TOPIC, 2)
     await publish_until_delivered(destination, [before])

@@ -33,7 +33,11 @@ def harnesses() -> Iterator[dict[tuple[str, str], ParticipantHarness]]:
         harness.close()
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
+# `cluster` covers both servers in `make test`.
+_ON_SERVERS = [pytest.param(name, marks=pytest.mark.long) for name in ("postgresql", "mariadb")]
+
+
+@pytest.fixture(params=["sqlite", *_ON_SERVERS])
 def harness_of(
     request: pytest.FixtureRequest,
     harnesses: dict[tuple[str, str], ParticipantHarness],
@@ -67,7 +71,9 @@ def create_database(request: pytest.FixtureRequest, server: str) -> str:
 
 CLUSTERS = ("sqlite", "servers")
 # Runs a test with each service on each database.
-on_all_databases = pytest.mark.parametrize("cluster", [*CLUSTERS, "swapped"], indirect=True)
+on_all_databases = pytest.mark.parametrize(
+    "cluster", [*CLUSTERS, pytest.param("swapped", marks=pytest.mark.long)], indirect=True
+)
 
 
 @pytest.fixture(scope="session", params=CLUSTERS)

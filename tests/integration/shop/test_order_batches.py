@@ -179,6 +179,7 @@ def _asked(harness: ParticipantHarness, mix: Mix, seed: int, together: bool) -> 
 
 @pytest.mark.parametrize("mix", MIXES, ids=str)
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long
 def test_batch_gives_the_same_results_as_individual_calls(
     harness_of: HarnessOf, mix: Mix, seed: int
 ) -> None:
