@@ -27,6 +27,9 @@ from trypact_shop.errors import (
 BODY_BYTES_MAX = 262_144
 # The time in seconds that requests get to end when the server stops.
 _GRACE_S = 2
+_MULTIPART_ERROR = (
+    "Content-Type: multipart is not supported; allowed: application/x-www-form-urlencoded\n"
+)
 _STATUSES = {
     Invalid: 400,
     Forbidden: 403,
@@ -99,7 +102,7 @@ def _without_multipart(app: ASGIApp) -> ASGIApp:
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         is_multipart = "multipart/" in Request(scope).headers.get("content-type", "").lower()
-        rejection = PlainTextResponse("allowed: application/x-www-form-urlencoded\n", 415)
+        rejection = PlainTextResponse(_MULTIPART_ERROR, 415)
         await (rejection if is_multipart else app)(scope, receive, send)
 
     return serve

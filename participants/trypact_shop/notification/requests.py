@@ -11,7 +11,7 @@ class SendRequest:
 
     order_id: int
     user_id: int
-    # The name of the transaction; for a return, followed by the seller's answer.
+    # The name of the transaction. A return adds the seller's answer: "order.return.agreed".
     flow: str = "order.submit"
 
     def __post_init__(self) -> None:

@@ -7,7 +7,7 @@ import pytest
 from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.storefront.app import storefront as application
-from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX
+from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Services
 from trypact_shop.validation import LINES_MAX, RATING_CHARACTERS_MAX
 
@@ -69,6 +69,14 @@ def test_storefront_accepts_the_largest_forms_of_its_pages(user: StorefrontUser)
         ),
     }
     assert user.http.post("/sign-in", data=fields).status_code == 422
+
+
+@pytest.mark.parametrize(("fields", "status"), [(FIELDS_MAX, 422), (FIELDS_MAX + 1, 400)])
+def test_storefront_limits_the_fields_of_a_form(
+    user: StorefrontUser, fields: int, status: int
+) -> None:
+    form = {"form_token": user.token(), "item": ["1"] * (fields - 1)}
+    assert user.http.post("/sign-in", data=form).status_code == status
 
 
 def test_storefront_rejects_multipart_forms(user: StorefrontUser) -> None:

@@ -30,7 +30,7 @@ _BILL = "alipay.data.dataservice.bill.downloadurl.query"
 _NO_TRADE = "ACQ.TRADE_NOT_EXIST"
 # The code of errors about a trade. Other codes report an outage, a rate limit or a wrong setting.
 _BUSINESS_ERROR = "40004"
-# Has this code too, but leaves the outcome unknown.
+# This sub-code also has the code 40004, but the outcome of its request is unknown.
 _SYSTEM_ERROR = "ACQ.SYSTEM_ERROR"
 
 
