@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 from trypact_shop.errors import Conflict, Invalid, NotAnswering
-from trypact_shop.gateway import signing
+from trypact_shop.gateway import signing, wechat_signing
 from trypact_shop.payment.gateways import BillRow, Gateway, Receipt, RefundRefused
 
 from tests.unit.shop.payment_sandbox import PaymentSandbox
@@ -185,3 +185,17 @@ async def test_refund_is_not_refused_by_an_error_about_another_subject(
     shop.http = httpx.AsyncClient(transport=httpx.MockTransport(lambda request: response))
     with pytest.raises(NotAnswering):
         await shop.open_gateways()[name].refund(NUMBER, "r1", 1_200, CENTS)
+
+
+@pytest.mark.parametrize(
+    ("status", "error"), [("ABNORMAL", NotAnswering), ("CLOSED", RefundRefused)]
+)
+async def test_wechat_refund_is_refused_only_in_a_final_status(
+    status: str, error: type[Exception]
+) -> None:
+    shop, body = Shop("wechat"), f'{{"status": "{status}"}}'
+    headers = wechat_signing.sign_message(body, shop.keys.wechat, "1", int(shop.clock.now()))
+    response = httpx.Response(200, headers=headers, text=body)
+    shop.http = httpx.AsyncClient(transport=httpx.MockTransport(lambda request: response))
+    with pytest.raises(error, match=status):
+        await shop.open_gateways()["wechat"].refund(NUMBER, "r1", 1_200, CENTS)
