@@ -8,7 +8,7 @@ id, under which the log has the traceback. Only this module aborts RPCs.
 import asyncio
 import secrets
 from collections.abc import AsyncIterable, Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any, NoReturn, TypeAlias
 
 import grpc
@@ -16,6 +16,7 @@ import structlog
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import DecodeError, Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
+from trypact.protocol.streams import discard_first_request
 from trypact.protocol.text import shorten
 
 from trypact_coordinator.core.errors import (
@@ -43,7 +44,6 @@ _Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
 _log = structlog.get_logger(__name__)
 
-_FIRST_REQUEST_TIMEOUT_S = 1.0
 _DENIALS = (NotAllowed, Unauthenticated)
 
 
@@ -112,17 +112,6 @@ def _internal_error(method: str, error: Exception) -> status_pb2.Status:
     )
     _add(status, info)
     return status
-
-
-async def _discard_first_request(requests: AsyncIterable[object]) -> None:
-    """Wait briefly for the first request of a denied stream.
-
-    If a stream ends during a write, grpc.aio replaces its status with INTERNAL. The client would
-    then report an unknown outcome instead of its invalid token.
-    """
-    with suppress(TimeoutError, DecodeError):
-        async with asyncio.timeout(_FIRST_REQUEST_TIMEOUT_S):
-            await anext(aiter(requests), None)
 
 
 async def _abort(context: Any, status: status_pb2.Status) -> NoReturn:
@@ -210,7 +199,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             except CoordinatorError as error:
                 if isinstance(error, _DENIALS):
                     self._on_denied(method, context, error)
-                    await _discard_first_request(requests)
+                await discard_first_request(requests)
                 await _abort(context, status_of(error))
             try:
                 async with (

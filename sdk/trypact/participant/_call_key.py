@@ -2,16 +2,25 @@
 
 import asyncio
 import hmac
+from collections.abc import AsyncIterable
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import grpc
 
 from trypact.protocol.metadata import CALL_KEY
+from trypact.protocol.streams import discard_first_request
 from trypact.protocol.text import shorten
 
 # The coordinator may call an instance before it has received the response to its registration.
 # Such calls wait for this time.
 REGISTRATION_WAIT_S = 1.0
+
+_NOT_REGISTERED = "the participant is not registered with its coordinator"
+_WRONG_KEY = (
+    "the call key is missing or wrong; only the coordinator with which the participant is "
+    "registered can call it"
+)
 
 
 class CallKey:
@@ -40,27 +49,32 @@ class CallKey:
         """Return whether a call with this key is accepted."""
         return not self._key or hmac.compare_digest(self._key, presented)
 
-    async def authenticate(self, context: Any) -> bytes:
-        """Return the key of a call. Aborts the call if it is not accepted."""
-        if not self._is_known.is_set():
-            await self._wait_until_known(context)
+    async def authenticate(
+        self, context: Any, requests: AsyncIterable[object] | None = None
+    ) -> bytes:
+        """Return the key of a call, or of a stream of `requests`. Aborts it if it is rejected."""
+        if not await self._wait_until_known():
+            await _reject(context, requests, grpc.StatusCode.UNAVAILABLE, _NOT_REGISTERED)
         presented: bytes = dict(context.invocation_metadata()).get(CALL_KEY, "").encode()
         if not self.matches(presented):
-            await abort(
-                context,
-                grpc.StatusCode.UNAUTHENTICATED,
-                "the call key is missing or wrong; only the coordinator with which the participant "
-                "is registered can call it",
-            )
+            await _reject(context, requests, grpc.StatusCode.UNAUTHENTICATED, _WRONG_KEY)
         return presented
 
-    async def _wait_until_known(self, context: Any) -> None:
-        try:
-            async with asyncio.timeout(REGISTRATION_WAIT_S):
-                await self._is_known.wait()
-        except TimeoutError:
-            message = "the participant is not registered with its coordinator"
-            await abort(context, grpc.StatusCode.UNAVAILABLE, message)
+    async def _wait_until_known(self) -> bool:
+        """Return whether the key has been received, after `REGISTRATION_WAIT_S` at the latest."""
+        if not self._is_known.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REGISTRATION_WAIT_S):
+                    await self._is_known.wait()
+        return self._is_known.is_set()
+
+
+async def _reject(
+    context: Any, requests: AsyncIterable[object] | None, status: grpc.StatusCode, message: str
+) -> NoReturn:
+    if requests is not None:
+        await discard_first_request(requests)
+    await abort(context, status, message)
 
 
 async def abort(context: Any, status: grpc.StatusCode, message: str) -> NoReturn:

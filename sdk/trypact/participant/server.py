@@ -373,7 +373,7 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
 
     async def CallStream(self, request_iterator: Any, context: Any) -> Any:  # noqa: N802
         """Serve all four operations for many branches over one stream."""
-        presented = await self._call_key.authenticate(context)
+        presented = await self._call_key.authenticate(context, request_iterator)
         stream = CallStreamHandler(self.handle_call)
         if self._draining:
             stream.drain()

@@ -90,6 +90,23 @@ async def test_participant_rejects_call_without_its_call_key(
         assert not connection.exec_driver_sql("SELECT * FROM trypact_fence").all()
 
 
+async def test_participant_rejects_stream_after_its_first_request(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
+    async with grpc.aio.insecure_channel(endpoint_of(world)) as channel:
+        stub: Any = participant_pb2_grpc.ParticipantServiceStub(channel)
+        stream = stub.CallStream()
+        # An immediate rejection would arrive during these calls, and the write would fail.
+        for _ in range(3):
+            with pytest.raises(grpc.aio.AioRpcError):
+                await stub.Try(participant_pb2.TryRequest())
+
+        await stream.write(participant_pb2.CallStreamRequest())
+
+        assert await stream.code() is grpc.StatusCode.UNAUTHENTICATED
+
+
 async def test_participant_cannot_redirect_its_calls_to_another_one(
     world: World, client: trypact.Client
 ) -> None:

@@ -271,7 +271,7 @@ async def test_stream_ends_when_its_token_is_revoked(
 async def test_stream_is_denied_after_its_first_request(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, first_request: bytes
 ) -> None:
-    monkeypatch.setattr("trypact_coordinator.server.errors._FIRST_REQUEST_TIMEOUT_S", 600)
+    monkeypatch.setattr("trypact.protocol.streams.FIRST_REQUEST_TIMEOUT_S", 600)
     await create_token(harness, "root", "admin")
     stream = harness.channel.stream_stream("/trypact.v1.TransactionService/ExecuteStream")()
     # An immediate denial would arrive during these calls, and the write would fail.
