@@ -17,6 +17,7 @@ STOCK_MAX = 10**7
 LINES_MAX = 50
 PARCEL_NUMBER_CHARACTERS_MAX = 32
 RATING_CHARACTERS_MAX = 1_000
+REQUEST_ID_CHARACTERS_MAX = 64
 TEXT_CHARACTERS_MAX = 255
 
 
@@ -69,3 +70,10 @@ def distinct(field: str, values: Sequence[int]) -> None:
         if value in seen:
             raise Invalid(field, f"{value} is named twice", "each id once")
         seen.add(value)
+
+
+def request_id(value: str) -> None:
+    """Raise Invalid unless the value can be the idempotency key of a request."""
+    text("request_id", value, most=REQUEST_ID_CHARACTERS_MAX)
+    if not (value.isascii() and value.isprintable()):
+        raise Invalid("request_id", repr(value), "visible ASCII characters")

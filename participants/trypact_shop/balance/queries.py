@@ -5,9 +5,11 @@ from typing import Any
 from sqlalchemy import Engine, Row, func, select, update
 
 from trypact_shop import validation as checks
-from trypact_shop.balance.tables import LogType, account, money_log
+from trypact_shop.amounts import yuan
+from trypact_shop.balance.tables import LogType, account, applied_request, money_log
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import reading
+from trypact_shop.idempotency import claim_request
 from trypact_shop.rpc import answering
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc
 
@@ -23,12 +25,15 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
     def Deposit(  # noqa: N802 (the wire's name)
         self, request: balance_pb2.DepositRequest
     ) -> balance_pb2.DepositResponse:
-        """Add a deposit; the first one opens the account."""
+        """Add a deposit, once for each request id; the first one opens the account."""
         checks.identity("user_id", request.user_id)
         checks.cents("money_cents", request.money_cents, least=0)
         checks.whole("coins", request.coins, 0, checks.CENTS_MAX)
         money, coins = request.money_cents, request.coins
+        content = f"{yuan(money)} yuan and {coins} coins for user {request.user_id}"
         with self._engine.begin() as connection:
+            if not claim_request(connection, applied_request, request.request_id, content):
+                return balance_pb2.DepositResponse()
             insert_all(connection, account, [{"user_id": request.user_id}], skip_existing=True)
             connection.execute(
                 update(account)

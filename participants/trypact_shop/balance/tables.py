@@ -21,8 +21,11 @@ from sqlalchemy import (
 
 from trypact_shop.amounts import yuan
 from trypact_shop.database import COUNTED
+from trypact_shop.idempotency import request_table
 
 metadata = MetaData()
+# The request ids of deposits.
+applied_request = request_table(metadata)
 
 
 class LogType(IntEnum):

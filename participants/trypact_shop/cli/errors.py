@@ -15,6 +15,11 @@ USAGE = 2
 NOT_FOUND = 4
 CONFLICT = 5
 
+_REPEAT = (
+    "Run the command again with the request's id as --request-id. "
+    "If it has no such option, first check whether it took effect."
+)
+
 
 class Failure(Exception):
     """A command failed."""
@@ -98,16 +103,14 @@ def from_rpc_error(error: "grpc.RpcError", what: str, participant: str, endpoint
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
     if status == "UNAVAILABLE" and _is_of_the_shop(call):
-        fix = (
-            "Run the command again with the same --request-id. "
-            "If it has no such option, first check whether it took effect."
-        )
-        return Failure(what, details, fix)
+        return Failure(what, details, _REPEAT)
     if status in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
+        # The response may have been lost after the request took effect.
         return Failure(
             what,
             f"{participant} does not answer at {endpoint}",
-            "Start the shop with `trypact shop up`, or name its address in the environment.",
+            "Start the shop with `trypact shop up`, or name its address in the environment. "
+            + _REPEAT,
         )
     return Failure(what, f"{status}: {details}", f"See the log of {participant}.")
 

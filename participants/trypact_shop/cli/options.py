@@ -82,3 +82,18 @@ def coupons(command: Callable[..., Any]) -> Callable[..., Any]:
         multiple=True,
         help="Coupon to use; repeat it for one of each shop and one for all shops.",
     )(command)
+
+
+def repeatable(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a command `--request-id`; it receives the given idempotency key or a new one."""
+
+    def given_or_new(context: click.Context, option: click.Parameter, given: str | None) -> str:
+        from trypact.ids import new_xid
+
+        return given or new_xid()
+
+    return click.option(
+        "--request-id",
+        callback=given_or_new,
+        help="Repeat an earlier request; a new one if not given.",
+    )(command)

@@ -9,7 +9,7 @@ import click
 from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import from_refusal, from_refused_change
-from trypact_shop.cli.options import AMOUNT, NUMBER, coupons, details, output
+from trypact_shop.cli.options import AMOUNT, NUMBER, coupons, details, output, repeatable
 from trypact_shop.cli.output import show_json, show_table, word
 
 # Fits the message's int32; the shop's services validate the value.
@@ -38,7 +38,7 @@ def item(text: str) -> tuple[int, int]:
 @click.option("--coins", type=NUMBER, default=0, help="Coins to pay with, 0.01 yuan each.")
 @details
 @click.option("--ship-to", nargs=3, metavar="NAME PHONE ADDRESS", help="Recipient of the parcels.")
-@click.option("--request-id", help="Repeat an earlier request; a new one if not given.")
+@repeatable
 @click.option("--interactive", is_flag=True, help="One Try after the other.")
 @output
 def place(
@@ -49,18 +49,16 @@ def place(
     coins: int,
     details: dict[str, Any],
     ship_to: tuple[str, str, str] | None,
-    request_id: str | None,
+    request_id: str,
     interactive: bool,
     as_json: bool,
 ) -> None:
     """Place an order for ITEMS, each SKU or SKU:QUANTITY."""
-    from trypact.ids import new_xid
-
     from trypact_shop.v1 import order_pb2
 
     form = order_pb2.SUBMIT_FORM_INTERACTIVE if interactive else order_pb2.SUBMIT_FORM_ONE_SHOT
     request = order_pb2.SubmitOrderRequest(
-        request_id=request_id or new_xid(),
+        request_id=request_id,
         buyer_user_id=buyer,
         coupon_ids=coupon_ids,
         money_paid_cents=balance,
@@ -73,7 +71,7 @@ def place(
         request.recipient.CopyFrom(order_pb2.Recipient(name=name, mobile=mobile, address=address))
     for sku_id, quantity in items:
         request.lines.add(sku_id=sku_id, quantity=quantity)
-    what = f"the order was not placed (request {request.request_id})"
+    what = f"the order has failed (request {request_id})"
     order = call("order", "SubmitOrder", request, what).order
     print_order(order, as_json)
     if order.HasField("refusal"):

@@ -8,7 +8,7 @@ import click
 from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import NOT_FOUND, USAGE, Failure
-from trypact_shop.cli.options import AMOUNT, ID, NUMBER, ORDER_TYPE, PERCENT, output
+from trypact_shop.cli.options import AMOUNT, ID, NUMBER, ORDER_TYPE, PERCENT, output, repeatable
 from trypact_shop.cli.output import show_json, show_table, word
 
 _NEW_COMMISSION_BP = 500
@@ -211,7 +211,10 @@ def save_shop(shop_id: int, **fields: str | int | None) -> None:
     type=ORDER_TYPE,
     help="Type of their orders; 1 for a new sku.",
 )
-def add_stock(sku_id: int, quantity: int, warehouse: int, **fields: str | int | None) -> None:
+@repeatable
+def add_stock(
+    sku_id: int, quantity: int, warehouse: int, request_id: str, **fields: str | int | None
+) -> None:
     """Add pieces of a sku to a warehouse. An existing sku keeps the properties that are omitted."""
     from trypact_shop.v1 import inventory_pb2
 
@@ -229,8 +232,12 @@ def add_stock(sku_id: int, quantity: int, warehouse: int, **fields: str | int | 
     if fields["list_price_cents"] is None:
         fields["list_price_cents"] = fields["price_cents"]
     _set_given(goods, fields)
-    request = inventory_pb2.AddStockRequest(goods=goods, warehouse_id=warehouse, quantity=quantity)
-    call("inventory", "AddStock", request, what)
+    request = inventory_pb2.AddStockRequest(
+        goods=goods, warehouse_id=warehouse, quantity=quantity, request_id=request_id
+    )
+    call(
+        "inventory", "AddStock", request, f"stocking sku {sku_id} has failed (request {request_id})"
+    )
     click.echo(f"sku {sku_id}: {quantity} added to warehouse {warehouse}", err=True)
 
 
@@ -238,12 +245,15 @@ def add_stock(sku_id: int, quantity: int, warehouse: int, **fields: str | int | 
 @click.argument("user_id", type=ID)
 @click.argument("amount", type=AMOUNT)
 @click.option("--coins", type=click.IntRange(0, 10**12), default=0, help="Coins to add as well.")
-def deposit(user_id: int, amount: int, coins: int) -> None:
+@repeatable
+def deposit(user_id: int, amount: int, coins: int, request_id: str) -> None:
     """Pay AMOUNT yuan, such as 100.00, into a user's account. The first payment opens it."""
     from trypact_shop.v1 import balance_pb2
 
-    request = balance_pb2.DepositRequest(user_id=user_id, money_cents=amount, coins=coins)
-    call("balance", "Deposit", request, f"nothing was paid in for user {user_id}")
+    request = balance_pb2.DepositRequest(
+        user_id=user_id, money_cents=amount, coins=coins, request_id=request_id
+    )
+    call("balance", "Deposit", request, f"the deposit has failed (request {request_id})")
     click.echo(f"{yuan(amount)} paid in for user {user_id}", err=True)
 
 

@@ -19,8 +19,10 @@ from trypact_shop import validation as checks
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import reading, save
 from trypact_shop.errors import Invalid, NotFound
+from trypact_shop.idempotency import claim_request
 from trypact_shop.inventory.tables import (
     PACKING_CHARACTERS_MAX,
+    applied_request,
     goods,
     shop,
     stock,
@@ -119,7 +121,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
                 # Open orders are split into parcels by the shops of their skus.
                 raise Invalid("goods.shop_id", "a sku cannot move to another shop", str(shop_id))
             connection.execute(update(goods).where(goods.c.sku_id == new.sku_id).values(values))
-            _add(connection, new.sku_id, request.warehouse_id, request.quantity)
+            _add(connection, request)
         return inventory_pb2.AddStockResponse()
 
     @answering
@@ -187,7 +189,12 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.GetOrderStockResponse(stocks=stocks)
 
 
-def _add(connection: Connection, sku_id: int, warehouse_id: int, quantity: int) -> None:
+def _add(connection: Connection, request: inventory_pb2.AddStockRequest) -> None:
+    """Add the pieces of a request, unless its id is known."""
+    sku_id, warehouse_id, quantity = request.goods.sku_id, request.warehouse_id, request.quantity
+    content = f"{quantity} pieces of sku {sku_id} in warehouse {warehouse_id}"
+    if not claim_request(connection, applied_request, request.request_id, content):
+        return
     empty = {"sku_id": sku_id, "warehouse_id": warehouse_id, "available": 0, "total": 0}
     insert_all(connection, stock, [empty], skip_existing=True)
     connection.execute(

@@ -18,8 +18,11 @@ from sqlalchemy import (
 )
 
 from trypact_shop.database import COUNTED
+from trypact_shop.idempotency import request_table
 
 metadata = MetaData()
+# The request ids of added stock.
+applied_request = request_table(metadata)
 PACKING_CHARACTERS_MAX = 32
 
 # Goods of a shop without a row have no shipping fee.

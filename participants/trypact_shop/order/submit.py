@@ -23,7 +23,7 @@ from trypact_shop.business import GOODS, STOCK, Business, Delivery, GoodsRequest
 from trypact_shop.checkout.requests import ClearCartRequest
 from trypact_shop.coupon.requests import UseRequest, UseResult
 from trypact_shop.dispatch.requests import DispatchRequest
-from trypact_shop.errors import Conflict, Invalid, PreconditionFailed
+from trypact_shop.errors import Conflict, PreconditionFailed
 from trypact_shop.flows import Refused, labels, refusal
 from trypact_shop.flows.pay import PAID, points
 from trypact_shop.inventory.requests import Line
@@ -47,7 +47,6 @@ TRANSACTION = "order.submit"
 CREATED = "order.created"
 # The timeout of the transaction in seconds.
 TIMEOUT_S = 10.0
-REQUEST_ID_CHARACTERS_MAX = 64
 # The time in seconds after which an unpaid order is cancelled.
 PAY_WITHIN_S = 1_800.0
 
@@ -82,9 +81,7 @@ class OrderRequest:
     client_type: ClientType = ClientType.UNKNOWN
 
     def __post_init__(self) -> None:
-        checks.text("request_id", self.request_id, most=REQUEST_ID_CHARACTERS_MAX)
-        if not (self.request_id.isascii() and self.request_id.isprintable()):
-            raise Invalid("request_id", repr(self.request_id), "visible ASCII characters")
+        checks.request_id(self.request_id)
         checks.identity("buyer_user_id", self.buyer_user_id)
         checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])

@@ -2,6 +2,7 @@
 
 from starlette.responses import Response
 from starlette.routing import Route
+from trypact.ids import new_xid
 
 from trypact_shop.amounts import cents
 from trypact_shop.errors import Invalid
@@ -116,13 +117,18 @@ class Office:
     async def _show_stock(self, visit: Visit) -> Response:
         """List the stock of the shops in each warehouse."""
         stocks = await self._services.stock()
-        return await self._site.render(visit, "office_stock.html", stocks=stocks)
+        return await self._site.render(
+            visit, "office_stock.html", stocks=stocks, new_request_id=new_xid
+        )
 
     async def _add_stock(self, visit: Visit) -> Response:
-        """Add pieces to a warehouse, and change the price of the goods."""
+        """Add pieces to a warehouse, and change the price if the seller has edited it."""
         sku_id, pieces = visit.number("sku_id"), visit.count("pieces")
         warehouse_id, price_cents = visit.number("warehouse_id"), _cents(visit, "price")
-        await self._services.add_stock(sku_id, warehouse_id, pieces, price_cents)
+        # The price of an outdated form must not replace a newer one.
+        new_price = None if visit.text("price") == visit.text("shown_price") else price_cents
+        request_id = visit.text("request_id")
+        await self._services.add_stock(sku_id, warehouse_id, pieces, new_price, request_id)
         notice = f"{pieces} pieces of sku {sku_id} are added to warehouse {warehouse_id}."
         return visit.redirect("/office/stock", notice)
 

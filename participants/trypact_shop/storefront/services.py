@@ -157,15 +157,21 @@ class Services:
         return (await self._inventory.GetStock(request, timeout=TIMEOUT_S)).stocks
 
     async def add_stock(
-        self, sku_id: int, warehouse_id: int, quantity: int, price_cents: int
+        self,
+        sku_id: int,
+        warehouse_id: int,
+        quantity: int,
+        price_cents: int | None,
+        request_id: str,
     ) -> None:
-        """Add pieces to a warehouse, and change the price of the goods."""
+        """Add pieces to a warehouse once for each request id, and set the price if it is given."""
         query = inventory_pb2.GetGoodsRequest(sku_ids=[sku_id])
         (goods,) = (await self._inventory.GetGoods(query, timeout=TIMEOUT_S)).goods
-        goods.price_cents = price_cents
-        goods.list_price_cents = max(goods.list_price_cents, price_cents)
+        if price_cents is not None:
+            goods.price_cents = price_cents
+            goods.list_price_cents = max(goods.list_price_cents, price_cents)
         request = inventory_pb2.AddStockRequest(
-            goods=goods, warehouse_id=warehouse_id, quantity=quantity
+            goods=goods, warehouse_id=warehouse_id, quantity=quantity, request_id=request_id
         )
         await self._inventory.AddStock(request, timeout=TIMEOUT_S)
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dtrypact_shop/v1/balance.proto\x12\x0ftrypact_shop.v1\"\xec\x01\n\x07\x41\x63\x63ount\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x1d\n\x15money_available_cents\x18\x02 \x01(\x03\x12\x1a\n\x12money_frozen_cents\x18\x03 \x01(\x03\x12\x19\n\x11money_spent_cents\x18\x04 \x01(\x03\x12\x1d\n\x15money_deposited_cents\x18\x05 \x01(\x03\x12\x17\n\x0f\x63oins_available\x18\x06 \x01(\x03\x12\x14\n\x0c\x63oins_frozen\x18\x07 \x01(\x03\x12\x13\n\x0b\x63oins_spent\x18\x08 \x01(\x03\x12\x17\n\x0f\x63oins_deposited\x18\t \x01(\x03\"E\n\x0e\x44\x65positRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x13\n\x0bmoney_cents\x18\x02 \x01(\x03\x12\r\n\x05\x63oins\x18\x03 \x01(\x03\"\x11\n\x0f\x44\x65positResponse\"\'\n\x13ListAccountsRequest\x12\x10\n\x08user_ids\x18\x01 \x03(\x03\"B\n\x14ListAccountsResponse\x12*\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x18.trypact_shop.v1.Account\"\x19\n\x17GetBalanceTotalsRequest\"R\n\x18GetBalanceTotalsResponse\x12\x18\n\x10money_paid_cents\x18\x01 \x01(\x03\x12\x1c\n\x14money_refunded_cents\x18\x02 \x01(\x03\x32\xa4\x02\n\x0e\x42\x61lanceService\x12L\n\x07\x44\x65posit\x12\x1f.trypact_shop.v1.DepositRequest\x1a .trypact_shop.v1.DepositResponse\x12[\n\x0cListAccounts\x12$.trypact_shop.v1.ListAccountsRequest\x1a%.trypact_shop.v1.ListAccountsResponse\x12g\n\x10GetBalanceTotals\x12(.trypact_shop.v1.GetBalanceTotalsRequest\x1a).trypact_shop.v1.GetBalanceTotalsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dtrypact_shop/v1/balance.proto\x12\x0ftrypact_shop.v1\"\xec\x01\n\x07\x41\x63\x63ount\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x1d\n\x15money_available_cents\x18\x02 \x01(\x03\x12\x1a\n\x12money_frozen_cents\x18\x03 \x01(\x03\x12\x19\n\x11money_spent_cents\x18\x04 \x01(\x03\x12\x1d\n\x15money_deposited_cents\x18\x05 \x01(\x03\x12\x17\n\x0f\x63oins_available\x18\x06 \x01(\x03\x12\x14\n\x0c\x63oins_frozen\x18\x07 \x01(\x03\x12\x13\n\x0b\x63oins_spent\x18\x08 \x01(\x03\x12\x17\n\x0f\x63oins_deposited\x18\t \x01(\x03\"Y\n\x0e\x44\x65positRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x13\n\x0bmoney_cents\x18\x02 \x01(\x03\x12\r\n\x05\x63oins\x18\x03 \x01(\x03\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"\x11\n\x0f\x44\x65positResponse\"\'\n\x13ListAccountsRequest\x12\x10\n\x08user_ids\x18\x01 \x03(\x03\"B\n\x14ListAccountsResponse\x12*\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x18.trypact_shop.v1.Account\"\x19\n\x17GetBalanceTotalsRequest\"R\n\x18GetBalanceTotalsResponse\x12\x18\n\x10money_paid_cents\x18\x01 \x01(\x03\x12\x1c\n\x14money_refunded_cents\x18\x02 \x01(\x03\x32\xa4\x02\n\x0e\x42\x61lanceService\x12L\n\x07\x44\x65posit\x12\x1f.trypact_shop.v1.DepositRequest\x1a .trypact_shop.v1.DepositResponse\x12[\n\x0cListAccounts\x12$.trypact_shop.v1.ListAccountsRequest\x1a%.trypact_shop.v1.ListAccountsResponse\x12g\n\x10GetBalanceTotals\x12(.trypact_shop.v1.GetBalanceTotalsRequest\x1a).trypact_shop.v1.GetBalanceTotalsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,17 +34,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCOUNT']._serialized_start=51
   _globals['_ACCOUNT']._serialized_end=287
   _globals['_DEPOSITREQUEST']._serialized_start=289
-  _globals['_DEPOSITREQUEST']._serialized_end=358
-  _globals['_DEPOSITRESPONSE']._serialized_start=360
-  _globals['_DEPOSITRESPONSE']._serialized_end=377
-  _globals['_LISTACCOUNTSREQUEST']._serialized_start=379
-  _globals['_LISTACCOUNTSREQUEST']._serialized_end=418
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=420
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=486
-  _globals['_GETBALANCETOTALSREQUEST']._serialized_start=488
-  _globals['_GETBALANCETOTALSREQUEST']._serialized_end=513
-  _globals['_GETBALANCETOTALSRESPONSE']._serialized_start=515
-  _globals['_GETBALANCETOTALSRESPONSE']._serialized_end=597
-  _globals['_BALANCESERVICE']._serialized_start=600
-  _globals['_BALANCESERVICE']._serialized_end=892
+  _globals['_DEPOSITREQUEST']._serialized_end=378
+  _globals['_DEPOSITRESPONSE']._serialized_start=380
+  _globals['_DEPOSITRESPONSE']._serialized_end=397
+  _globals['_LISTACCOUNTSREQUEST']._serialized_start=399
+  _globals['_LISTACCOUNTSREQUEST']._serialized_end=438
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=440
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=506
+  _globals['_GETBALANCETOTALSREQUEST']._serialized_start=508
+  _globals['_GETBALANCETOTALSREQUEST']._serialized_end=533
+  _globals['_GETBALANCETOTALSRESPONSE']._serialized_start=535
+  _globals['_GETBALANCETOTALSRESPONSE']._serialized_end=617
+  _globals['_BALANCESERVICE']._serialized_start=620
+  _globals['_BALANCESERVICE']._serialized_end=912
 # @@protoc_insertion_point(module_scope)

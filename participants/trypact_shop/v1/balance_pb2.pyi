@@ -70,19 +70,25 @@ class DepositRequest(_message.Message):
     USER_ID_FIELD_NUMBER: _builtins.int
     MONEY_CENTS_FIELD_NUMBER: _builtins.int
     COINS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     user_id: _builtins.int
     money_cents: _builtins.int
     coins: _builtins.int
+    request_id: _builtins.str
+    """An idempotency key of up to 64 characters: a repeated deposit is added once. ALREADY_EXISTS if
+    it was used for another deposit. Without it, each request is a new deposit.
+    """
     def __init__(
         self,
         *,
         user_id: _builtins.int = ...,
         money_cents: _builtins.int = ...,
         coins: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coins", b"coins", "money_cents", b"money_cents", "user_id", b"user_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coins", b"coins", "money_cents", b"money_cents", "request_id", b"request_id", "user_id", b"user_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

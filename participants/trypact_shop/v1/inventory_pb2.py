@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ftrypact_shop/v1/inventory.proto\x12\x0ftrypact_shop.v1\"v\n\x04Shop\x12\x0f\n\x07shop_id\x18\x01 \x01(\x03\x12\x11\n\tshop_name\x18\x02 \x01(\t\x12\x1a\n\x12ship_expense_cents\x18\x03 \x01(\x03\x12\x17\n\x0f\x66ree_from_cents\x18\x04 \x01(\x03\x12\x15\n\rcommission_bp\x18\x05 \x01(\x05\"\xb3\x01\n\x05Goods\x12\x0e\n\x06sku_id\x18\x01 \x01(\x03\x12\x12\n\ngoods_name\x18\x02 \x01(\t\x12\x18\n\x10list_price_cents\x18\x03 \x01(\x03\x12\x13\n\x0bprice_cents\x18\x04 \x01(\x03\x12\x0f\n\x07shop_id\x18\x05 \x01(\x03\x12\x12\n\ngoods_desc\x18\x06 \x01(\t\x12\r\n\x05image\x18\x07 \x01(\t\x12\x0f\n\x07packing\x18\x08 \x01(\t\x12\x12\n\norder_type\x18\t \x01(\x05\"\xc0\x01\n\x05Stock\x12\x0e\n\x06sku_id\x18\x01 \x01(\x03\x12\x12\n\ngoods_name\x18\x02 \x01(\t\x12\x14\n\x0cwarehouse_id\x18\x03 \x01(\x03\x12\x11\n\tavailable\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04sold\x18\x06 \x01(\x03\x12\r\n\x05total\x18\x07 \x01(\x03\x12\x13\n\x0bprice_cents\x18\x08 \x01(\x03\x12\x11\n\tundecided\x18\t \x01(\x03\x12\x13\n\x0bwritten_off\x18\n \x01(\x03\"6\n\x0fSaveShopRequest\x12#\n\x04shop\x18\x01 \x01(\x0b\x32\x15.trypact_shop.v1.Shop\"\x12\n\x10SaveShopResponse\"#\n\x0fGetShopsRequest\x12\x10\n\x08shop_ids\x18\x01 \x03(\x03\"8\n\x10GetShopsResponse\x12$\n\x05shops\x18\x01 \x03(\x0b\x32\x15.trypact_shop.v1.Shop\"`\n\x0f\x41\x64\x64StockRequest\x12%\n\x05goods\x18\x01 \x01(\x0b\x32\x16.trypact_shop.v1.Goods\x12\x14\n\x0cwarehouse_id\x18\x02 \x01(\x03\x12\x10\n\x08quantity\x18\x03 \x01(\x05\"\x12\n\x10\x41\x64\x64StockResponse\"\"\n\x0fGetGoodsRequest\x12\x0f\n\x07sku_ids\x18\x01 \x03(\x03\"_\n\x10GetGoodsResponse\x12%\n\x05goods\x18\x01 \x03(\x0b\x32\x16.trypact_shop.v1.Goods\x12$\n\x05shops\x18\x02 \x03(\x0b\x32\x15.trypact_shop.v1.Shop\"\"\n\x0fGetStockRequest\x12\x0f\n\x07sku_ids\x18\x01 \x03(\x03\":\n\x10GetStockResponse\x12&\n\x06stocks\x18\x01 \x03(\x0b\x32\x16.trypact_shop.v1.Stock\")\n\x14GetOrderStockRequest\x12\x11\n\torder_ids\x18\x01 \x03(\x03\"D\n\x15GetOrderStockResponse\x12+\n\x06stocks\x18\x01 \x03(\x0b\x32\x1b.trypact_shop.v1.OrderStock\"x\n\nOrderStock\x12\x0e\n\x06sku_id\x18\x01 \x01(\x03\x12\x14\n\x0cwarehouse_id\x18\x02 \x01(\x03\x12\x10\n\x08quantity\x18\x03 \x01(\x05\x12\x0f\n\x07packing\x18\x04 \x01(\t\x12\x10\n\x08order_id\x18\x05 \x01(\x03\x12\x0f\n\x07shop_id\x18\x06 \x01(\x03\x32\x87\x04\n\x10InventoryService\x12O\n\x08\x41\x64\x64Stock\x12 .trypact_shop.v1.AddStockRequest\x1a!.trypact_shop.v1.AddStockResponse\x12O\n\x08SaveShop\x12 .trypact_shop.v1.SaveShopRequest\x1a!.trypact_shop.v1.SaveShopResponse\x12O\n\x08GetShops\x12 .trypact_shop.v1.GetShopsRequest\x1a!.trypact_shop.v1.GetShopsResponse\x12O\n\x08GetGoods\x12 .trypact_shop.v1.GetGoodsRequest\x1a!.trypact_shop.v1.GetGoodsResponse\x12O\n\x08GetStock\x12 .trypact_shop.v1.GetStockRequest\x1a!.trypact_shop.v1.GetStockResponse\x12^\n\rGetOrderStock\x12%.trypact_shop.v1.GetOrderStockRequest\x1a&.trypact_shop.v1.GetOrderStockResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ftrypact_shop/v1/inventory.proto\x12\x0ftrypact_shop.v1\"v\n\x04Shop\x12\x0f\n\x07shop_id\x18\x01 \x01(\x03\x12\x11\n\tshop_name\x18\x02 \x01(\t\x12\x1a\n\x12ship_expense_cents\x18\x03 \x01(\x03\x12\x17\n\x0f\x66ree_from_cents\x18\x04 \x01(\x03\x12\x15\n\rcommission_bp\x18\x05 \x01(\x05\"\xb3\x01\n\x05Goods\x12\x0e\n\x06sku_id\x18\x01 \x01(\x03\x12\x12\n\ngoods_name\x18\x02 \x01(\t\x12\x18\n\x10list_price_cents\x18\x03 \x01(\x03\x12\x13\n\x0bprice_cents\x18\x04 \x01(\x03\x12\x0f\n\x07shop_id\x18\x05 \x01(\x03\x12\x12\n\ngoods_desc\x18\x06 \x01(\t\x12\r\n\x05image\x18\x07 \x01(\t\x12\x0f\n\x07packing\x18\x08 \x01(\t\x12\x12\n\norder_type\x18\t \x01(\x05\"\xc0\x01\n\x05Stock\x12\x0e\n\x06sku_id\x18\x01 \x01(\x03\x12\x12\n\ngoods_name\x18\x02 \x01(\t\x12\x14\n\x0cwarehouse_id\x18\x03 \x01(\x03\x12\x11\n\tavailable\x18\x04 \x01(\x03\x12\x10\n\x08reserved\x18\x05 \x01(\x03\x12\x0c\n\x04sold\x18\x06 \x01(\x03\x12\r\n\x05total\x18\x07 \x01(\x03\x12\x13\n\x0bprice_cents\x18\x08 \x01(\x03\x12\x11\n\tundecided\x18\t \x01(\x03\x12\x13\n\x0bwritten_off\x18\n \x01(\x03\"6\n\x0fSaveShopRequest\x12#\n\x04shop\x18\x01 \x01(\x0b\x32\x15.trypact_shop.v1.Shop\"\x12\n\x10SaveShopResponse\"#\n\x0fGetShopsRequest\x12\x10\n\x08shop_ids\x18\x01 \x03(\x03\"8\n\x10GetShopsResponse\x12$\n\x05shops\x18\x01 \x03(\x0b\x32\x15.trypact_shop.v1.Shop\"t\n\x0f\x41\x64\x64StockRequest\x12%\n\x05goods\x18\x01 \x01(\x0b\x32\x16.trypact_shop.v1.Goods\x12\x14\n\x0cwarehouse_id\x18\x02 \x01(\x03\x12\x10\n\x08quantity\x18\x03 \x01(\x05\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"\x12\n\x10\x41\x64\x64StockResponse\"\"\n\x0fGetGoodsRequest\x12\x0f\n\x07sku_ids\x18\x01 \x03(\x03\"_\n\x10GetGoodsResponse\x12%\n\x05goods\x18\x01 \x03(\x0b\x32\x16.trypact_shop.v1.Goods\x12$\n\x05shops\x18\x02 \x03(\x0b\x32\x15.trypact_shop.v1.Shop\"\"\n\x0fGetStockRequest\x12\x0f\n\x07sku_ids\x18\x01 \x03(\x03\":\n\x10GetStockResponse\x12&\n\x06stocks\x18\x01 \x03(\x0b\x32\x16.trypact_shop.v1.Stock\")\n\x14GetOrderStockRequest\x12\x11\n\torder_ids\x18\x01 \x03(\x03\"D\n\x15GetOrderStockResponse\x12+\n\x06stocks\x18\x01 \x03(\x0b\x32\x1b.trypact_shop.v1.OrderStock\"x\n\nOrderStock\x12\x0e\n\x06sku_id\x18\x01 \x01(\x03\x12\x14\n\x0cwarehouse_id\x18\x02 \x01(\x03\x12\x10\n\x08quantity\x18\x03 \x01(\x05\x12\x0f\n\x07packing\x18\x04 \x01(\t\x12\x10\n\x08order_id\x18\x05 \x01(\x03\x12\x0f\n\x07shop_id\x18\x06 \x01(\x03\x32\x87\x04\n\x10InventoryService\x12O\n\x08\x41\x64\x64Stock\x12 .trypact_shop.v1.AddStockRequest\x1a!.trypact_shop.v1.AddStockResponse\x12O\n\x08SaveShop\x12 .trypact_shop.v1.SaveShopRequest\x1a!.trypact_shop.v1.SaveShopResponse\x12O\n\x08GetShops\x12 .trypact_shop.v1.GetShopsRequest\x1a!.trypact_shop.v1.GetShopsResponse\x12O\n\x08GetGoods\x12 .trypact_shop.v1.GetGoodsRequest\x1a!.trypact_shop.v1.GetGoodsResponse\x12O\n\x08GetStock\x12 .trypact_shop.v1.GetStockRequest\x1a!.trypact_shop.v1.GetStockResponse\x12^\n\rGetOrderStock\x12%.trypact_shop.v1.GetOrderStockRequest\x1a&.trypact_shop.v1.GetOrderStockResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,23 +46,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETSHOPSRESPONSE']._serialized_start=662
   _globals['_GETSHOPSRESPONSE']._serialized_end=718
   _globals['_ADDSTOCKREQUEST']._serialized_start=720
-  _globals['_ADDSTOCKREQUEST']._serialized_end=816
-  _globals['_ADDSTOCKRESPONSE']._serialized_start=818
-  _globals['_ADDSTOCKRESPONSE']._serialized_end=836
-  _globals['_GETGOODSREQUEST']._serialized_start=838
-  _globals['_GETGOODSREQUEST']._serialized_end=872
-  _globals['_GETGOODSRESPONSE']._serialized_start=874
-  _globals['_GETGOODSRESPONSE']._serialized_end=969
-  _globals['_GETSTOCKREQUEST']._serialized_start=971
-  _globals['_GETSTOCKREQUEST']._serialized_end=1005
-  _globals['_GETSTOCKRESPONSE']._serialized_start=1007
-  _globals['_GETSTOCKRESPONSE']._serialized_end=1065
-  _globals['_GETORDERSTOCKREQUEST']._serialized_start=1067
-  _globals['_GETORDERSTOCKREQUEST']._serialized_end=1108
-  _globals['_GETORDERSTOCKRESPONSE']._serialized_start=1110
-  _globals['_GETORDERSTOCKRESPONSE']._serialized_end=1178
-  _globals['_ORDERSTOCK']._serialized_start=1180
-  _globals['_ORDERSTOCK']._serialized_end=1300
-  _globals['_INVENTORYSERVICE']._serialized_start=1303
-  _globals['_INVENTORYSERVICE']._serialized_end=1822
+  _globals['_ADDSTOCKREQUEST']._serialized_end=836
+  _globals['_ADDSTOCKRESPONSE']._serialized_start=838
+  _globals['_ADDSTOCKRESPONSE']._serialized_end=856
+  _globals['_GETGOODSREQUEST']._serialized_start=858
+  _globals['_GETGOODSREQUEST']._serialized_end=892
+  _globals['_GETGOODSRESPONSE']._serialized_start=894
+  _globals['_GETGOODSRESPONSE']._serialized_end=989
+  _globals['_GETSTOCKREQUEST']._serialized_start=991
+  _globals['_GETSTOCKREQUEST']._serialized_end=1025
+  _globals['_GETSTOCKRESPONSE']._serialized_start=1027
+  _globals['_GETSTOCKRESPONSE']._serialized_end=1085
+  _globals['_GETORDERSTOCKREQUEST']._serialized_start=1087
+  _globals['_GETORDERSTOCKREQUEST']._serialized_end=1128
+  _globals['_GETORDERSTOCKRESPONSE']._serialized_start=1130
+  _globals['_GETORDERSTOCKRESPONSE']._serialized_end=1198
+  _globals['_ORDERSTOCK']._serialized_start=1200
+  _globals['_ORDERSTOCK']._serialized_end=1320
+  _globals['_INVENTORYSERVICE']._serialized_start=1323
+  _globals['_INVENTORYSERVICE']._serialized_end=1842
 # @@protoc_insertion_point(module_scope)

@@ -237,9 +237,14 @@ class AddStockRequest(_message.Message):
     GOODS_FIELD_NUMBER: _builtins.int
     WAREHOUSE_ID_FIELD_NUMBER: _builtins.int
     QUANTITY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
     warehouse_id: _builtins.int
     quantity: _builtins.int
     """0 only creates the goods."""
+    request_id: _builtins.str
+    """An idempotency key of up to 64 characters: repeated pieces are added once. ALREADY_EXISTS if it
+    was used for other pieces. Without it, each request adds its pieces.
+    """
     @_builtins.property
     def goods(self) -> Global___Goods: ...
     def __init__(
@@ -248,10 +253,11 @@ class AddStockRequest(_message.Message):
         goods: Global___Goods | None = ...,
         warehouse_id: _builtins.int = ...,
         quantity: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["goods", b"goods"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["goods", b"goods", "quantity", b"quantity", "warehouse_id", b"warehouse_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["goods", b"goods", "quantity", b"quantity", "request_id", b"request_id", "warehouse_id", b"warehouse_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

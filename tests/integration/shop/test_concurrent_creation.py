@@ -59,6 +59,15 @@ async def test_balance_adds_both_first_deposits(harness_of: HarnessOf) -> None:
     assert row["money_available_cents"] == 12
 
 
+async def test_balance_adds_one_of_two_deposits_with_the_same_id(harness_of: HarnessOf) -> None:
+    harness = harness_of(harnesses.BALANCE)
+    request = balance_pb2.DepositRequest(user_id=900, money_cents=5, request_id="same")
+    calls = (BalanceService(harness.engine).Deposit(request, Context()) for _ in range(2))
+    assert not await overlap(harness.engine, *calls)
+    (row,) = (row for row in harness.rows()["account"] if row["user_id"] == 900)
+    assert row["money_available_cents"] == 5
+
+
 async def test_inventory_saves_a_new_shop_twice(harness_of: HarnessOf) -> None:
     engine = harness_of(harnesses.INVENTORY).engine
     request = inventory_pb2.SaveShopRequest(shop={"shop_id": 900, "shop_name": "Cups"})

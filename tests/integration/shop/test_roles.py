@@ -1,5 +1,6 @@
 """Sellers work for their own shops only, and the platform decides appeals."""
 
+import re
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -192,6 +193,35 @@ def test_office_adds_stock_and_changes_the_price(seller: StorefrontUser, goods: 
     assert f"5 pieces of sku {goods.sku_id} are added to warehouse 1." in seller.page
     goods.wait_for_stock((15, 0, 0))
     assert "¥7.50" in seller.open("/")
+
+
+def stock_form(seller: StorefrontUser, sku_id: int) -> dict[str, str]:
+    """Return the values of the office's form for the stock of a sku."""
+    forms = seller.open("/office/stock").split("<form")
+    (form,) = (each for each in forms if f'name="sku_id" value="{sku_id}"' in each)
+    return dict(re.findall(r'name="(\w+)"[^>]* value="([^"]*)"', form))
+
+
+def test_office_adds_the_pieces_of_a_form_once(seller: StorefrontUser, goods: Buyer) -> None:
+    for _ in range(2):
+        form = stock_form(seller, goods.sku_id) | {"pieces": "5"}
+        for _ in range(2):
+            seller.post("/office/stock", **form)
+            assert "are added to warehouse 1." in seller.page
+
+    goods.wait_for_stock((20, 0, 0))
+
+
+def test_office_keeps_a_newer_price_when_an_outdated_form_adds_stock(
+    seller: StorefrontUser, goods: Buyer
+) -> None:
+    outdated = stock_form(seller, goods.sku_id)
+    seller.post("/office/stock", **stock_form(seller, goods.sku_id) | {"price": "7.50"})
+
+    seller.post("/office/stock", **outdated | {"pieces": "5"})
+
+    goods.wait_for_stock((15, 0, 0))
+    assert stock_form(seller, goods.sku_id)["price"] == "7.50"
 
 
 def test_pages_are_closed_to_other_roles(

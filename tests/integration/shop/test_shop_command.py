@@ -12,6 +12,7 @@ import httpx
 import psycopg
 import pytest
 from trypact_coordinator.cli.main import main
+from trypact_shop.cli.errors import CONFLICT
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.endpoints import (
     ENDPOINTS,
@@ -20,7 +21,7 @@ from trypact_shop.endpoints import (
     environment_variable,
 )
 from trypact_shop.processes import Child, Children, find_trypact
-from trypact_shop.v1 import inventory_pb2
+from trypact_shop.v1 import balance_pb2, inventory_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.conftest import create_database
@@ -249,6 +250,30 @@ def test_shop_command_saves_and_lists_shops(run: Run) -> None:
     (row,) = (line for line in out.splitlines() if line.startswith("9001"))
     assert row.split() == ["9001", "Cups", "&", "Pots", "6.50", "200.00", "2.5", "%"]
     assert '"free_from_cents": 20000' in run("shops", "-o", "json")[1]
+
+
+def test_deposit_is_added_once_for_each_request_id(buyer: Buyer, run: Run) -> None:
+    request_id = f"deposit-{buyer.number}".ljust(64, "x")
+    for _ in range(2):
+        assert run("deposit", buyer.user_id, "5.00", "--request-id", request_id)[0] == 0
+        assert run("deposit", buyer.user_id, "0.01")[0] == 0
+
+    code, _, err = run("deposit", buyer.user_id, "6.00", "--request-id", request_id)
+    assert (code, "was used for 5.00 yuan and 0 coins" in " ".join(err.split())) == (CONFLICT, True)
+    code, _, err = run("deposit", buyer.user_id, "6.00", "--request-id", request_id + "x")
+    assert (code, "65 characters" in err) == (2, True)
+    query = balance_pb2.ListAccountsRequest(user_ids=[buyer.user_id])
+    (account,) = buyer.cluster.balance.ListAccounts(query, timeout=TIMEOUT).accounts
+    assert account.money_available_cents == 10_502
+
+
+def test_add_stock_adds_pieces_once_for_each_request_id(buyer: Buyer, run: Run) -> None:
+    request_id = f"stock-{buyer.number}"
+    for _ in range(2):
+        assert run("add-stock", buyer.sku_id, 5, "--request-id", request_id)[0] == 0
+
+    assert run("add-stock", buyer.sku_id, 6, "--request-id", request_id)[0] == CONFLICT
+    buyer.wait_for_stock((15, 0, 0))
 
 
 def test_add_stock_keeps_the_values_of_omitted_options(buyer: Buyer, run: Run) -> None:

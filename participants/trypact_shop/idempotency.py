@@ -1,0 +1,65 @@
+"""Idempotency keys of requests that add to an amount, such as deposits.
+
+The key is written in the local transaction of the change. A caller that has received no response
+repeats its request with the same key, and the amount is added once.
+"""
+
+from sqlalchemy import (
+    Boolean,
+    Column,
+    Connection,
+    DateTime,
+    MetaData,
+    String,
+    Table,
+    false,
+    func,
+    select,
+    update,
+)
+
+from trypact_shop import validation as checks
+from trypact_shop.bulk_insert import insert_all
+from trypact_shop.errors import Conflict
+
+
+def request_table(metadata: MetaData) -> Table:
+    """Return the table of a service's request ids."""
+    return Table(
+        "applied_request",
+        metadata,
+        Column("request_id", String(checks.REQUEST_ID_CHARACTERS_MAX), primary_key=True),
+        Column("content", String(255), nullable=False),
+        # False only within the transaction that inserts the row. The row count of an INSERT that
+        # skips existing keys differs between the databases, and that of an UPDATE does not.
+        Column("is_applied", Boolean, nullable=False, server_default=false()),
+        Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
+    )
+
+
+def claim_request(connection: Connection, table: Table, request_id: str, content: str) -> bool:
+    """Record a request id; return False if the request was applied before.
+
+    Waits for a concurrent transaction with the same id. A request without an id is always applied.
+
+    Args:
+        connection: of the transaction that applies the request.
+        table: from `request_table`.
+        request_id: the caller's idempotency key, or "".
+        content: describes the request, in at most 255 characters.
+
+    Raises Invalid for a malformed id, and Conflict if the id was used with other content.
+    """
+    if not request_id:
+        return True
+    checks.request_id(request_id)
+    row = {"request_id": request_id, "content": content}
+    insert_all(connection, table, [row], skip_existing=True)
+    this = table.c.request_id == request_id
+    claim = update(table).where(this, ~table.c.is_applied).values(is_applied=True)
+    if connection.execute(claim).rowcount:
+        return True
+    applied = connection.execute(select(table.c.content).where(this)).scalar_one()
+    if applied != content:
+        raise Conflict(f"request {request_id} was used for {applied}")
+    return False
