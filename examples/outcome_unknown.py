@@ -38,7 +38,7 @@ async def main() -> None:
     fence.create_tables()
     async with (
         bank.serve(coordinator=COORDINATOR) as server,
-        trypact.Client(COORDINATOR, request_timeout=0.5) as client,
+        trypact.Client(COORDINATOR, request_timeout=2.0) as client,
     ):
         await server.wait_registered()
         # Chosen, and in a real service stored, before the first call.

@@ -107,7 +107,7 @@ async def test_delayed_message_is_delivered_after_a_coordinator_crash(
     account, xid = Account(tmp_path / "account.db"), new_xid()
     branches = [
         trypact.tcc("account.take", {"amount": 1}),
-        trypact.message("account.notify", {}, id="close", delay=1.5),
+        trypact.message("account.notify", {}, id="close", delay=4.0),
     ]
     crashing = await coordinators.start(Failpoint.AFTER_FINISH.value)
     serving = participant_of(account).serve(coordinator=coordinators.address, instance="account-1")
@@ -122,7 +122,7 @@ async def test_delayed_message_is_delivered_after_a_coordinator_crash(
         await asyncio.to_thread(account.wait_for, xid, "close", "deliver")
         decided, delivered = await _decided_and_delivered_at(coordinators.address, xid)
 
-    assert delivered - decided >= 1_500_000
+    assert delivered - decided >= 4_000_000
     assert account.effects_of(xid) == [("close", "deliver"), ("take", "confirm"), ("take", "try")]
 
 

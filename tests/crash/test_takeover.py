@@ -69,7 +69,7 @@ async def test_paused_coordinator_stops_after_its_transactions_were_taken_over(
         await group.start()
         async with trypact.Client(first) as client:
             await client.execute(
-                "crash", [trypact.message("account.notify", {}, delay=1.0)], xid=xid
+                "crash", [trypact.message("account.notify", {}, delay=3.0)], xid=xid
             )
         paused = group.processes[0]
         os.kill(paused.pid, signal.SIGSTOP)

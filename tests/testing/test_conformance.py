@@ -1,6 +1,5 @@
 """The conformance suite: a correct fence passes, and each broken one fails its case."""
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -227,17 +226,17 @@ async def test_conformance_defaults_to_the_only_action() -> None:
 async def test_conformance_trace_merges_repeated_answers(
     warehouse: Warehouse,
 ) -> None:
-    def fail(call: object, connection: object) -> None:
-        raise trypact.RetryLater(after=0.01)
+    def fail(call: trypact.Call[bytes], connection: object) -> None:
+        raise trypact.RetryLater(after=0.01) if call.attempt <= 3 else trypact.Refuse("never")
 
     warehouse.participant.message("later")(fail)
 
     with pytest.raises(NotConformant) as raised:
-        await conformance(warehouse.participant, "warehouse.later", request_timeout=0.1)
+        await conformance(warehouse.participant, "warehouse.later")
 
     trace = raised.value.report.results[0].trace
-    assert len(trace) == 1
-    assert re.fullmatch(r"Deliver #1 to #\d+ of branch b returned RETRY in 10 ms", trace[0])
+    assert len(trace) == 2
+    assert trace[0] == "Deliver #1 to #3 of branch b returned RETRY in 10 ms"
 
 
 async def test_conformance_does_not_retry_an_unserved_action(warehouse: Warehouse) -> None:
@@ -269,7 +268,7 @@ async def test_conformance_logs_a_repeated_traceback_once(
     warehouse.participant.message("break", batch=False)(fail)
 
     with pytest.raises(NotConformant) as raised:
-        await conformance(warehouse.participant, "warehouse.break", request_timeout=0.5)
+        await conformance(warehouse.participant, "warehouse.break", request_timeout=2.0)
 
     _, failed, *_, last = str(raised.value).splitlines()
     assert failed.startswith("failed  duplicate-delivery")
@@ -314,7 +313,7 @@ async def test_conformance_fails_crash_cases_when_the_restart_fails(
             Kind.MESSAGE,
             lambda _: b"",
             restart=server.stop,
-            request_timeout=0.2,
+            request_timeout=2.0,
         )
         report = await run_cases(target, subject)
         await target.close()

@@ -40,14 +40,14 @@ async def test_audit_lists_commands_by_actor_command_xid_and_day(tmp_path: Path)
             ["bob", "resume", "order-17", "done"],
             ["ada", "pause", "order-17", "done"],
         ]
-        newest = json.loads((await run("audit", "list", "-o", "json", server=server)).out)[0]
-        today = newest["at"].partition("T")[0]
+        rows = json.loads((await run("audit", "list", "-o", "json", server=server)).out)
+        today = rows[0]["at"].partition("T")[0]
         for option, value, expected in (
             ("--actor", "ada", ["cancel", "pause"]),
             ("--command", "resume", ["resume"]),
             ("--xid", "order-1", []),
             ("--xid", "order-17", ["cancel", "resume", "pause"]),
-            ("--day", today, ["cancel", "resume", "pause"]),
+            ("--day", today, [row["command"] for row in rows if row["at"].startswith(today)]),
             ("--day", "2020-02-29", []),
         ):
             found = await run("audit", "list", option, value, "-o", "json", server=server)

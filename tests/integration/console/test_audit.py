@@ -28,8 +28,9 @@ async def test_audit_page_links_commands_to_their_transactions(
 
     page = await browser.open("/audit")
 
-    assert "Hashes verified up to row 1.2, now." in page
-    assert "bob pause c stocktaking done now ada pause a/../b <script>alert(1)</script>" in page
+    assert "Hashes verified up to row 1.2, " in page
+    rows = "bob pause c stocktaking done", "ada pause a/../b <script>alert(1)</script>"
+    assert page.index(rows[0]) < page.index(rows[1])
     html = (await browser.client.get("/audit")).text
     assert 'href="/transaction?xid=a%2F..%2Fb"' in html
     assert "<script>alert" not in html

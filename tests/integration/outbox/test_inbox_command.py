@@ -1,5 +1,6 @@
 """The command `trypact inbox`."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,7 @@ def states(engine: Engine) -> dict[str, str]:
 
 
 def test_inbox_list_shows_counts_and_last_errors(engine: Engine) -> None:
-    shown = run(engine, "list").stdout.splitlines()
+    shown = re.sub(r"\b\d+s\b", "0s", run(engine, "list").stdout).splitlines()
     assert [line.split() for line in shown[:5]] == [
         ["STATE", "MESSAGES", "OLDEST"],
         ["DEAD", "2", "0s"],

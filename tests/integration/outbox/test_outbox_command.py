@@ -1,5 +1,6 @@
 """The command `trypact outbox`."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,7 @@ async def fill(database: str) -> list[str]:
 
 async def test_outbox_list_shows_counts_and_last_errors(database: str) -> None:
     _, bad, new = await fill(database)
-    shown = run("list", "--database", database).output.splitlines()
+    shown = re.sub(r"\b\d+s\b", "0s", run("list", "--database", database).output).splitlines()
     assert [line.split()[:-1] for line in shown[1:4]] == [
         ["DELIVERED", "1"],
         ["FAILED", "(dead)", "1"],

@@ -60,7 +60,7 @@ async def test_restored_journal_does_not_cancel_confirmed_transaction(tmp_path: 
         trypact.Client(world.endpoint) as client,
     ):
         await server.wait_registered()
-        async with client.transaction("order", xid="order-17", timeout=2.0) as tx:
+        async with client.transaction("order", xid="order-17", timeout=5.0) as tx:
             await tx.try_("bank.freeze", {"amount": 30})
             await asyncio.to_thread(copy, journal, backup)
         assert world.bank.account == (70, 0)

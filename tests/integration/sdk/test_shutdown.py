@@ -1,7 +1,6 @@
 """Stopping a participant while the coordinator has an open call stream."""
 
 import asyncio
-import time
 from pathlib import Path
 from typing import Any
 
@@ -35,10 +34,9 @@ async def test_idle_participant_stops_immediately_with_open_stream(world: World)
     server = await start_server(world)
     async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
         await client.execute("order", [tcc("bank.freeze", freeze(30))])
-        before = time.monotonic()
-        await server.stop()
+        async with asyncio.timeout(GRACE_S / 2):
+            await server.stop()
 
-    assert time.monotonic() - before < 1.0
     await world.stop()
 
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 
 import pytest
-from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.member import accounts, addresses
 from trypact_shop.v1 import checkout_pb2, member_pb2, order_pb2
@@ -82,6 +82,7 @@ def test_order_keeps_the_recipient_of_the_chosen_address(
     assert "To Ada Chen, 138, Harbour Road 12" in user.page
     assert "Your note: Ring twice" in user.page
 
+    wait_for("the cart is empty", lambda: "cart is empty" in user.open("/cart"), TIMEOUT)
     user.post("/addresses", address_id="0", **OFFICE)
     user.post("/cart", sku_id=str(goods.sku_id), add="1")
     office, home = re.findall(r'name="address_id" value="([1-9]\d*)"', user.open("/checkout"))

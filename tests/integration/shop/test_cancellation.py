@@ -7,6 +7,7 @@ from trypact_shop.endpoints import PAY_WITHIN_VARIABLE
 from trypact_shop.v1 import balance_pb2, order_pb2, payment_pb2, warehouse_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer
+from tests.integration.shop.conftest import restarted
 
 PAID = order_pb2.ORDER_STATUS_PAID
 CANCELLED = order_pb2.ORDER_STATUS_CANCELLED
@@ -43,12 +44,11 @@ def test_cancellation_of_a_paid_order_is_refused(cluster: ShopCluster) -> None:
 
 
 def test_unpaid_order_is_cancelled_by_its_timer(cluster: ShopCluster) -> None:
-    child = cluster.participants["order"]
-    child.stop()
-    child.start(cluster.environment() | {PAY_WITHIN_VARIABLE: "1"})
-    payer = Payer(cluster)
-    wait_for("the order is cancelled", lambda: payer.status() == CANCELLED, TIMEOUT)
-    assert payer.holds_nothing()
+    with restarted(cluster, "order", {PAY_WITHIN_VARIABLE: "1"}):
+        payer = Payer(cluster)
+        wait_for("the order is cancelled", lambda: payer.status() == CANCELLED, TIMEOUT)
+    # The other participants confirm concurrently.
+    wait_for("everything is given back", payer.holds_nothing, TIMEOUT)
     put_back = warehouse_pb2.ListShipmentsRequest(
         order_id=payer.order_id, state=warehouse_pb2.SHIPMENT_STATE_PUT_BACK
     )
@@ -58,8 +58,6 @@ def test_unpaid_order_is_cancelled_by_its_timer(cluster: ShopCluster) -> None:
         TIMEOUT,
     )
     assert payer.local_stock() == (0, 0, 0)
-    child.stop()
-    child.start(cluster.environment())
 
 
 def test_cancellation_error_names_the_field(cluster: ShopCluster) -> None:

@@ -116,6 +116,7 @@ def test_cancellation_closes_the_trade(payer: Payer) -> None:
     assert payer.holds_nothing()
 
 
+@pytest.mark.usefixtures("no_periodic_query")
 def test_cancellation_is_refused_when_the_trade_is_paid(payer: Payer) -> None:
     payer.pay("lost")
     answer = payer.cancel()
