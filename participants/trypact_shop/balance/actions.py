@@ -18,14 +18,13 @@ from trypact_shop.database import must_change
 NAME = "balance"
 
 # Built once, since building a statement costs more CPU than executing it.
-_CHARGED = select(charge.c.order_id).where(
+_OF_ORDERS = (
     charge.c.asset == bindparam("wallet"),
     charge.c.order_id.in_(bindparam("order_ids", expanding=True)),
 )
-_END_CHARGE = (
-    update(charge)
-    .where(charge.c.order_id == bindparam("order"), charge.c.asset == bindparam("wallet"))
-    .values(state=bindparam("ended_as"), update_time=func.now())
+_CHARGED = select(charge.c.order_id).where(*_OF_ORDERS)
+_END_CHARGES = (
+    update(charge).where(*_OF_ORDERS).values(state=bindparam("ended_as"), update_time=func.now())
 )
 
 
@@ -213,11 +212,10 @@ def _move_all(
 def _end_charges(
     connection: Connection, wallet: Wallet, requests: Sequence[FreezeRequest], state: str
 ) -> None:
-    rows = (
-        {"order": order_id, "wallet": wallet.asset, "ended_as": state}
-        for order_id in sorted(request.order_id for request in requests)
-    )
-    change_all(connection, _END_CHARGE, rows, lambda row: f"the charge of order {row['order']}")
+    order_ids = [request.order_id for request in requests]
+    parameters = {"order_ids": order_ids, "wallet": wallet.asset, "ended_as": state}
+    charges = ", ".join(f"the charge of order {order_id}" for order_id in order_ids)
+    must_change(connection.execute(_END_CHARGES, parameters), len(order_ids), charges)
 
 
 def _set_charge(connection: Connection, wallet: Wallet, order_id: int, **values: Any) -> None:

@@ -40,7 +40,6 @@ _ITEMS = (
     select(dispatch_item)
     .join(dispatch_order)
     .where(dispatch_order.c.order_id.in_(bindparam("order_ids", expanding=True)))
-    .order_by(dispatch_item.c.sku_id)
 )
 
 
@@ -141,34 +140,36 @@ def save(connection: Connection, parcels: Mapping[Destination, Sequence[Line]]) 
     order_ids = sorted({destination.order_id for destination in parcels})
     keys = ({"order_id": order_id} for order_id in order_ids)
     insert_all(connection, split_order, keys, skip_existing=True)
-    known = {row.order_id for row in connection.execute(_DISPATCHED, {"order_ids": order_ids})}
-    new = (each._asdict() for each in sorted(parcels) if each.order_id not in known)
-    insert_all(connection, dispatch_order, new)
+    earlier = find(connection, order_ids)
+    known = {parcel.order_id for parcel in earlier}
+    new = [each for each in sorted(parcels) if each.order_id not in known]
+    insert_all(connection, dispatch_order, (each._asdict() for each in new))
+    rows = connection.execute(_DISPATCHED, {"order_ids": [each.order_id for each in new]})
+    saved = [_parcel(row, parcels[_destination(row)]) for row in rows]
     items = (
-        {
-            "dispatch_order_id": row.dispatch_order_id,
-            "sku_id": line.sku_id,
-            "quantity": line.quantity,
-        }
-        for row in connection.execute(_DISPATCHED, {"order_ids": order_ids})
-        if row.order_id not in known
-        for line in parcels[_destination(row)]
+        {"dispatch_order_id": parcel.shipment_id, "sku_id": line.sku_id, "quantity": line.quantity}
+        for parcel in saved
+        for line in parcel.lines
     )
     insert_all(connection, dispatch_item, items)
-    return find(connection, order_ids)
+    return earlier + saved
 
 
 def find(connection: Connection, order_ids: Sequence[int]) -> list[Parcel]:
     """Return the parcels of the orders that are split."""
     # Read before the items: a concurrent split can commit between the two statements.
     dispatched = connection.execute(_DISPATCHED, {"order_ids": order_ids}).all()
+    if not dispatched:
+        return []
     lines: defaultdict[int, list[Line]] = defaultdict(list)
     for item in connection.execute(_ITEMS, {"order_ids": order_ids}):
         lines[item.dispatch_order_id].append(Line(item.sku_id, item.quantity))
-    return [
-        Parcel(row.dispatch_order_id, *_destination(row), lines=lines[row.dispatch_order_id])
-        for row in dispatched
-    ]
+    return [_parcel(row, lines[row.dispatch_order_id]) for row in dispatched]
+
+
+def _parcel(row: Any, lines: Sequence[Line]) -> Parcel:
+    by_sku = sorted(lines, key=lambda line: line.sku_id)
+    return Parcel(row.dispatch_order_id, *_destination(row), lines=by_sku)
 
 
 def _destination(row: Any) -> Destination:

@@ -58,9 +58,14 @@ def mark(connection: Connection, these: ColumnElement[bool], mark: dict[str, Any
     return connection.execute(update(orders).where(these).values(with_version(mark))).rowcount
 
 
-def find(connection: Connection, order_ids: list[int]) -> dict[int, Any]:
-    """Return orders by their number."""
-    rows = connection.execute(_ORDERS, batch_parameters(order_ids))
+def existing(connection: Connection, order_ids: list[int]) -> set[int]:
+    """Return those numbers that an order has."""
+    return set(connection.scalars(_NUMBERS, batch_parameters(order_ids)))
+
+
+def _states(connection: Connection, order_ids: list[int]) -> dict[int, Any]:
+    """Return the columns that the log and the events need, by the orders' numbers."""
+    rows = connection.execute(_STATES, batch_parameters(order_ids))
     return {row.order_id: row for row in rows}
 
 
@@ -88,7 +93,13 @@ def settling(
     return update(orders).where(marked).values(with_version(after))
 
 
-_ORDERS = select(orders).where(IN_BATCH, in_shard_of_batch(orders))
+_NUMBERS = select(orders.c.order_id).where(IN_BATCH, in_shard_of_batch(orders))
+_STATES = _NUMBERS.add_columns(
+    *orders.c["payment_order_id", "buyer_user_id", "level", "suborder_count", "version"],
+    *orders.c["status", "status_ex", "reverse_status", "visible"],
+    *orders.c["price_cents", "cost_cents", "ship_expense_cents", "refunded_cents"],
+    *orders.c[_NOTES],
+)
 
 
 class Change(NamedTuple):
@@ -125,9 +136,9 @@ def logged(
 ) -> Iterator[dict[int, Any]]:
     """Log the orders' states before and after the block; provide the orders before it."""
     order_ids = [change.order_id for change in changes]
-    old = find(connection, order_ids)
+    old = _states(connection, order_ids)
     yield old
-    new = find(connection, order_ids)
+    new = _states(connection, order_ids)
     logs = (
         {
             "order_id": change.order_id,

@@ -83,7 +83,10 @@ _submissions_by_id = _submissions.outerjoin(
 # Each shop's order, followed by its items.
 _suborders = (
     select(
-        orders,
+        *orders.c["order_id", "payment_order_id", "level", "seller_shop_id", "sku_id", "quantity"],
+        *orders.c["status", "status_ex", "reverse_status", "rate_status", "coupon_id"],
+        *orders.c["price_cents", "promotion_amount_cents", "cost_cents", "ship_expense_cents"],
+        *orders.c["refunded_cents", "refunded_quantity", "seller_comment", "tags", "external_id"],
         item_order_ex.c.title,
         item_order_ex.c.price_cents.label("list_price_cents"),
         order_ship.c.express_company,

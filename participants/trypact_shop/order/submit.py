@@ -246,22 +246,30 @@ def record_many(
     Return the recorded submissions, and a Conflict for a request with other content. Raises
     NotAnswering if the numbers of the day are used up.
     """
-    # Sorted, since concurrent transactions wait for each other's request ids.
-    rows = [
-        {
-            "request_id": request.request_id,
-            "order_id": numbers.take(day, request.buyer_user_id, priced.order_count),
-            "buyer_user_id": request.buyer_user_id,
-            "request": payload.encode(request).decode(),
-            "priced": payload.encode(priced).decode(),
-        }
-        for request, priced in sorted(orders, key=lambda order: order[0].request_id)
+    new = [
+        Submission(numbers.take(day, request.buyer_user_id, priced.order_count), request, priced)
+        for request, priced in orders
     ]
-    requests = [request for request, _ in orders]
+    # Sorted, since concurrent transactions wait for each other's request ids.
+    rows = map(_row, sorted(new, key=lambda submission: submission.request.request_id))
     with engine.begin() as connection:
         insert_all(connection, order_submission, rows, skip_existing=True)
-        found = _read(connection, requests)
-    return [_submission(found[request.request_id], request) for request in requests]
+        found = _read(connection, [request for request, _ in orders])
+    recorded = (found[submission.request.request_id] for submission in new)
+    return [
+        submission if row.order_id == submission.order_id else _submission(row, submission.request)
+        for submission, row in zip(new, recorded, strict=True)
+    ]
+
+
+def _row(submission: Submission) -> dict[str, Any]:
+    return {
+        "request_id": submission.request.request_id,
+        "order_id": submission.order_id,
+        "buyer_user_id": submission.request.buyer_user_id,
+        "request": payload.encode(submission.request).decode(),
+        "priced": payload.encode(submission.priced).decode(),
+    }
 
 
 def _read(connection: Connection, requests: Sequence[OrderRequest]) -> dict[str, Any]:

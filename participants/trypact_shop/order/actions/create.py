@@ -11,7 +11,7 @@ from trypact_shop.bulk_insert import insert_all
 from trypact_shop.order import deliveries, snapshots
 from trypact_shop.order.deliveries import RULES
 from trypact_shop.order.levels import item_rows, order_rows
-from trypact_shop.order.marks import Change, find, settle, settling
+from trypact_shop.order.marks import Change, existing, settle, settling
 from trypact_shop.order.queries import as_placed
 from trypact_shop.order.requests import CreateRequest
 from trypact_shop.order.shards import with_shard
@@ -60,7 +60,7 @@ class Create:
     ) -> list[Refuse | None]:
         """Insert each order; refuse a blocked buyer, too many pieces or a used order id."""
         blocked = _blocked(connection, {call.request.buyer_user_id for call in calls})
-        taken = set(find(connection, [call.request.order_id for call in calls]))
+        taken = existing(connection, [call.request.order_id for call in calls])
 
         def create(request: CreateRequest) -> None:
             if request.quantity > ORDER_PIECES_MAX:
