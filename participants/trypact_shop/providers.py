@@ -38,7 +38,7 @@ class SentMessage(msgspec.Struct, frozen=True):
 
 
 class ParcelNumberRequest(msgspec.Struct, frozen=True):
-    """A request for the number of a parcel at an express company."""
+    """A request for the number of a parcel at a carrier."""
 
     reference: _Text
     express_company: _Text

@@ -124,10 +124,10 @@ def note(shop_order_id: int, comment: str, tags: tuple[str, ...], external_id: s
 
 @click.command()
 @click.argument("shop_order_id", type=NUMBER)
-@click.option("--company", default="", help="The express company.")
+@click.option("--carrier", default="", help="The carrier.")
 @click.option("--parcel", default="", help="The number of the parcel.")
 @output
-def ship(shop_order_id: int, company: str, parcel: str, as_json: bool) -> None:
+def ship(shop_order_id: int, carrier: str, parcel: str, as_json: bool) -> None:
     """Ship the paid order of one shop; `trypact shop show` prints its number.
 
     A booking has no parcel: without the options, its seller accepts it.
@@ -136,7 +136,7 @@ def ship(shop_order_id: int, company: str, parcel: str, as_json: bool) -> None:
 
     what = f"order {shop_order_id} was not shipped"
     request = order_pb2.ShipOrderRequest(
-        shop_order_id=shop_order_id, express_company=company, parcel_number=parcel
+        shop_order_id=shop_order_id, express_company=carrier, parcel_number=parcel
     )
     _show_change(call("order", "ShipOrder", request, what), what, as_json)
 

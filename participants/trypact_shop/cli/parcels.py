@@ -34,10 +34,10 @@ def parcels(order_id: int | None, state: str | None, limit: int, as_json: bool) 
 
 @click.command()
 @click.argument("parcel_id", type=NUMBER)
-@click.option("--company", default="", help="The express company, if not the chosen one.")
+@click.option("--carrier", default="", help="The express carrier, if not the chosen one.")
 @click.option("--number", default="", help="The number of the parcel; a new one by default.")
 @output
-def pack(parcel_id: int, company: str, number: str, as_json: bool) -> None:
+def pack(parcel_id: int, carrier: str, number: str, as_json: bool) -> None:
     """Pack a parcel; the last one of a shop's order ships the order.
 
     `trypact shop parcels` prints the id.
@@ -45,7 +45,7 @@ def pack(parcel_id: int, company: str, number: str, as_json: bool) -> None:
     from trypact_shop.v1 import warehouse_pb2
 
     request = warehouse_pb2.PackShipmentRequest(
-        shipment_id=parcel_id, express_company=company, parcel_number=number
+        shipment_id=parcel_id, express_company=carrier, parcel_number=number
     )
     answer = call("warehouse", "PackShipment", request, f"parcel {parcel_id} was not packed")
     if as_json:
@@ -70,5 +70,5 @@ def _show(shipments: Iterable[Any]) -> None:
         )
         for parcel in shipments
     ]
-    columns = ("parcel", "order", "warehouse", "items", "packing", "company", "number", "state")
+    columns = ("parcel", "order", "warehouse", "items", "packing", "carrier", "number", "state")
     show_table(columns, rows)

@@ -55,11 +55,11 @@ def apply(
 @click.argument("return_id", type=NUMBER)
 @click.argument("step", type=click.Choice(_STEPS))
 @click.option("--remark", default="", help="An explanation.")
-@click.option("--company", default="", help="The express company, for send-back.")
+@click.option("--carrier", default="", help="The express carrier, for send-back.")
 @click.option("--parcel", default="", help="The number of the parcel, for send-back.")
 @output
 def answer(
-    return_id: int, step: str, remark: str, company: str, parcel: str, as_json: bool
+    return_id: int, step: str, remark: str, carrier: str, parcel: str, as_json: bool
 ) -> None:
     """Continue a return as its buyer, its seller or the platform."""
     from trypact_shop.v1 import order_pb2, return_pb2
@@ -69,7 +69,7 @@ def answer(
         return_id=return_id,
         step=return_pb2.ReturnStep.Value(f"RETURN_STEP_{name}"),
         remark=remark,
-        parcel=order_pb2.Parcel(express_company=company, parcel_number=parcel),
+        parcel=order_pb2.Parcel(express_company=carrier, parcel_number=parcel),
     )
     what = f"return {return_id} was not changed"
     _show(_call("ChangeReturn", request, what).return_request, as_json)

@@ -27,7 +27,7 @@ ChoiceT = TypeVar("ChoiceT", bound=StrEnum)
 
 
 class Gateway:
-    """The sandbox of Alipay, WeChat Pay, an SMS provider and the express companies.
+    """The sandbox of Alipay, WeChat Pay, an SMS provider and the carriers.
 
     Args:
         keys: sign callbacks and responses, and verify requests.

@@ -1,4 +1,4 @@
-"""The sandbox of an SMS provider and of the express companies."""
+"""The sandbox of an SMS provider and of the carriers."""
 
 import hashlib
 from typing import TypeVar

@@ -183,7 +183,7 @@ class PackShipmentRequest(_message.Message):
     express_company: _builtins.str
     """Empty: the carrier that was chosen for it."""
     parcel_number: _builtins.str
-    """Empty: a number of the express company, or a generated one if none is configured."""
+    """Empty: a number of the carrier, or a generated one if none is configured."""
     def __init__(
         self,
         *,

@@ -35,7 +35,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     """Open the channel to the order service, and run the background jobs."""
     async with (
         channel_to("order") as orders,
-        open_provider("the express company", EXPRESS_VARIABLE) as express,
+        open_provider("the carrier", EXPRESS_VARIABLE) as express,
         run_service(engine, orders, Packer(engine, express)) as add_services,
     ):
         yield add_services

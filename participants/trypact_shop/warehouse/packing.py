@@ -1,4 +1,4 @@
-"""Packs parcels, with numbers from the express company."""
+"""Packs parcels, with numbers from the carrier."""
 
 import logging
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ RETRY_AFTER_S = 60
 
 
 class Packer:
-    """Packs parcels. No row is locked during a request to the express company.
+    """Packs parcels. No row is locked during a request to the carrier.
 
     Args:
         engine: of the warehouse's database.
@@ -47,12 +47,12 @@ class Packer:
             try:
                 await self.pack(parcel.shipment_id)
             except (NotAnswering, PreconditionFailed) as error:
-                # The express company failed, or the parcel was shipped or put back since the query.
+                # The carrier failed, or the parcel was shipped or put back since the query.
                 logger.warning("parcel %d is not packed: %s", parcel.shipment_id, error)
                 self._retry_at_s[parcel.shipment_id] = deducted_until_s + RETRY_AFTER_S
 
     async def _request_number(self, shipment_id: int, company: str) -> str:
-        """Return the express company's number for an open parcel; "" if it needs none."""
+        """Return the carrier's number for an open parcel; "" if it needs none."""
         if self._express is None:
             return ""
         found = await in_thread(self._engine, _open_parcels, shipment.c.shipment_id == shipment_id)

@@ -160,7 +160,7 @@ def test_shop_command_ships_and_receives_orders(buyer: Buyer, run: Run) -> None:
     code, _, err = run("receive", number)
     assert (code, len(err.splitlines())) == (1, 3)
     assert f"cause: order refused: illegal_receive: order {number} is PAID" in err
-    code, out, _ = run("ship", number, "--company", "SF Express", "--parcel", "SF1")
+    code, out, _ = run("ship", number, "--carrier", "SF Express", "--parcel", "SF1")
     assert (code, "  shipped  " in out, "  parcel SF1, SF Express" in out) == (0, True, True)
     assert "  received  " in run("receive", number)[1]
 

@@ -218,7 +218,7 @@ def sandbox() -> PaymentSandbox:
     return PaymentSandbox(httpx.AsyncBaseTransport())
 
 
-async def test_parcel_stays_open_until_the_express_company_responds(
+async def test_parcel_stays_open_until_the_carrier_responds(
     warehouse: ParticipantHarness, sandbox: PaymentSandbox
 ) -> None:
     packer = Packer(warehouse.engine, Provider("express", "/express", sandbox.http))
