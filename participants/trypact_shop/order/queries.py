@@ -10,6 +10,7 @@ from sqlalchemy import (
     Connection,
     FromClause,
     Row,
+    Select,
     and_,
     bindparam,
     case,
@@ -81,7 +82,7 @@ _submissions_by_id = _submissions.outerjoin(
     orders, _of_submission & in_shard_of_batch(orders)
 ).where(order_submission.c.order_id.in_(bindparam("order_ids", expanding=True)))
 # Each shop's order, followed by its items.
-_suborders = (
+_suborders: Select[Any] = (
     select(
         *orders.c["order_id", "payment_order_id", "level", "seller_shop_id", "sku_id", "quantity"],
         *orders.c["status", "status_ex", "reverse_status", "rate_status", "coupon_id"],
