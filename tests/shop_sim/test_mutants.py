@@ -4,16 +4,19 @@ Each test injects one bug. The expected message names the check that must detect
 """
 
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from sqlalchemy import select
 from trypact_shop.dispatch import actions as dispatch
 from trypact_shop.flows import cancel
 from trypact_shop.inventory import __main__ as inventory
 from trypact_shop.member import actions as member
-from trypact_shop.order import actions, marks
+from trypact_shop.order import actions
 from trypact_shop.order.actions import payment_order, refund
 from trypact_shop.order.actions.payment_order import Pay
+from trypact_shop.order.tables import orders
 from trypact_shop.order.tables import outbox as order_outbox
 from trypact_shop.payment import payments
 from trypact_shop.warehouse import actions as warehouse
@@ -26,6 +29,14 @@ from tests.shop_sim.simulation import ShopFailed, Simulator
 pytestmark = pytest.mark.long
 # Some bugs need a rare order of messages. The recorded seed runs first.
 SEEDS = range(1, 301)
+
+
+@pytest.fixture(autouse=True)
+def planted_code_is_valid(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Fail if a planted bug uses an outdated name or signature. Its transactions also stay open."""
+    yield
+    errors = (record.exc_info[1] for record in caplog.get_records("call") if record.exc_info)
+    assert not [each for each in errors if isinstance(each, AttributeError | NameError | TypeError)]
 
 
 def assert_detected(simulated: Simulator, failure: str) -> None:
@@ -135,7 +146,7 @@ def test_simulation_detects_orders_that_two_transactions_change(
     simulated: Simulator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read(connection: Any, order_id: int) -> Any:
-        return marks.find(connection, [order_id])[order_id]
+        return connection.execute(select(orders).where(orders.c.order_id == order_id)).one()
 
     monkeypatch.setattr(payment_order, "lock", read)
     monkeypatch.setattr(refund, "lock", read)
