@@ -4,6 +4,8 @@ The key is written in the local transaction of the change. A caller that has rec
 repeats its request with the same key, and the amount is added once.
 """
 
+import hashlib
+
 from sqlalchemy import (
     Boolean,
     Column,
@@ -21,6 +23,9 @@ from sqlalchemy import (
 from trypact_shop import validation as checks
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.errors import Conflict
+from trypact_shop.v1 import balance_pb2, inventory_pb2
+
+Request = balance_pb2.DepositRequest | inventory_pb2.AddStockRequest
 
 
 def request_table(metadata: MetaData) -> Table:
@@ -29,7 +34,8 @@ def request_table(metadata: MetaData) -> Table:
         "applied_request",
         metadata,
         Column("request_id", String(checks.REQUEST_ID_CHARACTERS_MAX), primary_key=True),
-        Column("content", String(255), nullable=False),
+        # Of the encoded request.
+        Column("sha256", String(64), nullable=False),
         # False only within the transaction that inserts the row. The row count of an INSERT that
         # skips existing keys differs between the databases, and that of an UPDATE does not.
         Column("is_applied", Boolean, nullable=False, server_default=false()),
@@ -37,29 +43,28 @@ def request_table(metadata: MetaData) -> Table:
     )
 
 
-def claim_request(connection: Connection, table: Table, request_id: str, content: str) -> bool:
-    """Record a request id; return False if the request was applied before.
+def claim_request(connection: Connection, table: Table, request: Request) -> bool:
+    """Record a request's id; return False if the request was applied before.
 
     Waits for a concurrent transaction with the same id. A request without an id is always applied.
 
     Args:
-        connection: of the transaction that applies the request.
+        connection: of the transaction that applies the request, before its other changes.
         table: from `request_table`.
-        request_id: the caller's idempotency key, or "".
-        content: describes the request, in at most 255 characters.
+        request: with the caller's idempotency key as `request_id`.
 
-    Raises Invalid for a malformed id, and Conflict if the id was used with other content.
+    Raises Invalid for a malformed id, and Conflict if the id was used with other values.
     """
-    if not request_id:
+    if not request.request_id:
         return True
-    checks.request_id(request_id)
-    row = {"request_id": request_id, "content": content}
+    checks.request_id(request.request_id)
+    digest = hashlib.sha256(request.SerializeToString(deterministic=True)).hexdigest()
+    row = {"request_id": request.request_id, "sha256": digest}
     insert_all(connection, table, [row], skip_existing=True)
-    this = table.c.request_id == request_id
+    this = table.c.request_id == request.request_id
     claim = update(table).where(this, ~table.c.is_applied).values(is_applied=True)
     if connection.execute(claim).rowcount:
         return True
-    applied = connection.execute(select(table.c.content).where(this)).scalar_one()
-    if applied != content:
-        raise Conflict(f"request {request_id} was used for {applied}")
+    if connection.execute(select(table.c.sha256).where(this)).scalar_one() != digest:
+        raise Conflict("this request was applied before, with other values")
     return False

@@ -75,5 +75,5 @@ def distinct(field: str, values: Sequence[int]) -> None:
 def request_id(value: str) -> None:
     """Raise Invalid unless the value can be the idempotency key of a request."""
     text("request_id", value, most=REQUEST_ID_CHARACTERS_MAX)
-    if not (value.isascii() and value.isprintable()):
+    if not (value.isascii() and value.isprintable()) or value.isspace():
         raise Invalid("request_id", repr(value), "visible ASCII characters")

@@ -5,7 +5,6 @@ from typing import Any
 from sqlalchemy import Engine, Row, func, select, update
 
 from trypact_shop import validation as checks
-from trypact_shop.amounts import yuan
 from trypact_shop.balance.tables import LogType, account, applied_request, money_log
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import reading
@@ -30,9 +29,8 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         checks.cents("money_cents", request.money_cents, least=0)
         checks.whole("coins", request.coins, 0, checks.CENTS_MAX)
         money, coins = request.money_cents, request.coins
-        content = f"{yuan(money)} yuan and {coins} coins for user {request.user_id}"
         with self._engine.begin() as connection:
-            if not claim_request(connection, applied_request, request.request_id, content):
+            if not claim_request(connection, applied_request, request):
                 return balance_pb2.DepositResponse()
             insert_all(connection, account, [{"user_id": request.user_id}], skip_existing=True)
             connection.execute(

@@ -30,7 +30,8 @@ def call(participant: str, method: str, request: Any, what: str, service: str = 
         try:
             return send(request, timeout=TIMEOUT_S)
         except grpc.RpcError as error:
-            raise from_rpc_error(error, what, participant, endpoint) from None
+            request_id = getattr(request, "request_id", "")
+            raise from_rpc_error(error, what, participant, endpoint, request_id) from None
 
 
 def _stub(service: str, channel: Any) -> Any:

@@ -3,6 +3,7 @@
 0 ok · 1 failed or refused · 2 usage · 4 not found · 5 conflict, as in all commands of trypact.
 """
 
+import shlex
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,11 +15,6 @@ FAILED = 1
 USAGE = 2
 NOT_FOUND = 4
 CONFLICT = 5
-
-_REPEAT = (
-    "Run the command again with the request's id as --request-id. "
-    "If it has no such option, first check whether it took effect."
-)
 
 
 class Failure(Exception):
@@ -81,8 +77,10 @@ def from_refused_change(order_id: int, what: str, participant: str, reason: str)
     )
 
 
-def from_rpc_error(error: "grpc.RpcError", what: str, participant: str, endpoint: str) -> Failure:
-    """Return the failure for a call that failed."""
+def from_rpc_error(
+    error: "grpc.RpcError", what: str, participant: str, endpoint: str, request_id: str = ""
+) -> Failure:
+    """Return the failure for a call that failed; `request_id` is its idempotency key, if any."""
     call: Any = error
     status, details = call.code().name, call.details() or "no details were given"
     if status == "INVALID_ARGUMENT":
@@ -102,16 +100,15 @@ def from_rpc_error(error: "grpc.RpcError", what: str, participant: str, endpoint
         return Failure(what, details, fix)
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
+    # The response may have been lost after the request took effect.
+    repeat = f"It may have taken effect: repeat it with `--request-id {shlex.quote(request_id)}`."
     if status == "UNAVAILABLE" and _is_of_the_shop(call):
-        return Failure(what, details, _REPEAT)
+        check = "Check whether the command took effect before you run it again."
+        return Failure(what, details, repeat if request_id else check)
     if status in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
-        # The response may have been lost after the request took effect.
-        return Failure(
-            what,
-            f"{participant} does not answer at {endpoint}",
-            "Start the shop with `trypact shop up`, or name its address in the environment. "
-            + _REPEAT,
-        )
+        start = "Start the shop with `trypact shop up`, or name its address in the environment."
+        why = f"{participant} does not answer at {endpoint}"
+        return Failure(what, why, f"{repeat} {start}" if request_id else start)
     return Failure(what, f"{status}: {details}", f"See the log of {participant}.")
 
 

@@ -90,10 +90,19 @@ def repeatable(command: Callable[..., Any]) -> Callable[..., Any]:
     def given_or_new(context: click.Context, option: click.Parameter, given: str | None) -> str:
         from trypact.ids import new_xid
 
-        return given or new_xid()
+        from trypact_shop import validation
+        from trypact_shop.errors import Invalid
+
+        if given is None:
+            return new_xid()
+        try:
+            validation.request_id(given)
+        except Invalid as error:
+            raise click.BadParameter(str(error)) from None
+        return given
 
     return click.option(
         "--request-id",
         callback=given_or_new,
-        help="Repeat an earlier request; a new one if not given.",
+        help="Idempotency key: requests with the same id are applied once. Default: a new id.",
     )(command)

@@ -71,7 +71,7 @@ def place(
         request.recipient.CopyFrom(order_pb2.Recipient(name=name, mobile=mobile, address=address))
     for sku_id, quantity in items:
         request.lines.add(sku_id=sku_id, quantity=quantity)
-    what = f"the order has failed (request {request_id})"
+    what = "the request for the order has failed"
     order = call("order", "SubmitOrder", request, what).order
     print_order(order, as_json)
     if order.HasField("refusal"):
@@ -124,7 +124,7 @@ def note(shop_order_id: int, comment: str, tags: tuple[str, ...], external_id: s
 
 @click.command()
 @click.argument("shop_order_id", type=NUMBER)
-@click.option("--carrier", default="", help="The carrier.")
+@click.option("--carrier", default="", help="Carrier of the parcel, such as SF Express.")
 @click.option("--parcel", default="", help="The number of the parcel.")
 @output
 def ship(shop_order_id: int, carrier: str, parcel: str, as_json: bool) -> None:

@@ -34,7 +34,7 @@ def parcels(order_id: int | None, state: str | None, limit: int, as_json: bool) 
 
 @click.command()
 @click.argument("parcel_id", type=NUMBER)
-@click.option("--carrier", default="", help="The express carrier, if not the chosen one.")
+@click.option("--carrier", default="", help="The carrier, if not the chosen one.")
 @click.option("--number", default="", help="The number of the parcel; a new one by default.")
 @output
 def pack(parcel_id: int, carrier: str, number: str, as_json: bool) -> None:

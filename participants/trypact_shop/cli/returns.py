@@ -55,7 +55,7 @@ def apply(
 @click.argument("return_id", type=NUMBER)
 @click.argument("step", type=click.Choice(_STEPS))
 @click.option("--remark", default="", help="An explanation.")
-@click.option("--carrier", default="", help="The express carrier, for send-back.")
+@click.option("--carrier", default="", help="The carrier, for send-back.")
 @click.option("--parcel", default="", help="The number of the parcel, for send-back.")
 @output
 def answer(

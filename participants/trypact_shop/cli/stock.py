@@ -235,9 +235,7 @@ def add_stock(
     request = inventory_pb2.AddStockRequest(
         goods=goods, warehouse_id=warehouse, quantity=quantity, request_id=request_id
     )
-    call(
-        "inventory", "AddStock", request, f"stocking sku {sku_id} has failed (request {request_id})"
-    )
+    call("inventory", "AddStock", request, f"the request for sku {sku_id} has failed")
     click.echo(f"sku {sku_id}: {quantity} added to warehouse {warehouse}", err=True)
 
 
@@ -253,7 +251,7 @@ def deposit(user_id: int, amount: int, coins: int, request_id: str) -> None:
     request = balance_pb2.DepositRequest(
         user_id=user_id, money_cents=amount, coins=coins, request_id=request_id
     )
-    call("balance", "Deposit", request, f"the deposit has failed (request {request_id})")
+    call("balance", "Deposit", request, f"the request for user {user_id} has failed")
     click.echo(f"{yuan(amount)} paid in for user {user_id}", err=True)
 
 

@@ -112,6 +112,8 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             values["packing"] = new.packing
         callers.current().check_shop(new.shop_id, f"sku {new.sku_id}")
         with self._engine.begin() as connection:
+            if not claim_request(connection, applied_request, request):
+                return inventory_pb2.AddStockResponse()
             # Inserted before the check, because two sellers can create the same sku at once.
             insert_all(connection, goods, [{"sku_id": new.sku_id} | values], skip_existing=True)
             query = select(goods.c.shop_id).where(goods.c.sku_id == new.sku_id)
@@ -121,7 +123,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
                 # Open orders are split into parcels by the shops of their skus.
                 raise Invalid("goods.shop_id", "a sku cannot move to another shop", str(shop_id))
             connection.execute(update(goods).where(goods.c.sku_id == new.sku_id).values(values))
-            _add(connection, request)
+            _add(connection, new.sku_id, request.warehouse_id, request.quantity)
         return inventory_pb2.AddStockResponse()
 
     @answering
@@ -189,12 +191,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         return inventory_pb2.GetOrderStockResponse(stocks=stocks)
 
 
-def _add(connection: Connection, request: inventory_pb2.AddStockRequest) -> None:
-    """Add the pieces of a request, unless its id is known."""
-    sku_id, warehouse_id, quantity = request.goods.sku_id, request.warehouse_id, request.quantity
-    content = f"{quantity} pieces of sku {sku_id} in warehouse {warehouse_id}"
-    if not claim_request(connection, applied_request, request.request_id, content):
-        return
+def _add(connection: Connection, sku_id: int, warehouse_id: int, quantity: int) -> None:
     empty = {"sku_id": sku_id, "warehouse_id": warehouse_id, "available": 0, "total": 0}
     insert_all(connection, stock, [empty], skip_existing=True)
     connection.execute(

@@ -59,7 +59,7 @@ def mark(connection: Connection, these: ColumnElement[bool], mark: dict[str, Any
 
 
 def existing(connection: Connection, order_ids: list[int]) -> set[int]:
-    """Return those numbers that an order has."""
+    """Return the order ids that exist."""
     return set(connection.scalars(_NUMBERS, batch_parameters(order_ids)))
 
 

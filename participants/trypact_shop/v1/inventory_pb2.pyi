@@ -242,8 +242,8 @@ class AddStockRequest(_message.Message):
     quantity: _builtins.int
     """0 only creates the goods."""
     request_id: _builtins.str
-    """An idempotency key of up to 64 characters: repeated pieces are added once. ALREADY_EXISTS if it
-    was used for other pieces. Without it, each request adds its pieces.
+    """An idempotency key of up to 64 characters: a repeated request changes nothing. ALREADY_EXISTS
+    if it was used with other values. Without it, each request adds its pieces.
     """
     @_builtins.property
     def goods(self) -> Global___Goods: ...

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
+# A stream without a request is rejected after this time.
 FIRST_REQUEST_TIMEOUT_S = 1.0
 
 

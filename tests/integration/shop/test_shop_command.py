@@ -259,21 +259,34 @@ def test_deposit_is_added_once_for_each_request_id(buyer: Buyer, run: Run) -> No
         assert run("deposit", buyer.user_id, "0.01")[0] == 0
 
     code, _, err = run("deposit", buyer.user_id, "6.00", "--request-id", request_id)
-    assert (code, "was used for 5.00 yuan and 0 coins" in " ".join(err.split())) == (CONFLICT, True)
-    code, _, err = run("deposit", buyer.user_id, "6.00", "--request-id", request_id + "x")
-    assert (code, "65 characters" in err) == (2, True)
+    assert (code, "applied before, with other values" in err) == (CONFLICT, True)
+    for invalid in (request_id + "x", "", " ", "a\nb", "\udcff"):
+        assert run("deposit", buyer.user_id, "6.00", "--request-id", invalid)[0] == 2
     query = balance_pb2.ListAccountsRequest(user_ids=[buyer.user_id])
     (account,) = buyer.cluster.balance.ListAccounts(query, timeout=TIMEOUT).accounts
     assert account.money_available_cents == 10_502
 
 
-def test_add_stock_adds_pieces_once_for_each_request_id(buyer: Buyer, run: Run) -> None:
-    request_id = f"stock-{buyer.number}"
-    for _ in range(2):
-        assert run("add-stock", buyer.sku_id, 5, "--request-id", request_id)[0] == 0
+def test_add_stock_is_applied_once_for_each_request_id(buyer: Buyer, run: Run) -> None:
+    words = ("add-stock", buyer.sku_id, "--request-id", f"stock-{buyer.number}", "--price")
+    assert run(*words, "7.00", 5)[0] == 0
+    assert run("add-stock", buyer.sku_id, 0, "--price", "9.00")[0] == 0
 
-    assert run("add-stock", buyer.sku_id, 6, "--request-id", request_id)[0] == CONFLICT
+    assert run(*words, "7.00", 5)[0] == 0
+    assert run(*words, "7.00", 6)[0] == run(*words, "1.00", 5)[0] == CONFLICT
+
     buyer.wait_for_stock((15, 0, 0))
+    query = inventory_pb2.GetGoodsRequest(sku_ids=[buyer.sku_id])
+    assert buyer.cluster.inventory.GetGoods(query, timeout=TIMEOUT).goods[0].price_cents == 900
+
+
+def test_deposit_without_a_response_shows_its_request_id(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(environment_variable("balance"), "127.0.0.1:1")
+    _, _, err = run("deposit", 1, "5.00", "--request-id", "a b")
+    assert "repeat it with `--request-id 'a b'`" in err
+    assert "--request-id" not in run("accounts")[2]
 
 
 def test_add_stock_keeps_the_values_of_omitted_options(buyer: Buyer, run: Run) -> None:
