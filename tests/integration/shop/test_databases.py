@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
-from sqlalchemy import text, update
+from sqlalchemy import Column, Integer, MetaData, Table, update
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import open_database
 from trypact_shop.errors import Invalid
@@ -63,8 +63,8 @@ def test_concurrent_inserts_skip_existing_rows_only(harness_of: HarnessOf) -> No
 
 def test_tables_of_an_earlier_version_are_rejected(harness_of: HarnessOf) -> None:
     engine = harness_of(harnesses.MEMBER).engine
-    with engine.begin() as connection:
-        connection.execute(text("ALTER TABLE address DROP COLUMN mobile"))
+    # Other tests share the database, so its tables stay as they are.
+    newer = Table("address", MetaData(), Column("floor", Integer))
     url = engine.url.render_as_string(hide_password=False)
-    with pytest.raises(Invalid, match="address is of an earlier version, without mobile"):
-        open_database(url, harnesses.MEMBER.tables)
+    with pytest.raises(Invalid, match="address is of an earlier version, without floor"):
+        open_database(url, newer.metadata)
