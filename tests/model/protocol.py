@@ -354,8 +354,12 @@ class Model:
         if self.config.interactive:
             yield from self.steps(requested, RollbackRequested("", late), "rollback")
         if self.config.operator:
-            for decision, before in ((Decision.CONFIRM, world), (Decision.CANCEL, requested)):
-                command = DecideCommand(actor="o", reason="r", decision=decision)
+            named = tuple(b.spec.id for b in world.tx.branches if not b.spec.is_delivery)
+            for decision, branch_ids, before in (
+                (Decision.CONFIRM, named, world),
+                (Decision.CANCEL, (), requested),
+            ):
+                command = DecideCommand("o", "r", decision, branch_ids)
                 yield from self.steps(before, command, f"operator decides {decision.name}")
 
     # ------------------------------------------------------------ invariants

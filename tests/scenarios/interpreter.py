@@ -20,7 +20,7 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
     rollback [REASON]                           + delivery lines
     tick 5s                                     advance the clock and fire the timers
     restart [lost-lazy] [down=2s]               recover from the last (forced) record
-    pause | resume | retry | decide confirm|cancel | skip ID
+    pause | resume | retry | decide confirm|cancel [ID ...] | skip ID
     freeze WHY | tombstone XID | timeline
 
 Marks in the output: `*` call in flight, `!` stuck, `>` instant of the next call, `?` instant until
@@ -268,8 +268,9 @@ class Scenario:
                 return ResumeCommand(**actor)
             case ["retry"]:
                 return RetryCommand(**actor)
-            case ["decide", decision]:
-                return DecideCommand(**actor, decision=Decision[decision.upper()])
+            case ["decide", name, *branch_ids]:
+                decision = Decision[name.upper()]
+                return DecideCommand(**actor, decision=decision, branch_ids=tuple(branch_ids))
             case ["skip", branch_id]:
                 return SkipCommand(**actor, branch_id=branch_id)
         raise ValueError(f"unknown command: {' '.join(words)}")

@@ -93,12 +93,19 @@ class Chaos:
         xid = self.run.rng.choice(self.run.jobs).spec.xid
         operator = {"actor": "ops", "reason": "chaos"}
         decision = self.run.rng.choice((Decision.CONFIRM, Decision.CANCEL))
+        branch_ids = tuple(
+            branch.spec.id
+            for tx in self.run.rows()
+            if tx.xid == xid and decision is Decision.CONFIRM
+            for branch in tx.branches
+            if not branch.spec.is_delivery
+        )
         command = self.run.rng.choice(
             (
                 PauseCommand(**operator),
                 ResumeCommand(**operator),
                 RetryCommand(**operator),
-                DecideCommand(**operator, decision=decision),
+                DecideCommand(**operator, decision=decision, branch_ids=branch_ids),
                 SkipCommand(**operator, branch_id="b0"),
             )
         )

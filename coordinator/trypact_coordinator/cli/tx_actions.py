@@ -36,8 +36,10 @@ def user_name() -> str:
         return "unknown"
 
 
-def _simple(name: str, method: str, result: Callable[[Any], str], help_: str) -> click.Command:
-    """Create a command whose only arguments are xids."""
+def _simple(
+    name: str, method: str, result: Callable[[Any], str], help_: str, **fields: Any
+) -> click.Command:
+    """Create a command whose only arguments are xids. Each request also has `fields`."""
 
     @click.command(name, help=help_)
     @click.argument("xids", metavar="XID...", nargs=-1, required=True)
@@ -46,34 +48,32 @@ def _simple(name: str, method: str, result: Callable[[Any], str], help_: str) ->
         from trypact.v1 import admin_pb2
 
         request = getattr(admin_pb2, f"{method}Request")
-        requests = [(x, request(xid=x, reason=reason, actor=actor)) for x in read_xids(xids)]
+        requests = [
+            (xid, request(xid=xid, reason=reason, actor=actor, **fields)) for xid in read_xids(xids)
+        ]
         _call_each(method, requests, result, **options)
 
     return command
 
 
-def _decide(name: str, help_: str) -> click.Command:
-    """Create the command `confirm` or `cancel`."""
+@click.command("confirm")
+@click.argument("xid")
+@click.argument("branch_ids", metavar="BRANCH...", nargs=-1, required=True)
+@_action_options
+def confirm(xid: str, branch_ids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
+    """Confirm an undecided transaction that has exactly the named branches.
 
-    @click.command(name, help=help_)
-    @click.argument("xids", metavar="XID...", nargs=-1, required=True)
-    @_action_options
-    def command(xids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
-        from trypact.v1 import admin_pb2, transaction_pb2
+    Name all tcc and saga branches that the initiator's code runs. Do not copy them from `tx show`,
+    because the initiator may have stopped before it added the last one. Every Try must have
+    returned OK.
+    """
+    from trypact.v1 import admin_pb2, transaction_pb2
 
-        decision = transaction_pb2.Decision.Value(f"DECISION_{name.upper()}")
-        requests = [
-            (
-                xid,
-                admin_pb2.DecideTransactionRequest(
-                    xid=xid, decision=decision, reason=reason, actor=actor
-                ),
-            )
-            for xid in read_xids(xids)
-        ]
-        _call_each("DecideTransaction", requests, _always(f"decided {name}"), **options)
-
-    return command
+    decision = transaction_pb2.DECISION_CONFIRM
+    request = admin_pb2.DecideTransactionRequest(
+        xid=xid, decision=decision, branch_ids=branch_ids, reason=reason, actor=actor
+    )
+    _call_each("DecideTransaction", [(xid, request)], _always("decided confirm"), **options)
 
 
 @click.command("skip-branch")
@@ -169,7 +169,13 @@ COMMANDS: tuple[click.Command, ...] = (
         _always("resumed"),
         "Resume the calls of paused transactions.",
     ),
-    _decide("confirm", "Confirm undecided transactions. Every Try must have returned OK."),
-    _decide("cancel", "Cancel undecided transactions."),
+    confirm,
+    _simple(
+        "cancel",
+        "DecideTransaction",
+        _always("decided cancel"),
+        "Cancel undecided transactions.",
+        decision="DECISION_CANCEL",
+    ),
     skip_branch,
 )

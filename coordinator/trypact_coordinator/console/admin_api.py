@@ -26,13 +26,8 @@ METHODS = {
     admin_pb2.COMMAND_KIND_RETRY: ("RetryTransaction", admin_pb2.RetryTransactionRequest),
     admin_pb2.COMMAND_KIND_PAUSE: ("PauseTransaction", admin_pb2.PauseTransactionRequest),
     admin_pb2.COMMAND_KIND_RESUME: ("ResumeTransaction", admin_pb2.ResumeTransactionRequest),
-    admin_pb2.COMMAND_KIND_CONFIRM: ("DecideTransaction", admin_pb2.DecideTransactionRequest),
     admin_pb2.COMMAND_KIND_CANCEL: ("DecideTransaction", admin_pb2.DecideTransactionRequest),
     admin_pb2.COMMAND_KIND_SKIP_BRANCH: ("SkipBranch", admin_pb2.SkipBranchRequest),
-}
-_DECISIONS = {
-    admin_pb2.COMMAND_KIND_CONFIRM: transaction_pb2.DECISION_CONFIRM,
-    admin_pb2.COMMAND_KIND_CANCEL: transaction_pb2.DECISION_CANCEL,
 }
 
 
@@ -200,8 +195,8 @@ class AdminApi:
         """Run an operator command on a transaction."""
         method, request_type = METHODS[command.kind]
         request: Any = request_type(xid=xid, actor=actor, reason=reason)
-        if command.kind in _DECISIONS:
-            request.decision = _DECISIONS[command.kind]
+        if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
+            request.decision = transaction_pb2.DECISION_CANCEL
         if command.branch_id:
             request.branch_id = command.branch_id
         await self._call(getattr(self._admin, method), request)

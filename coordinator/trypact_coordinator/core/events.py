@@ -133,6 +133,8 @@ class DecideCommand(OperatorCommand, frozen=True, gc=False):
     """Decide an undecided transaction. CONFIRM requires that every Try is OK."""
 
     decision: Decision
+    # For CONFIRM: the tcc and saga branches that the operator expects the transaction to have.
+    branch_ids: tuple[str, ...] = ()
 
 
 class SkipCommand(OperatorCommand, frozen=True, gc=False):

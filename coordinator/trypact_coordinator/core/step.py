@@ -283,14 +283,41 @@ def _require_open(draft: Draft) -> None:
 def _decide_command(draft: Draft, event: DecideCommand) -> None:
     if event.decision not in (Decision.CONFIRM, Decision.CANCEL):
         raise InvalidArgument("decision", f"is {event.decision.name}", "CONFIRM or CANCEL")
-    if draft.tx.decision is event.decision:
+    if draft.tx.decision is not event.decision:
+        _require_undecided(draft.tx)
+    if event.decision is Decision.CONFIRM:
+        _require_named_branches(draft, event.branch_ids)
+    elif event.branch_ids:
+        raise InvalidArgument("branch_ids", "is set, but Cancel applies to all branches", "none")
+    if draft.tx.decided:
         raise NothingToChange
-    _require_undecided(draft.tx)
     if event.decision is Decision.CONFIRM and not draft.all_tried():
         raise TryUnsettled
     _require_cancellable(draft.tx)
     draft.log_command(f"{event.decision.name.lower()} by operator", event)
     draft.decide(event.decision, f"by {event.actor}: {event.reason}")
+
+
+def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
+    """Reject an operator's Confirm unless it names exactly the tcc and saga branches.
+
+    Only a Commit shows that an interactive transaction is complete. If its initiator stopped
+    between a debit and a credit, every Try is OK too, and Confirm would apply the debit alone.
+    """
+    allowed = "the ids of all tcc and saga branches of the complete transaction"
+    if not named:
+        raise InvalidArgument("branch_ids", "is empty", allowed)
+    present = [branch.spec.id for branch in draft.branches if not branch.spec.is_delivery]
+    for branch_id in named:
+        if branch_id not in present:
+            raise InvalidArgument(
+                "branch_ids",
+                f"names {branch_id!r}, but the transaction has no such tcc or saga branch. "
+                "An incomplete transaction must be cancelled",
+            )
+    for branch_id in present:
+        if branch_id not in named:
+            raise InvalidArgument("branch_ids", f"omits {branch_id!r}", allowed)
 
 
 def _skip_command(draft: Draft, event: SkipCommand) -> None:

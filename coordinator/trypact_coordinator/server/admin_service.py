@@ -238,7 +238,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Confirm or cancel an undecided transaction."""
         decision = wire.decision_of(request.decision)
         name = decision.name.lower()
-        changed = await self._run_command(request, context, name, DecideCommand, decision=decision)
+        branch_ids = tuple(map(wire.branch_id_of, request.branch_ids))
+        changed = await self._run_command(
+            request, context, name, DecideCommand, decision=decision, branch_ids=branch_ids
+        )
         return admin_pb2.DecideTransactionResponse(transaction=changed)
 
     async def SkipBranch(

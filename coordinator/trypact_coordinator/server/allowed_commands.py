@@ -1,6 +1,7 @@
 """Lists the operator commands that a transaction's state allows, with their effects.
 
-Each command is tried on the immutable transaction, so the rules are those of the core.
+Each command is tried on the immutable transaction, so the rules are those of the core. Confirm is
+never listed, because the state does not show whether a transaction without a Commit is complete.
 """
 
 from collections.abc import Iterator
@@ -72,8 +73,7 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
             ),
         )
     if not tx.decided:
-        yield _decide(tx, Decision.CONFIRM, admin_pb2.COMMAND_KIND_CONFIRM, "used")
-        yield _decide(tx, Decision.CANCEL, admin_pb2.COMMAND_KIND_CANCEL, "released")
+        yield _cancel(tx)
     yield from (_skip(tx, branch) for branch in tx.branches if branch.stuck)
     if not tx.paused:
         deadline = "" if tx.decided or tx.pivot_sent else " The deadline still applies."
@@ -86,18 +86,19 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
         )
 
 
-def _decide(
-    tx: Transaction, decision: Decision, kind: admin_pb2.CommandKind.ValueType, then: str
-) -> _Candidate:
+def _cancel(tx: Transaction) -> _Candidate:
     held = [
         branch.spec.action
         for branch in tx.branches
         if branch.role in CANCELLABLE and branch.state in _HOLDS_RESERVATION
     ]
-    effect = f"The decision is {decision.name.capitalize()}. "
-    effect += f"Reservations that are {then}: {', '.join(held) or 'none'}."
-    description = admin_pb2.AllowedCommand(kind=kind, effect=effect, irreversible=True)
-    return DecideCommand(**_UNRECORDED, decision=decision), description
+    released = ", ".join(held) or "none"
+    description = admin_pb2.AllowedCommand(
+        kind=admin_pb2.COMMAND_KIND_CANCEL,
+        effect=f"The decision is Cancel. Reservations that are released: {released}.",
+        irreversible=True,
+    )
+    return DecideCommand(**_UNRECORDED, decision=Decision.CANCEL), description
 
 
 def _skip(tx: Transaction, branch: Branch) -> _Candidate:

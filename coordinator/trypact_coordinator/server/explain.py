@@ -52,14 +52,10 @@ def explain(
     Paragraphs are separated by empty lines. Each is one line, which the caller wraps.
     """
     paragraphs = [_headline(tx, now), *_suspension(tx)]
-    if lost_history:
-        paragraphs.append(
-            f"Its deadline does not cancel it, because {lost_history}. It may have been confirmed "
-            "before. Compare it with the participants and decide with `trypact tx confirm` or "
-            "`trypact tx cancel`. `trypact journal accept-loss` ends the suspension."
-        )
     if stall and _is_open(tx):
         paragraphs.append(_journal_stall(*stall))
+    elif lost_history and not (tx.frozen or tx.pivot_sent):
+        paragraphs += [*_blocking(tx, now), *_lost_decision(tx, lost_history)]
     else:
         paragraphs += [*_blocking(tx, now), *_next(tx, now), *_incomplete(tx), _advice(tx)]
     return "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
@@ -94,7 +90,7 @@ def _tries(tx: Transaction) -> str:
         return f"{done} of {plural(len(tried), 'Try', 'Tries')} returned OK so far."
     if tx.auto_commit:
         return "Every Try returned OK."
-    return "Every Try returned OK; the initiator has neither committed nor rolled back yet."
+    return "Every Try so far returned OK; the initiator has neither committed nor rolled back."
 
 
 def _outcome(tx: Transaction, now: int) -> str:
@@ -347,17 +343,33 @@ def _repair(tx: Transaction) -> str:
 
 
 def _advice_undecided(tx: Transaction, command: str) -> str:
-    tried = _voting_branches(tx)
     if tx.pivot_sent:
         retry = f"{command.format('retry')} retries immediately."
         return f"check that {_pivot(tx).spec.participant} responds. {retry}"
     cancel = f"{command.format('cancel')} cancels it"
-    if tried and all(branch.state is BranchState.TRIED for branch in tried):
+    if not tx.auto_commit and not blocking_branches(tx):
         return (
-            f"nothing, unless the initiator has stopped. Then {command.format('confirm')} confirms "
-            f"it, and {cancel}."
+            f"nothing, unless the initiator has stopped. Then {cancel}. Do not confirm it: "
+            "without a Commit, some of its branches may be missing."
         )
-    return f"{_repair(tx)} {cancel}; operators can confirm it only once every Try has returned OK."
+    return f"{_repair(tx)} {cancel}."
+
+
+def _lost_decision(tx: Transaction, lost_history: str) -> Iterator[str]:
+    """Describe how to restore a decision that the journal may have lost.
+
+    A Confirm at a participant proves the decision, and the Commit that preceded it.
+    """
+    yield (
+        f"Its deadline does not cancel it, because {lost_history}. It may have been decided "
+        "before. `trypact journal accept-loss` ends the suspension."
+    )
+    yield (
+        "What to do: compare it with the records of the participants and the initiator. Only if "
+        f"they show that it was confirmed, run `trypact tx confirm {tx.xid} BRANCH... --reason "
+        f"...` with the branches that they show. Otherwise `trypact tx cancel {tx.xid} --reason "
+        "...` cancels it."
+    )
 
 
 # ---------------------------------------------------------------- helpers

@@ -71,9 +71,8 @@ class _CommandKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CommandKi
     COMMAND_KIND_RETRY: _CommandKind.ValueType  # 1
     COMMAND_KIND_PAUSE: _CommandKind.ValueType  # 2
     COMMAND_KIND_RESUME: _CommandKind.ValueType  # 3
-    COMMAND_KIND_CONFIRM: _CommandKind.ValueType  # 4
-    COMMAND_KIND_CANCEL: _CommandKind.ValueType  # 5
-    COMMAND_KIND_SKIP_BRANCH: _CommandKind.ValueType  # 6
+    COMMAND_KIND_CANCEL: _CommandKind.ValueType  # 4
+    COMMAND_KIND_SKIP_BRANCH: _CommandKind.ValueType  # 5
 
 class CommandKind(_CommandKind, metaclass=_CommandKindEnumTypeWrapper): ...
 
@@ -81,9 +80,8 @@ COMMAND_KIND_UNSPECIFIED: CommandKind.ValueType  # 0
 COMMAND_KIND_RETRY: CommandKind.ValueType  # 1
 COMMAND_KIND_PAUSE: CommandKind.ValueType  # 2
 COMMAND_KIND_RESUME: CommandKind.ValueType  # 3
-COMMAND_KIND_CONFIRM: CommandKind.ValueType  # 4
-COMMAND_KIND_CANCEL: CommandKind.ValueType  # 5
-COMMAND_KIND_SKIP_BRANCH: CommandKind.ValueType  # 6
+COMMAND_KIND_CANCEL: CommandKind.ValueType  # 4
+COMMAND_KIND_SKIP_BRANCH: CommandKind.ValueType  # 5
 Global___CommandKind: _TypeAlias = CommandKind  # noqa: Y015
 
 @_typing.final
@@ -434,7 +432,9 @@ class ShowTransactionResponse(_message.Message):
 
     @_builtins.property
     def allowed_commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___AllowedCommand]:
-        """The operator commands that its state allows."""
+        """The operator commands that its state allows. Confirm is never among them, because the state
+        does not show whether a transaction without a Commit has all its branches.
+        """
 
     def __init__(
         self,
@@ -840,11 +840,19 @@ class DecideTransactionRequest(_message.Message):
     DECISION_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    BRANCH_IDS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     decision: _transaction_pb2.Decision.ValueType
     """CONFIRM or CANCEL."""
     reason: _builtins.str
     actor: _builtins.str
+    @_builtins.property
+    def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For CONFIRM: the ids of all tcc and saga branches of the complete transaction. The request is
+        rejected if the transaction has other ones. Take them from the initiator's code, not from
+        ShowTransaction, because an initiator may have stopped before it added its last branch.
+        """
+
     def __init__(
         self,
         *,
@@ -852,10 +860,11 @@ class DecideTransactionRequest(_message.Message):
         decision: _transaction_pb2.Decision.ValueType = ...,
         reason: _builtins.str = ...,
         actor: _builtins.str = ...,
+        branch_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "decision", b"decision", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_ids", b"branch_ids", "decision", b"decision", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

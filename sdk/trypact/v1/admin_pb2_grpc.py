@@ -151,7 +151,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DecideTransaction(self, request, context):
-        """Decides an undecided transaction. CONFIRM requires the OK of every Try in the journal.
+        """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

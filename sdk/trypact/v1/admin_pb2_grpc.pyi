@@ -48,7 +48,7 @@ class AdminServiceStub:
     """Stops the transaction's calls. Its deadline still applies."""
     ResumeTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResumeTransactionRequest, _admin_pb2.ResumeTransactionResponse]
     DecideTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DecideTransactionRequest, _admin_pb2.DecideTransactionResponse]
-    """Decides an undecided transaction. CONFIRM requires the OK of every Try in the journal."""
+    """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
     SkipBranch: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]
     """Marks a branch as SKIPPED. Allowed only after the decision."""
     ListCoordinators: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]
@@ -80,7 +80,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Stops the transaction's calls. Its deadline still applies."""
     ResumeTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumeTransactionRequest, _admin_pb2.ResumeTransactionResponse]  # type: ignore[assignment]
     DecideTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.DecideTransactionRequest, _admin_pb2.DecideTransactionResponse]  # type: ignore[assignment]
-    """Decides an undecided transaction. CONFIRM requires the OK of every Try in the journal."""
+    """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
     SkipBranch: _aio.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]  # type: ignore[assignment]
     """Marks a branch as SKIPPED. Allowed only after the decision."""
     ListCoordinators: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]  # type: ignore[assignment]
@@ -157,7 +157,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.DecideTransactionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DecideTransactionResponse, _abc.Awaitable[_admin_pb2.DecideTransactionResponse]]:
-        """Decides an undecided transaction. CONFIRM requires the OK of every Try in the journal."""
+        """Decides an undecided transaction. CONFIRM requires `branch_ids`, and the OK of every Try."""
 
     @_abc_1.abstractmethod
     def SkipBranch(

@@ -5,6 +5,7 @@ import json
 import re
 import socket
 from collections.abc import AsyncIterator
+from typing import Any
 
 import grpc
 import pytest
@@ -139,9 +140,31 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     assert "2 of 3 transactions could not be changed" in partly.error
     assert "transaction nobody does not exist" in partly.err
 
-    conflict = await run("tx", "confirm", "interactive", "--reason", "r", server=server)
+    conflict = await run("tx", "confirm", "interactive", "b", "--reason", "r", server=server)
     assert conflict.code == 5
     assert "A decision never changes" in conflict.error
+
+
+async def test_tx_confirm_rejects_half_a_transfer(harness: Harness) -> None:
+    await harness.begin("x")
+    await harness.try_(branch("debit"))
+    server = harness.server.address
+
+    async def confirm(*branch_ids: str) -> Any:
+        return await run("tx", "confirm", "x", *branch_ids, "--reason", "r", server=server)
+
+    assert "tx confirm" not in " ".join(
+        (await run("tx", "explain", "x", server=server)).out.split()
+    )
+    assert (await confirm()).code == 2
+    assert "An incomplete transaction must be cancelled" in (await confirm("debit", "credit")).error
+    await harness.try_(branch("credit"))
+    assert "omits 'credit'" in (await confirm("debit")).error
+    assert harness.participant.count("debit", "Confirm") == 0
+
+    assert (await confirm("debit", "credit")).code == 0
+    await harness.participant.called("debit", "Confirm")
+    await harness.participant.called("credit", "Confirm")
 
 
 async def test_tx_pause_and_resume(harness: Harness) -> None:

@@ -1,5 +1,6 @@
 """Operator commands from the console, and its protection against foreign pages."""
 
+import re
 from urllib.parse import quote
 
 import pytest
@@ -29,15 +30,24 @@ async def test_every_command_of_an_undecided_transaction_works(
     await harness.begin("x")
     await harness.try_(branch())
 
-    for name in ("pause", "resume", "confirm"):
+    for name in ("pause", "resume", "cancel"):
         response = await browser.submit(f"/command/{name}?xid=x", reason="test")
         assert response.headers["location"] == f"/transaction?xid=x&done={name}"
-    await harness.begin("y")
-    await browser.submit("/command/cancel?xid=y", reason="test")
 
     await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
-    assert "x Confirmed" in await browser.open("/transaction?xid=x")
-    assert "y Cancelled Cancelled by ada: test" in await browser.open("/transaction?xid=y")
+    assert "x Cancelled Cancelled by ada: test" in await browser.open("/transaction?xid=x")
+
+
+async def test_console_offers_no_confirm_without_a_commit(
+    harness: Harness, browser: Browser
+) -> None:
+    await harness.begin("x")
+    await harness.try_(branch("debit"))
+
+    page = (await browser.client.get("/transaction?xid=x")).text
+
+    assert re.findall(r'href="/command/(\w+)', page) == ["cancel", "pause"]
+    assert "is not possible" in await browser.open("/command/confirm?xid=x", 409)
 
 
 async def test_command_requires_a_reason(browser: Browser, stuck: str) -> None:

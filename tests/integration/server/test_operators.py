@@ -126,9 +126,9 @@ async def test_operator_command_writes_actor_and_reason_to_timeline(harness: Har
     assert shown.transaction.summary.paused
 
 
-async def decide(harness: Harness, decision: int) -> Any:
+async def decide(harness: Harness, decision: int, *branch_ids: str) -> Any:
     request = admin_pb2.DecideTransactionRequest(
-        xid="x", decision=decision, reason="r", actor="ann"
+        xid="x", decision=decision, branch_ids=branch_ids, reason="r", actor="ann"
     )
     return (await harness.admin.DecideTransaction(request)).transaction
 
@@ -137,7 +137,10 @@ async def test_operator_can_decide_once_and_not_reverse(harness: Harness) -> Non
     await harness.begin()
     await harness.try_(branch())
 
-    assert (await decide(harness, 1)).decision == 1
+    with refused("INVALID_ARGUMENT", "INVALID_ARGUMENT") as errors:
+        await decide(harness, 1)
+    assert errors[0].fields == ["branch_ids"]
+    assert (await decide(harness, 1, "b")).decision == 1
     with refused("FAILED_PRECONDITION", "ALREADY_CONFIRMED"):
         await decide(harness, 2)
     for neither in (0, 3, 4, 9):
@@ -155,7 +158,7 @@ async def test_operator_cannot_confirm_before_every_try_is_ok(harness: Harness) 
     await harness.participant.called("b", "Try")
 
     with refused("FAILED_PRECONDITION", "TRY_UNSETTLED"):
-        await decide(harness, 1)
+        await decide(harness, 1, "b")
 
     assert (await decide(harness, 2)).decision == 2
     with refused("FAILED_PRECONDITION", "ALREADY_CANCELLED"):

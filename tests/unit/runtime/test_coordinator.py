@@ -432,14 +432,14 @@ async def test_operator_can_decide_and_skip_but_not_reverse(shop: Shop) -> None:
     await shop.answer(Pending())
     with pytest.raises(TryUnsettled):
         await shop.coordinator.run_operator_command(
-            "x", DecideCommand("ann", "why", Decision.CONFIRM)
+            "x", DecideCommand("ann", "why", Decision.CONFIRM, ("stock",))
         )
     await shop.coordinator.run_operator_command(
         "x", DecideCommand("ann", "stuck for hours", Decision.CANCEL)
     )
     with pytest.raises(AlreadyCancelled):
         await shop.coordinator.run_operator_command(
-            "x", DecideCommand("ann", "why", Decision.CONFIRM)
+            "x", DecideCommand("ann", "why", Decision.CONFIRM, ("stock",))
         )
     await shop.coordinator.run_operator_command("x", SkipCommand("ann", "done by hand", "stock"))
     tx = await run

@@ -26,10 +26,10 @@ def test_undecided_transaction_can_be_cancelled_and_paused() -> None:
     }
 
 
-def test_transaction_can_be_confirmed_when_every_try_is_ok() -> None:
+def test_confirm_is_not_offered_when_every_try_is_ok_without_a_commit() -> None:
     scenario = Scenario(STOCK, interactive=True).confirmed_tries()
 
-    assert list(commands(scenario)) == ["CONFIRM", "CANCEL", "PAUSE"]
+    assert list(commands(scenario)) == ["CANCEL", "PAUSE"]
 
 
 def test_call_in_backoff_can_be_retried() -> None:

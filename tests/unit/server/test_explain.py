@@ -47,7 +47,7 @@ def test_explain_describes_tries_in_flight() -> None:
         undecided, its deadline cancels it in 58 seconds.
 
         What to do: nothing; it continues automatically. `trypact tx cancel order-17 --reason ...`
-        cancels it; operators can confirm it only once every Try has returned OK.
+        cancels it.
     """)
 
 
@@ -121,14 +121,29 @@ def test_explain_describes_interactive_transaction_awaiting_commit() -> None:
     scenario = Scenario(STOCK, interactive=True).confirmed_tries()
 
     assert scenario.explain_after(3) == paragraphs("""
-        Transaction order-17 (order.submit) started 3 seconds ago and is undecided. Every Try
-        returned OK; the initiator has neither committed nor rolled back yet.
+        Transaction order-17 (order.submit) started 3 seconds ago and is undecided. Every Try so far
+        returned OK; the initiator has neither committed nor rolled back.
 
         If it is still undecided, its deadline cancels it in 56 seconds.
 
         What to do: nothing, unless the initiator has stopped. Then
-        `trypact tx confirm order-17 --reason ...` confirms it, and
-        `trypact tx cancel order-17 --reason ...` cancels it.
+        `trypact tx cancel order-17 --reason ...` cancels it. Do not confirm it: without a Commit,
+        some of its branches may be missing.
+    """)
+
+
+def test_explain_requires_evidence_for_a_confirm_when_history_is_lost() -> None:
+    scenario = Scenario(STOCK, interactive=True).confirmed_tries()
+
+    text = explain(scenario.tx, scenario.now, lost_history="the journal has lost history")
+
+    assert text.partition("\n\n")[2] == paragraphs("""
+        Its deadline does not cancel it, because the journal has lost history. It may have been
+        decided before. `trypact journal accept-loss` ends the suspension.
+
+        What to do: compare it with the records of the participants and the initiator. Only if they
+        show that it was confirmed, run `trypact tx confirm order-17 BRANCH... --reason ...` with
+        the branches that they show. Otherwise `trypact tx cancel order-17 --reason ...` cancels it.
     """)
 
 

@@ -20,7 +20,6 @@ COMMANDS = {
     admin_pb2.COMMAND_KIND_RETRY: CommandText("retry", "Retry now", "Retried."),
     admin_pb2.COMMAND_KIND_PAUSE: CommandText("pause", "Pause", "Paused."),
     admin_pb2.COMMAND_KIND_RESUME: CommandText("resume", "Resume", "Resumed."),
-    admin_pb2.COMMAND_KIND_CONFIRM: CommandText("confirm", "Confirm", "Decided: Confirm."),
     admin_pb2.COMMAND_KIND_CANCEL: CommandText("cancel", "Cancel", "Decided: Cancel."),
     admin_pb2.COMMAND_KIND_SKIP_BRANCH: CommandText(
         "skip-branch", "Skip branch", "The branch was skipped."
