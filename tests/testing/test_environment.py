@@ -292,7 +292,7 @@ async def test_assert_atomic_shows_the_timeline_of_an_open_transaction(env: Envi
         await assert_atomic(env)
 
     text = str(raised.value)
-    assert text.startswith("transaction hangs is still open after 24 virtual hours")
+    assert text.startswith("transaction hangs is stuck: reserve: ")
     assert "Confirm #1 of reserve (warehouse.reserve): injected fault: call lost" in text
     assert "journal: decided confirm" in text
 

@@ -166,7 +166,7 @@ def test_simulation_failure_lists_the_injected_faults() -> None:
             )
         shown += str(raised.value)
 
-    faults = re.findall(r"s  \w+ #\d+ of \w+ \(stock\.\w+\): injected fault: (.+)", shown)
+    faults = re.findall(r"s  \w+ #\d+ of \w+ \(stock\.\w+\): injected fault: (\w[\w ]*\w)", shown)
     assert set(faults) == {
         "delivered twice",
         "call lost",

@@ -43,7 +43,7 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
     Args:
         env: the environment; virtual time advances until its transactions are closed.
         checks: of the business state; each fails by raising AssertionError or returning False.
-        hours: virtual hours within which all transactions must close.
+        hours: virtual hours within which all transactions must close; see `run_until_idle`.
 
     Requires that the effects of confirmed branches are complete, those of cancelled branches are
     undone, and that no participant answered OK where the protocol forbids it. Raises NotAtomic.
@@ -54,7 +54,8 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
     """
     still_open = await env.run_until_idle(hours=hours)
     for tx in still_open:
-        raise _not_atomic(env, tx, f"is still open after {hours:g} virtual hours")
+        waited = f"is still open after {hours:g} virtual hours"
+        raise _not_atomic(env, tx, f"is stuck: {tx.stuck_reason}" if tx.stuck_reason else waited)
     for tx in env.transactions():
         for violation in violations(env, tx):
             raise _not_atomic(env, tx, violation)

@@ -52,8 +52,9 @@ from trypact.testing.crashable_coordinator import (
     CrashableJournal,
 )
 from trypact.testing.faults import Script, Scripts
-from trypact.testing.history import History
+from trypact.testing.history import EQUAL_FAILURES_MAX, History
 from trypact.testing.in_process_participant import InProcessParticipant
+from trypact.testing.log_folding import folded_log
 from trypact.testing.simulated_endpoint import SimulatedEndpoint
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact.testing.virtual_time import Bridge, SameLoopBridge, VirtualTimeBridge
@@ -139,6 +140,7 @@ class Environment(Client):
         if self._coordinators:
             raise InvalidRequest("this environment was already used; create a new one")
         self._log_silencer.enter_context(_silenced_coordinator_log())
+        self._log_silencer.enter_context(folded_log())
         outer = asyncio.get_running_loop()
         bridge: Bridge
         if isinstance(outer, VirtualLoop):
@@ -237,8 +239,9 @@ class Environment(Client):
     async def run_until_idle(self, *, hours: float = 24) -> Sequence[Transaction]:
         """Advance virtual time until all transactions are closed, deliveries included.
 
-        Returns the transactions that are still open after that many virtual hours. Raises
-        CoordinatorUnavailable if the coordinator has crashed.
+        Returns the transactions that are still open after that many virtual hours. It returns
+        earlier if each of them is stuck, with a participant that has returned the same refusal or
+        error five times in a row. Raises CoordinatorUnavailable if the coordinator has crashed.
         """
         self._require_running()
         return await self._bridge.run_in_virtual_time(self._run_until_idle(hours * 3600))
@@ -246,10 +249,24 @@ class Environment(Client):
     async def _run_until_idle(self, seconds: float) -> Sequence[Transaction]:
         ends_at = self.elapsed + seconds
         delay = 0.05
+        open_count = 0
         while (still_open := self.open_transactions()) and self.elapsed < ends_at:
+            if len(still_open) != open_count:
+                # The test, or a transaction that has closed, may have removed a failure's cause.
+                open_count = len(still_open)
+                self.history.equal_failures.clear()
+            if all(map(self._keeps_failing, still_open)):
+                break
             await asyncio.sleep(delay)
             delay = min(delay * 1.5, 60.0)
         return still_open
+
+    def _keeps_failing(self, tx: Transaction) -> bool:
+        failures = self.history.equal_failures
+        return any(
+            branch.stuck and failures[tx.xid, branch.spec.id] >= EQUAL_FAILURES_MAX
+            for branch in tx.branches
+        )
 
     def _now_us(self) -> int:
         return self._started_at_us + self._bridge.loop.now_us

@@ -4,6 +4,8 @@ The answers are those that participants returned, including replies that were lo
 the coordinator.
 """
 
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
@@ -11,6 +13,11 @@ from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Operation, Transaction
 
 BranchKey = tuple[str, str]
+
+# A call that fails this often in a row with the same refusal or error is not expected to succeed.
+EQUAL_FAILURES_MAX = 5
+# Repetitions of a line that a timeline or the log shows before it omits further ones.
+REPEATS_SHOWN = 3
 
 
 class Line(NamedTuple):
@@ -20,6 +27,8 @@ class Line(NamedTuple):
     # Empty for an event of no single transaction.
     xid: str
     text: str
+    # Equal for lines that differ only in their time and attempt.
+    event: Hashable
 
 
 class History:
@@ -28,19 +37,33 @@ class History:
     def __init__(self) -> None:
         self._lines: list[Line] = []
         self._answers: dict[BranchKey, list[tuple[Operation, Answer]]] = {}
+        # How often in a row each branch has returned its last refusal or error.
+        self.equal_failures: Counter[BranchKey] = Counter()
 
     def note(self, at_us: int, text: str, xid: str = "") -> None:
         """Add a line to the trace."""
-        self._lines.append(Line(at_us, xid, text))
+        self._lines.append(Line(at_us, xid, text, text))
 
     def record_fault(self, at_us: int, call: Call, fault: str) -> None:
         """Add an injected fault to the trace."""
-        self.note(at_us, f"{describe_call(call)}: injected fault: {fault}", call.xid)
+        # The next call may succeed, because its failure is not the participant's.
+        del self.equal_failures[call.xid, call.branch_id]
+        self._note_call(at_us, call, f": injected fault: {fault}")
 
     def record_answer(self, at_us: int, call: Call, answer: Answer) -> None:
         """Record the answer of a participant."""
-        self._answers.setdefault((call.xid, call.branch_id), []).append((call.operation, answer))
-        self.note(at_us, f"{describe_call(call)} returned {describe_answer(answer)}", call.xid)
+        key = (call.xid, call.branch_id)
+        answers = self._answers.setdefault(key, [])
+        if answers[-1:] != [(call.operation, answer)]:
+            del self.equal_failures[key]
+        if isinstance(answer, Refused | Unknown):
+            self.equal_failures[key] += 1
+        answers.append((call.operation, answer))
+        self._note_call(at_us, call, f" returned {describe_answer(answer)}")
+
+    def _note_call(self, at_us: int, call: Call, outcome: str) -> None:
+        event = (call.branch_id, call.operation, outcome)
+        self._lines.append(Line(at_us, call.xid, describe_call(call) + outcome, event))
 
     def answers(self, xid: str, branch_id: str) -> list[tuple[Operation, Answer]]:
         """Return the operations and answers of a branch, in order."""
@@ -53,11 +76,24 @@ class History:
         lines = self._lines[numbers[0] : numbers[-1] + 1] if numbers else []
         head = f"{xid} {transaction.spec.name!r} is {transaction.state.name}"
         stuck = f", stuck: {transaction.stuck_reason}" if transaction.stuck_reason else ""
-        return "\n".join([head + stuck, *(_format(one) for one in lines if one.xid in (xid, ""))])
+        return "\n".join([head + stuck, *_folded([one for one in lines if one.xid in (xid, "")])])
 
     def trace(self) -> str:
         """Format the whole trace."""
         return "\n".join(map(_format, self._lines))
+
+
+def _folded(lines: Sequence[Line]) -> Iterator[str]:
+    """Format the first few repetitions of each line, and the last one with their number."""
+    totals = Counter(line.event for line in lines)
+    seen: Counter[Hashable] = Counter()
+    for line in lines:
+        seen[line.event] += 1
+        omitted = seen[line.event] - REPEATS_SHOWN - 1
+        if omitted < 0:
+            yield _format(line)
+        elif seen[line.event] == totals[line.event]:
+            yield _format(line) + (f" ({omitted:,} more omitted)" if omitted else "")
 
 
 def _format(line: Line) -> str:

@@ -12,7 +12,7 @@ from trypact import clock
 from trypact.enums import Kind, Operation
 from trypact.ids import new_xid
 from trypact.testing.conformance_suite.target import Restart, Target, Unreachable
-from trypact.testing.history import describe_answer
+from trypact.testing.history import EQUAL_FAILURES_MAX, describe_answer
 from trypact.v1 import participant_pb2
 
 # Deadline of each Try; long, because expired ones are a case of their own.
@@ -24,6 +24,8 @@ RETRY_DELAY_S_MAX = 1.0
 NOT_SERVED = "UNIMPLEMENTED"
 # The gRPC status of a participant that is registered with a coordinator.
 REGISTERED = "UNAUTHENTICATED"
+# The gRPC status of a participant, or of its database, that may be starting.
+UNAVAILABLE = "UNAVAILABLE"
 # Attempts of a call that must not succeed.
 REFUSAL_ATTEMPTS = 3
 
@@ -155,9 +157,12 @@ class CaseRun:
         """Repeat a call until it succeeds or is refused, like the coordinator."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self.subject.request_timeout
-        attempt = 1
+        answers: list[Answer] = []
         while True:
+            attempt = len(answers) + 1
             answer = await self.call(operation, branch, attempt=attempt)
+            answers.append(answer)
+            repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX
             match answer:
                 case Ok() | Refused():
                     return answer
@@ -170,6 +175,11 @@ class CaseRun:
                         "The participant is registered with a coordinator, and accepts only its "
                         "calls. Start it without a coordinator."
                     )
+                case Unknown(error) if repeated and not error.startswith(UNAVAILABLE):
+                    raise Failed(
+                        f"{operation.value.capitalize()} returned the same error "
+                        f"{EQUAL_FAILURES_MAX} times in a row."
+                    )
                 case Pending() | Unknown():
                     delay = min(RETRY_DELAY_S * 2**attempt, RETRY_DELAY_S_MAX)
             if loop.time() + delay > ends_at:
@@ -178,7 +188,6 @@ class CaseRun:
                     f"{self.subject.request_timeout:g} s."
                 )
             await asyncio.sleep(delay)
-            attempt += 1
 
     # ------------------------------------------------------------ checks
 
