@@ -16,6 +16,7 @@ from typing import Any
 import django
 import trypact
 from django.conf import settings
+from django.core.management import call_command
 from trypact import Call, tcc
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
@@ -23,6 +24,7 @@ COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 # An application has these in its settings module.
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "django-shop.db"}},
+    INSTALLED_APPS=["trypact.django"],
     USE_TZ=True,
 )
 django.setup()
@@ -56,9 +58,9 @@ class Reserve:
         Stock.objects.filter(sku="cup").update(held=held, free=free)
 
 
-def create_tables(fence: trypact.fence.DjangoFence) -> None:
-    """Create the tables; an application does this in its migrations."""
-    fence.create_tables()
+def create_tables() -> None:
+    """Create the tables; an application does this with `manage.py migrate`."""
+    call_command("migrate", verbosity=0)
     if "shop_stock" not in connection.introspection.table_names():
         with connection.schema_editor() as editor:
             editor.create_model(Stock)
@@ -66,9 +68,8 @@ def create_tables(fence: trypact.fence.DjangoFence) -> None:
 
 
 async def main(quantity: int) -> None:
-    fence = trypact.fence.DjangoFence()
-    await asyncio.to_thread(create_tables, fence)
-    warehouse = trypact.Participant("warehouse", fence=fence)
+    await asyncio.to_thread(create_tables)
+    warehouse = trypact.Participant("warehouse", fence=trypact.fence.DjangoFence())
     warehouse.tcc("reserve")(Reserve)
     async with (
         warehouse.serve(coordinator=COORDINATOR) as server,

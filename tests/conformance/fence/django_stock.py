@@ -28,24 +28,25 @@ def configure() -> None:
         django.setup()
 
 
+def database_settings(url: URL) -> dict[str, Any]:
+    """Return the entry of Django's `DATABASES` for a database."""
+    options = {"charset": "utf8mb4"} if url.get_backend_name() in ("mysql", "mariadb") else {}
+    return {
+        "ENGINE": f"django.db.backends.{_ENGINES[url.get_backend_name()]}",
+        "NAME": url.database,
+        "USER": url.username or "",
+        "HOST": url.host or "",
+        "PORT": str(url.port or ""),
+        "OPTIONS": options,
+    }
+
+
 def add_database(url: URL, alias: str = "") -> str:
     """Add a database to Django's settings; return its alias."""
     configure()
     alias = alias or f"test{next(_aliases)}"
-    options = {"charset": "utf8mb4"} if url.get_backend_name() in ("mysql", "mariadb") else {}
-    connections.databases[alias] = connections.configure_settings(
-        {
-            "default": {},
-            alias: {
-                "ENGINE": f"django.db.backends.{_ENGINES[url.get_backend_name()]}",
-                "NAME": url.database,
-                "USER": url.username or "",
-                "HOST": url.host or "",
-                "PORT": str(url.port or ""),
-                "OPTIONS": options,
-            },
-        }
-    )[alias]
+    databases = {"default": {}, alias: database_settings(url)}
+    connections.databases[alias] = connections.configure_settings(databases)[alias]
     return alias
 
 

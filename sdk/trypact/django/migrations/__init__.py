@@ -1,0 +1,1 @@
+"""The migrations of the tables of the fence, the outbox and the inbox."""

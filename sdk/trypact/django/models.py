@@ -1,0 +1,108 @@
+"""The tables of `fence_table`, `outbox_table` and `inbox_table` as Django models.
+
+The SDK reads and writes the rows with its own statements. Those functions document the columns,
+and a test compares both definitions on each database.
+"""
+
+from django.db import models
+
+from trypact.django.fields import ExactCharField, ExactTextField, PayloadField
+from trypact.fence.rules import Status
+from trypact.inbox.tables import State as InboxState
+from trypact.outbox.message import (
+    ATTEMPTS_COLUMN,
+    GROUP_BYTES_MAX,
+    ID_BYTES_MAX,
+    KEY_BYTES_MAX,
+    LAST_ERROR_COLUMN,
+    TAG_BYTES_MAX,
+    TOPIC_BYTES_MAX,
+)
+from trypact.outbox.message import State as OutboxState
+
+
+class FenceRow(models.Model):
+    """The state of a branch in its participant."""
+
+    pk = models.CompositePrimaryKey("xid", "branch_id")
+    xid = ExactCharField(max_length=128)
+    branch_id = ExactCharField(max_length=64)
+    action = ExactCharField(max_length=129)
+    kind = ExactCharField(max_length=8)
+    status = ExactCharField(max_length=16)
+    result = PayloadField()
+    reason = ExactTextField()
+    created_at = models.BigIntegerField()
+    updated_at = models.BigIntegerField()
+    not_after = models.BigIntegerField()
+
+    class Meta:
+        db_table = "trypact_fence"
+        default_permissions = ()
+        constraints = (
+            models.CheckConstraint(
+                name="trypact_fence_status",
+                condition=models.Q(status__in=[status.value for status in Status]),
+            ),
+        )
+
+
+class OutboxMessage(models.Model):
+    """A message in the outbox."""
+
+    seq = models.BigAutoField(primary_key=True)
+    id = ExactCharField(max_length=ID_BYTES_MAX)
+    topic = ExactCharField(max_length=TOPIC_BYTES_MAX)
+    tag = ExactCharField(max_length=TAG_BYTES_MAX)
+    message_key = ExactCharField(max_length=KEY_BYTES_MAX)
+    group_name = ExactCharField(max_length=GROUP_BYTES_MAX)
+    payload = PayloadField()
+    state = ExactCharField(max_length=8)
+    attempts = models.IntegerField()
+    failures = models.IntegerField()
+    last_error = ExactTextField(db_column=LAST_ERROR_COLUMN)
+    claim = ExactCharField(max_length=36)
+    created_at = models.BigIntegerField()
+    updated_at = models.BigIntegerField()
+    due_at = models.BigIntegerField(null=True)
+
+    class Meta:
+        db_table = "trypact_outbox"
+        default_permissions = ()
+        constraints = (
+            # `unique=True` would add a second index on PostgreSQL, for LIKE.
+            models.UniqueConstraint(name="trypact_outbox_id_key", fields=["id"]),
+            models.CheckConstraint(
+                name="trypact_outbox_state",
+                condition=models.Q(state__in=[state.value for state in OutboxState]),
+            ),
+        )
+        indexes = (
+            models.Index(name="trypact_outbox_due", fields=["due_at", "seq"]),
+            models.Index(name="trypact_outbox_key", fields=["message_key", "state", "seq"]),
+            models.Index(name="trypact_outbox_age", fields=["state", "updated_at"]),
+        )
+
+
+class InboxMessage(models.Model):
+    """A message that a consumer group has received."""
+
+    pk = models.CompositePrimaryKey("group_name", "message_id")
+    group_name = ExactCharField(max_length=GROUP_BYTES_MAX)
+    message_id = ExactCharField(max_length=ID_BYTES_MAX)
+    topic = ExactCharField(max_length=TOPIC_BYTES_MAX)
+    state = ExactCharField(max_length=16)
+    attempts = models.IntegerField(db_column=ATTEMPTS_COLUMN)
+    last_error = ExactTextField(db_column=LAST_ERROR_COLUMN)
+    created_at = models.BigIntegerField()
+    updated_at = models.BigIntegerField()
+
+    class Meta:
+        db_table = "trypact_inbox"
+        default_permissions = ()
+        constraints = (
+            models.CheckConstraint(
+                name="trypact_inbox_state",
+                condition=models.Q(state__in=[state.value for state in InboxState]),
+            ),
+        )
