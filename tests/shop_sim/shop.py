@@ -76,6 +76,8 @@ class Shop(ShopClients):
         self._settings = {**settings, REDIS_VARIABLE: ""}
         self._payment_web: Any = None
         self.processes: dict[str, ShopProcess] = {}
+        # The garbage collector would close their tasks, outside of the event loop.
+        self._crashed: list[ShopProcess] = []
         self.network = Network(env, self.processes)
         self.channels = {name: BlockingChannel(self.network.channel(name)) for name in databases}
         callbacks = ProcessTransport(lambda: (self.processes["payment"], self._payment_web))
@@ -99,6 +101,7 @@ class Shop(ShopClients):
         """Start the process of a participant; crash a running one first."""
         if name in self.processes:
             self.processes[name].crash()
+            self._crashed.append(self.processes[name])
         process, engine = ShopProcess(name), self.databases[name].engine
         with mock.patch.dict(os.environ, self._settings), self.network.installed():
             if name == "payment":

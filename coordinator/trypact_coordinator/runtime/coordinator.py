@@ -195,9 +195,7 @@ class Coordinator:
         )
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
-        self._sweeper = Sweeper(
-            journal, self._driver, load, clock, settings, self._is_oldest, self._on_fatal
-        )
+        self._sweeper = self._create_sweeper(settings)
         self.membership = Membership(
             journal, lease, self._on_renewed, self._sweeper.add_shards, self._on_fatal
         )
@@ -218,6 +216,7 @@ class Coordinator:
             self.clock,
             settings,
             self.stats,
+            self._load,
             asyncio.get_running_loop().call_soon,
             self._on_answer,
             self._is_outstanding,
@@ -236,6 +235,18 @@ class Coordinator:
             failpoints,
             self.stats,
             self._load,
+            self._on_fatal,
+        )
+
+    def _create_sweeper(self, settings: RuntimeSettings) -> Sweeper:
+        return Sweeper(
+            self._journal,
+            self._driver,
+            self.writer.flush,
+            self._load,
+            self.clock,
+            settings,
+            self._is_oldest,
             self._on_fatal,
         )
 

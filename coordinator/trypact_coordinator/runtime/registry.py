@@ -413,7 +413,7 @@ class Registry:
         return True
 
     async def deregister(self, participant: str, instance: str) -> None:
-        """Drain an instance: it gets no new transactions, but still calls of open ones."""
+        """Drain an instance: it is not live, and gets calls only if no other instance is."""
         async with self._changing:
             row = self._row(participant, instance)
             if row is not None:
@@ -480,6 +480,9 @@ class Registry:
     def check(self, branches: Iterable[BranchSpec]) -> None:
         """Check that the branches of a new transaction call registered actions.
 
+        Only tcc and saga branches need a live instance, because deliveries cannot change the
+        decision and are retried after it.
+
         Raises UnknownParticipant, UnknownAction, KindNotServed or ParticipantUnavailable.
         """
         now = self._clock.now()
@@ -493,7 +496,7 @@ class Registry:
                     f"branch {spec.id!r}: {spec.action} serves no {spec.kind.name.lower()} "
                     f"branches; it serves: {_listed(kind.name.lower() for kind in kinds)}"
                 )
-            if not participant.live(now) and not spec.topic:
+            if not participant.live(now) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
 
     def _unavailable(self, spec: BranchSpec, participant: _Participant) -> ParticipantUnavailable:

@@ -3,11 +3,12 @@
 When this coordinator takes over shards, the sweeper resumes the transactions whose calls were in
 flight. Transactions with a timer are resumed when it is due. Both queries page by key, so one
 unreadable transaction does not block the others. Both wait while memory is full, so any number of
-open transactions can be resumed.
+open transactions can be resumed. Between pages they wait for the journal's writes, so that a large
+backlog does not fill the queue of records, which would make admission control reject transactions.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.policy import MILLISECOND
@@ -28,6 +29,7 @@ class Sweeper:
     Args:
         journal: is queried.
         driver: resumes the transactions.
+        flush: returns once the queued records are written.
         load: shows whether memory is full.
         clock: the journal's time.
         settings: intervals and page size.
@@ -39,6 +41,7 @@ class Sweeper:
         self,
         journal: Journal,
         driver: Driver,
+        flush: Callable[[], Awaitable[None]],
         load: Load,
         clock: Clock,
         settings: RuntimeSettings,
@@ -47,6 +50,7 @@ class Sweeper:
     ) -> None:
         self._journal = journal
         self._driver = driver
+        self._flush = flush
         self._load = load
         self._clock = clock
         self._settings = settings
@@ -108,6 +112,7 @@ class Sweeper:
             if len(page) < self._settings.sweep_page_size:
                 return
             after = page[-1].xid
+            await self._flush()
 
     async def _resume_due(self) -> None:
         """Resume transactions whose timer is due."""
@@ -120,6 +125,7 @@ class Sweeper:
             if len(page) < self._settings.sweep_page_size:
                 return
             after = (page[-1].due_at, page[-1].transaction.xid)
+            await self._flush()
 
     async def _resume(self, transaction: Transaction) -> None:
         """Resume a transaction of a page, unless it is in memory or has changed."""

@@ -69,14 +69,14 @@ class RegistryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Sends a heartbeat. An instance without heartbeats gets no new transactions.
+        """Sends a heartbeat. An instance without heartbeats gets no new tcc or saga branches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Deregister(self, request, context):
-        """Deregisters an instance. It gets no new transactions, but still calls of open ones.
+        """Deregisters an instance. Its participant then needs another one for new tcc or saga branches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

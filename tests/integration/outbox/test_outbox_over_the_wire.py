@@ -53,7 +53,7 @@ async def test_branch_publisher_returns_sent_while_the_participant_is_away(
         await coordinator.coordinator.run_operator_command(before.id, skip)
         (skipped,) = await publisher.publish([before])
     assert isinstance(away, Sent)
-    assert "is deregistered" in away.reason
+    assert away.reason.startswith("its branch is deliver")
     assert skipped == Delivered()
 
 

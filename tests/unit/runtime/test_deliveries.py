@@ -9,20 +9,22 @@ from trypact.protocol.limits import BRANCHES_MAX
 from trypact_coordinator.core.errors import (
     InvalidArgument,
     LimitExceeded,
-    ParticipantUnavailable,
+    UnknownAction,
     UnknownTransaction,
 )
 from trypact_coordinator.core.events import Ok
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 from trypact_coordinator.ports import Instance
+from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
 
-from tests.unit.runtime.test_coordinator import COUPON, SMS, STOCK, Shop, spec_of
+from tests.unit.runtime.scripted import SECOND
+from tests.unit.runtime.test_coordinator import COUPON, STOCK, Shop, spec_of
 
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    shop = Shop()
+    shop = Shop(RuntimeSettings())
     await shop.open()
     yield shop
     await shop.coordinator.stop(grace_ms=0)
@@ -47,9 +49,37 @@ async def test_repeated_deliveries_are_accepted_without_live_participant(
     for _ in range(2):
         tx = await shop.coordinator.commit("x", (paid,), WaitUntil.DECIDED)
     assert [branch.spec.id for branch in tx.branches] == ["stock", "paid#1"]
-    await shop.coordinator.registry.deregister("notification", "1")
-    with pytest.raises(ParticipantUnavailable):
-        await shop.coordinator.commit("x", (SMS,), WaitUntil.DECIDED)
+
+
+@pytest.mark.parametrize("kind", [Kind.MESSAGE, Kind.NOTICE])
+@pytest.mark.parametrize("is_deregistered", [False, True])
+async def test_every_request_accepts_deliveries_without_a_live_receiver(
+    shop: Shop, kind: Kind, is_deregistered: bool
+) -> None:
+    coordinator, delivery = shop.coordinator, BranchSpec("sms", kind, "sms.send", on=DeliverOn.ANY)
+    await coordinator.registry.register(Instance("sms", "1", "sms:1", (("send", (kind,)),), 0))
+    if is_deregistered:
+        await coordinator.registry.deregister("sms", "1")
+    else:
+        shop.now_us += 20 * SECOND
+        await coordinator.registry.renew("inventory", "1")
+
+    spec = spec_of("try", interactive=True)
+    trying = asyncio.create_task(coordinator.try_branch("try", spec, STOCK, (delivery,)))
+    await shop.answer(Ok())
+    await trying
+    await coordinator.commit("try", (), WaitUntil.DECIDED)
+    await shop.answer(Ok(), calls=2)
+    for xid in ("commit", "rollback"):
+        await coordinator.begin(spec_of(xid, interactive=True))
+    await coordinator.commit("commit", (delivery,), WaitUntil.DECIDED)
+    await coordinator.rollback("rollback", "", (delivery,), WaitUntil.DECIDED)
+    await shop.execute("execute", delivery)
+
+    delivered = [call.xid for call in shop.transport.sent if call.branch == delivery]
+    assert delivered == ["try", "commit", "rollback", "execute"]
+    with pytest.raises(UnknownAction, match="did you mean 'send'"):
+        await shop.execute("misspelt", replace(delivery, action="sms.sent"))
 
 
 async def test_try_branch_as_delivery_is_rejected(

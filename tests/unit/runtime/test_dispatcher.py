@@ -11,6 +11,7 @@ from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFlightLimit
+from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import FAILED, RuntimeStats
 
@@ -58,6 +59,7 @@ class Bench:
         self.deferred: list[Callable[[], None]] = []
         self.answers: list[Answered] = []
         self.stats = RuntimeStats()
+        self.load = Load()
         self.reconnected: list[str] = []
         self.answered_late: set[str] = set()
         self.may_send = True
@@ -67,6 +69,7 @@ class Bench:
             self.clock,
             SETTINGS,
             self.stats,
+            self.load,
             self.deferred.append,
             lambda _xid, answered: self.answers.append(answered),
             lambda call: call.branch_id not in self.answered_late,
@@ -409,3 +412,20 @@ def test_calls_are_queued_without_a_valid_lease() -> None:
     bench.dispatcher.resume()
 
     assert [call.branch_id for call in bench.transport.sent] == ["a", "b"]
+
+
+@pytest.mark.parametrize(("memory_use", "queued"), [(0.24, 3), (0.25, 2)])
+def test_dispatcher_defers_deliveries_behind_a_long_queue_when_memory_is_scarce(
+    memory_use: float, queued: int
+) -> None:
+    bench = Bench()
+    bench.dispatcher.share_concurrency(2)
+    bench.load.active_bytes = int(memory_use * SETTINGS.active_bytes_max)
+
+    for number in range(5):
+        bench.dispatch(Operation.DELIVER, f"message{number}")
+    bench.run_deferred()
+
+    assert bench.dispatcher.queue_status("inventory").queued == queued
+    deferred = [Retry(10_000, "the participant's queue is full")] * (3 - queued)
+    assert [each.answer for each in bench.answers] == deferred

@@ -87,7 +87,7 @@ class AdmissionController:
         if not overloaded:
             return
         for branch in branches:
-            # Deliveries wait in the journal, not in the participant's queue.
+            # The dispatcher moves a backlog of deliveries to the journal.
             if not branch.is_delivery and (found := overloaded.get(branch.participant)):
                 raise _overloaded(found.reason, found.retry_after_ms)
 

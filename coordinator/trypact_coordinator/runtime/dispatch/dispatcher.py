@@ -4,6 +4,9 @@ The concurrency of each participant is limited, and a part of it is reserved for
 decision. So a participant that hangs does not delay others, and new transactions do not delay
 decided ones. The actions of a participant take turns.
 
+A queued call keeps its transaction in memory. Admission control limits the other calls, but accepts
+deliveries whatever the state of their receiver, so a backlog of deliveries waits in the journal.
+
 New attempts follow the rate at which an instance answers; see `InFlightLimit`.
 """
 
@@ -19,10 +22,11 @@ from trypact_coordinator.core.enum_members import TRY
 from trypact_coordinator.core.events import Answer, Answered, Ok, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, participant_of
+from trypact_coordinator.core.transaction import Decision, Operation, participant_of
 from trypact_coordinator.ports import AnswerCallback, Clock, Endpoint, LateAnswer, Transport
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitBreaker, CircuitState
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
+from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import FAILED, Attempts, RuntimeStats
 
@@ -49,6 +53,12 @@ class Routes(Protocol):
 
 # Above this number of endpoints of one action, those without calls in flight are removed.
 INSTANCES_MAX = 64
+
+# From this share of the memory for transactions on, deliveries to a receiver with a backlog are
+# deferred. It is below the share at which admission control starts to reject transactions.
+DELIVERY_MEMORY_SHARE = 0.25
+# Long enough for the driver to remove the transaction of a deferred delivery from memory.
+DELIVERY_DEFERRAL_MS = 10_000
 
 # The reason of a call that an open circuit breaker deferred starts with this.
 CIRCUIT_OPEN = "the circuit breaker is open; last error: "
@@ -131,6 +141,7 @@ class Dispatcher:
         clock: the journal's time.
         settings: limits of the queues.
         stats: counts the result of each call.
+        load: the memory that transactions use.
         defer: runs a function in a later turn of the event loop.
         on_answer: called with the answer of each call, and with late answers.
         is_outstanding: whether a call that was queued must still be sent.
@@ -145,6 +156,7 @@ class Dispatcher:
         clock: Clock,
         settings: RuntimeSettings,
         stats: RuntimeStats,
+        load: Load,
         defer: Callable[[Callable[[], None]], object],
         on_answer: AnswerHandler,
         is_outstanding: Callable[[Call], bool],
@@ -156,6 +168,7 @@ class Dispatcher:
         self._clock = clock
         self._settings = settings
         self._stats = stats
+        self._load = load
         self._defer = defer
         self._on_answer = on_answer
         self._is_outstanding = is_outstanding
@@ -193,11 +206,22 @@ class Dispatcher:
             has_capacity = may_send and not waiting and participant.in_flight < concurrency
             if has_capacity and self._send(queue, call, now):
                 continue
-            if len(waiting) < self._settings.participant_queue_max:
+            if call.operation is Operation.DELIVER and self._must_defer_deliveries(queue):
+                why = "the participant's queue is full"
+                if queue.breaker.state is not CircuitState.CLOSED:
+                    why = CIRCUIT_OPEN + queue.last_error
+                self._defer_call(participant, call, why, DELIVERY_DEFERRAL_MS)
+            elif len(waiting) < self._settings.participant_queue_max:
                 waiting.append(call)
                 participant.queued += 1
             else:
                 self._defer_call(participant, call, "the participant's queue is full")
+
+    def _must_defer_deliveries(self, queue: ActionQueue) -> bool:
+        """Whether memory is scarce, and the action has an open circuit or a long queue."""
+        is_open = queue.breaker.state is not CircuitState.CLOSED
+        has_backlog = is_open or len(queue.decided) >= self._concurrency
+        return has_backlog and self._load.memory_use(self._settings) >= DELIVERY_MEMORY_SHARE
 
     def resume(self) -> None:
         """Send the calls that were queued because `may_send` was false."""
