@@ -75,7 +75,6 @@ LIMIT_DESCRIPTIONS = {
     "LABEL_KEY_BYTES_MAX": "The key of a label; visible ASCII",
     "LABEL_VALUE_BYTES_MAX": "The value of a label",
     "TRACE_PARENT_BYTES_MAX": "The W3C traceparent of the caller",
-    "NONCE_BYTES_MAX": "The nonce of an interactive Begin",
     "TIMEOUT_MS_MIN": "The shortest time a transaction may stay undecided",
     "TIMEOUT_MS_MAX": "The longest time a transaction may stay undecided",
     "DELAY_MS_MAX": "The longest delay of a message or notice after the decision",

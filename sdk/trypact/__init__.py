@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trypact.call import PENDING, Call, Reserved
     from trypact.client.async_client import Client
     from trypact.client.branches import Branch, message, notice, saga, tcc
-    from trypact.client.outcome import BranchOutcome, DecisionStatus, Outcome, ReportResult
+    from trypact.client.outcome import Attempt, BranchOutcome, DecisionStatus, Outcome, ReportResult
     from trypact.client.outgoing_call import OutgoingCall
     from trypact.client.sync_client import SyncClient
     from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 __all__ = [
     "PENDING",
     "Action",
+    "Attempt",
     "Branch",
     "BranchOutcome",
     "BranchRefused",
@@ -108,6 +109,7 @@ __getattr__ = lazy_exports(
     __name__,
     {
         "Action": "action",
+        "Attempt": "client.outcome",
         "Branch": "client.branches",
         "BranchOutcome": "client.outcome",
         "BranchRefused": "errors",

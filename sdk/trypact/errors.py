@@ -27,8 +27,7 @@
     │   ├── UnknownTransaction
     │   ├── UnknownBranch
     │   ├── XidConflict
-    │   ├── XidInUse
-    │   ├── BranchConflict
+    │   │   └── BranchConflict
     │   ├── AlreadyConfirmed
     │   ├── AlreadyCancelled
     │   ├── NotDecided
@@ -156,7 +155,8 @@ class TransactionFailed(TransactionCancelled):
 class BranchRefused(TrypactError):
     """A participant refused the Try of a branch; the transaction is being cancelled.
 
-    Attributes: `xid`, `branch_id`, `action` and the participant's `reason`.
+    Attributes: `xid`, `branch_id`, `action` and the participant's `reason`. `action` is empty in a
+    repeated run after the transaction's retention.
 
         >>> async with client.transaction("order") as tx:
         ...     await tx.try_("inventory.reserve", {"pieces": 99})
@@ -169,7 +169,8 @@ class BranchRefused(TrypactError):
         self.branch_id = branch_id
         self.action = action
         self.reason = reason
-        super().__init__(f"{action} refused branch {branch_id!r} of transaction {xid}: {reason}")
+        by = action or "a participant"
+        super().__init__(f"{by} refused branch {branch_id!r} of transaction {xid}: {reason}")
 
     def __reduce__(self) -> tuple[type, tuple[str, str, str, str]]:
         return type(self), (self.xid, self.branch_id, self.action, self.reason)
@@ -178,7 +179,7 @@ class BranchRefused(TrypactError):
 class OutcomeUnknown(TrypactError):
     """The transaction may be confirmed, cancelled, open, or not started.
 
-    To get the outcome, repeat `execute` with the same xid and branches, or call `wait(xid)`. To
+    To get the outcome, repeat `execute` or the block with the same xid, or call `wait(xid)`. To
     prevent the transaction if it was not started, call `decision(xid, cancel_if_unknown=True)`.
 
     Attributes:
@@ -476,21 +477,7 @@ class XidConflict(RequestRefused):
     code = "XID_CONFLICT"
 
 
-class XidInUse(RequestRefused):
-    """Another process has started an interactive transaction with this xid.
-
-    >>> async with client.transaction("order", xid="order-21") as mine:
-    ...     await mine.try_("inventory.reserve", {"pieces": 1})
-    ...     async with client.transaction("order", xid="order-21") as another:
-    ...         await another.try_("inventory.reserve", {"pieces": 1})
-    Traceback (most recent call last):
-    trypact.errors.XidInUse: another process has started transaction order-21
-    """
-
-    code = "XID_IN_USE"
-
-
-class BranchConflict(RequestRefused):
+class BranchConflict(XidConflict):
     """The transaction has a branch with this id and other content.
 
     >>> async with client.transaction("order", xid="order-22") as tx:
@@ -506,12 +493,11 @@ class BranchConflict(RequestRefused):
 class AlreadyConfirmed(RequestRefused):
     """The transaction is already confirmed; a decision never changes.
 
-    >>> async with client.transaction("order", xid="order-23") as tx:
-    ...     _ = await tx.try_("inventory.reserve", {"pieces": 1})
-    >>> async with client.joined([("trypact-xid", "order-23"), ("trypact-call", "late")]) as tx:
-    ...     await tx.try_("inventory.reserve", {"pieces": 1})
-    Traceback (most recent call last):
-    trypact.errors.AlreadyConfirmed: ...
+    A repeated run of an interactive transaction gets it after the retention, when the coordinator
+    has only the outcome, and no results of Tries.
+
+    >>> trypact.http.status_of(errors.AlreadyConfirmed()).status
+    410
     """
 
     code = "ALREADY_CONFIRMED"

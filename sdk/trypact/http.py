@@ -10,6 +10,7 @@ import math
 from typing import NamedTuple
 
 from trypact.errors import (
+    AlreadyConfirmed,
     BranchRefused,
     CoordinatorUnavailable,
     OutcomeUnknown,
@@ -19,7 +20,6 @@ from trypact.errors import (
     TransactionFailed,
     TrypactError,
     XidConflict,
-    XidInUse,
 )
 
 __all__ = ["HttpAnswer", "status_of"]
@@ -44,7 +44,8 @@ def status_of(error: TrypactError) -> HttpAnswer:
 
     409 with the reason of a refusal; 503 if a participant failed; 503 with a Retry-After if a retry
     with the same xid returns the outcome; 429 with a Retry-After if the transaction was not
-    started; 422 if the xid is used by another transaction; 500 otherwise.
+    started; 422 if the xid was used with other content; 410 if the transaction is confirmed and its
+    results are deleted; 500 otherwise.
 
         >>> status_of(Overloaded(retry_after=2.5))
         HttpAnswer(status=429, detail='overloaded; retry later', headers={'Retry-After': '3'})
@@ -64,6 +65,8 @@ def status_of(error: TrypactError) -> HttpAnswer:
         case OutcomeUnknown() | CoordinatorUnavailable() | ParticipantUnavailable():
             headers = {"Retry-After": str(_RETRY_AFTER_S)}
             return HttpAnswer(503, "outcome unknown; retry with the same id", headers)
-        case XidConflict() | XidInUse():
+        case AlreadyConfirmed():
+            return HttpAnswer(410, "done earlier; the result is no longer available", {})
+        case XidConflict():
             return HttpAnswer(422, "this id was used for another request", {})
     return HttpAnswer(500, "internal error", {})

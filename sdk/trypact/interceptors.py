@@ -59,11 +59,12 @@ class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[t
         transaction = current_transaction()
         if transaction is None:
             return await continuation(client_call_details, request)
+        # Before Begin, whose replies come in any order: each run must give a call the same id.
+        call_id, metadata = _outgoing_metadata(transaction, client_call_details)
         if transaction.begin is not None:
             begun = transaction.begin()
             if inspect.isawaitable(begun):
                 await begun
-        call_id, metadata = _outgoing_metadata(transaction, client_call_details)
         details = client_call_details._replace(metadata=grpc.aio.Metadata(*metadata))
         call = await continuation(details, request)
         try:
@@ -91,8 +92,8 @@ class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[t
         transaction = current_transaction()
         if transaction is None:
             return continuation(client_call_details, request)
-        _begin(transaction)
         call_id, metadata = _outgoing_metadata(transaction, client_call_details)
+        _begin(transaction)
         call = continuation(_Details.of(client_call_details, metadata), request)
         transaction.track_call(call_id, call)
         return call

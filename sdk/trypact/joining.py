@@ -155,13 +155,16 @@ def _bind_sync(method: Any) -> Any:
 
 
 def _require_settled() -> None:
-    """Raise TryUnsettled if a Try or call of the method has no result."""
+    """Raise TryUnsettled if a Try or call of the method has no result, or XidConflict."""
     transaction = current_transaction()
-    if transaction is not None and transaction.unsettled:
+    if transaction is None:
+        return
+    if transaction.unsettled:
         reasons = "; ".join(transaction.unsettled.values())
         raise TryUnsettled(
             f"call {transaction.call_id} of transaction {transaction.xid}: {reasons}"
         )
+    transaction.require_same_branches()
 
 
 # The first match applies. After UNKNOWN, UNAVAILABLE and DEADLINE_EXCEEDED the caller's transaction

@@ -236,7 +236,7 @@ def _request(method: str) -> Any:
 
 async def _provoke(reason: str, harness: Harness) -> None:
     """Cause an error with this code."""
-    if reason in ("XID_IN_USE", "BRANCH_CONFLICT", "ALREADY_CONFIRMED", "NOT_DECIDED"):
+    if reason in ("BRANCH_CONFLICT", "ALREADY_CONFIRMED", "NOT_DECIDED"):
         await harness.begin("order-17")
     elif reason in ("XID_CONFLICT", "UNKNOWN_BRANCH", "BRANCH_SETTLED"):
         await harness.execute(branch("reserve"), xid="order-17")
@@ -259,8 +259,6 @@ async def _provoke(reason: str, harness: Harness) -> None:
             await _skip(harness, "reserv")
         case "XID_CONFLICT":
             await harness.execute(branch("reserve", payload=b"other"), xid="order-17")
-        case "XID_IN_USE":
-            await harness.begin("order-17", nonce="another process")
         case "BRANCH_CONFLICT":
             await harness.try_(branch("reserve"), "order-17")
             await harness.try_(branch("reserve", payload=b"other"), "order-17")
@@ -281,7 +279,7 @@ async def _provoke(reason: str, harness: Harness) -> None:
     "reason",
     [
         "INVALID_ARGUMENT", "LIMIT_EXCEEDED", "UNKNOWN_PARTICIPANT", "UNKNOWN_ACTION",
-        "KIND_NOT_SERVED", "UNKNOWN_TRANSACTION", "UNKNOWN_BRANCH", "XID_CONFLICT", "XID_IN_USE",
+        "KIND_NOT_SERVED", "UNKNOWN_TRANSACTION", "UNKNOWN_BRANCH", "XID_CONFLICT",
         "BRANCH_CONFLICT", "ALREADY_CONFIRMED", "ALREADY_CANCELLED", "NOT_DECIDED",
         "BRANCH_SETTLED", "UNKNOWN_TOPIC",
     ],

@@ -322,7 +322,7 @@ async def test_client_page_fragment_starts_new_attempt_only_after_refusal(
         first, repeated = [await names["pay"]("order-17", "valid") for _ in range(2)]
         with pytest.raises(trypact.errors.XidConflict):
             await names["pay"]("order-17", "another")
-    assert first.xid == repeated.xid == "order-17-2"
+    assert first.xid == repeated.xid == "order-17~2"
 
 
 async def test_production_page_celery_task_uses_its_id_as_xid(

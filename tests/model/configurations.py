@@ -69,6 +69,12 @@ def configurations(branches: int) -> dict[str, Config]:
             interactive=True,
             deliveries=(message("c", "a"),),
         ),
+        "two runs of an initiator": Config(
+            (tcc("a"), saga("d"))[: branches - 2],
+            faults=1,
+            interactive=True,
+            other_run=(tcc("b"),),
+        ),
         "a pivot": Config(
             (tcc("a"), pivot("p", "a"), saga("f", "p"), message("c", "f", on=DeliverOn.ANY))[
                 :branches

@@ -7,7 +7,7 @@ The core itself is called, not modelled. The model covers its environment:
   from the last durable record;
 * participants: one fence row for each branch, which answers OK, REFUSED, RETRY or PENDING;
 * time: it passes in ticks. A call is answered by its timeout, and a timer fires when it is due;
-* initiator and operator: they send requests at any moment.
+* initiator and operator: they send requests at any moment. The initiator can have two runs.
 
 Each configuration limits the number of faults.
 """
@@ -27,6 +27,7 @@ from trypact_coordinator.core.events import (
     Pending,
     Recovered,
     Refused,
+    Registered,
     Reported,
     Retry,
     RollbackRequested,
@@ -74,7 +75,7 @@ class Model:
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        specs = config.branches + config.deliveries
+        specs = config.branches + config.other_run + config.deliveries
         self.index = {spec.id: n for n, spec in enumerate(specs)}
         self.specs = specs
         self.roles = roles_of(specs)
@@ -121,6 +122,7 @@ class Model:
         except CallerError:
             return
         self.check_reason(world, outcome)
+        self.check_run(world.tx, event, outcome.transaction)
         record = outcome.record
         if record is None:
             yield label, self.apply_result(world, outcome)
@@ -343,13 +345,22 @@ class Model:
         running = (*world.running_until[:n], 0, *world.running_until[n + 1 :])
         return world._replace(running_until=running)
 
+    def _runs(self, world: World) -> Iterator[tuple[str, World]]:
+        """The Tries and Commits of the initiator's runs, which continue after the decision."""
+        config = self.config
+        for spec in config.other_run:
+            yield from self.steps(world, Registered(spec), f"register {spec.id}")
+        for run in dict.fromkeys((config.branches, config.branches + config.other_run)):
+            ids = tuple(spec.id for spec in run)
+            yield from self.steps(world, CommitRequested(config.deliveries, ids), f"commit {ids}")
+
     def _requests(self, world: World) -> Iterator[tuple[str, World]]:
         assert world.tx is not None
+        if self.config.interactive:
+            yield from self._runs(world)
         if world.tx.decided:
             return
         late = self.config.deliveries
-        if self.config.interactive:
-            yield from self.steps(world, CommitRequested(late), "commit")
         requested = world._replace(cancel_requested=True)
         if self.config.interactive:
             yield from self.steps(requested, RollbackRequested("", late), "rollback")
@@ -391,6 +402,16 @@ class Model:
         )
         if not (refused or given_up or world.cancel_requested or before.deadline_at <= NOW):
             raise Violation("Cancel was decided without a cause")
+
+    def check_run(self, before: Transaction, event: Event, after: Transaction) -> None:
+        """Check that an accepted Commit has listed all branches, and that none is added later."""
+        ids = {branch.spec.id for branch in after.branches}
+        is_added = len(ids) > len(before.branches)
+        if isinstance(event, CommitRequested):
+            if ids != {*event.branch_ids, *(spec.id for spec in event.deliveries)}:
+                raise Violation("a Commit was accepted for the branches of another run")
+        elif before.auto_commit and is_added and after.decision is not Decision.CANCEL:
+            raise Violation("a branch was added after a Commit")
 
     def _check_atomic(self, world: World, tx: Transaction) -> None:
         for branch in tx.branches:

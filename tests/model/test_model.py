@@ -355,3 +355,19 @@ def test_model_detects_reservation_that_extends_the_deadline(monkeypatch: pytest
 
     monkeypatch.setattr(answers, "_shorten_deadline", lengthens)
     assert_detected(Model(PARALLEL._replace(expires=True)), "later than requested")
+
+
+TWO_RUNS = Config((tcc("a"),), faults=1, interactive=True, other_run=(tcc("b"),))
+
+
+def test_model_detects_commit_of_the_branches_of_another_run(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(step, "_require_same_branches", lambda tx, event: None)
+    assert_detected(Model(TWO_RUNS), "accepted for the branches of another run")
+
+
+def test_model_detects_branch_added_while_a_commit_waits(monkeypatch: pytest.MonkeyPatch):
+    require = step._require_admissible
+    monkeypatch.setattr(
+        step, "_require_admissible", lambda tx, new: require(replace(tx, auto_commit=False), new)
+    )
+    assert_detected(Model(TWO_RUNS), "a branch was added after a Commit")

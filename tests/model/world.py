@@ -62,6 +62,8 @@ class Config(NamedTuple):
     expires: bool = False
     # Deliveries that are sent with Commit or Rollback.
     deliveries: tuple[BranchSpec, ...] = ()
+    # Another run of the initiator registers these branches too, and can commit as well.
+    other_run: tuple[BranchSpec, ...] = ()
 
 
 class World(NamedTuple):

@@ -16,7 +16,7 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
     answer ID OPERATION #ATTEMPT ...            answer to an earlier attempt
     report ID OPERATION ok [RESULT] | refused REASON
     register                                    + one branch line
-    commit                                      + delivery lines
+    commit [branches=A,B] [calls=C,D]           + delivery lines; lists all branches by default
     rollback [REASON]                           + delivery lines
     tick 5s                                     advance the clock and fire the timers
     restart [lost-lazy] [down=2s]               recover from the last (forced) record
@@ -56,7 +56,7 @@ from trypact_coordinator.core.events import (
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step import begin, freeze, step, tombstone
 from trypact_coordinator.core.step_result import Record, StepResult
-from trypact_coordinator.core.topics import fan_out
+from trypact_coordinator.core.topics import as_submitted, fan_out
 from trypact_coordinator.core.transaction import (
     IN_FLIGHT,
     NO_TIMER,
@@ -258,8 +258,8 @@ class Scenario:
                 return Reported(branch_id, Operation[operation.upper()], result)
             case ["register"]:
                 return Registered(branches[0])
-            case ["commit"]:
-                return CommitRequested(branches)
+            case ["commit", *options]:
+                return self._commit(options, branches)
             case ["rollback", *reason]:
                 return RollbackRequested(" ".join(reason), branches)
             case ["pause"]:
@@ -274,6 +274,11 @@ class Scenario:
             case ["skip", branch_id]:
                 return SkipCommand(**actor, branch_id=branch_id)
         raise ValueError(f"unknown command: {' '.join(words)}")
+
+    def _commit(self, options: list[str], deliveries: tuple[BranchSpec, ...]) -> CommitRequested:
+        listed = {key: tuple(ids.split(",")) for key, ids in (each.split("=") for each in options)}
+        known = tuple(as_submitted(branch.spec).id for branch in self._tx.branches)
+        return CommitRequested(deliveries, listed.get("branches", known), listed.get("calls", ()))
 
     def _begin(
         self, name: str, options: list[str], branches: tuple[BranchSpec, ...]

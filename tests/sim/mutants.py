@@ -12,7 +12,7 @@ from tests import detecting_seeds
 from tests.sim.oracle import OracleFailed
 from tests.sim.simulation import Simulation, run_seed
 
-SEEDS = range(1, 401)
+SEEDS = range(1, 1001)
 
 
 def assert_detected(failure: str, simulation: type[Simulation] = Simulation) -> None:

@@ -284,10 +284,32 @@ class Oracle:
             before is decision, "I3", f"{xid} reported as {decision.name} after {before.name}"
         )
 
-    def on_try_result(self, xid: str, sent: Sequence[BranchSpec]) -> None:
-        """Check that the branches sent with a Try are durable when its result is returned."""
+    def on_end_of_run(self, tx: Transaction, run: Sequence[BranchSpec]) -> None:
+        """Check that a run gets a Confirm only for exactly its own branches."""
+        self.on_outcome(tx)
+        own = {spec.id for spec in run}
+        is_own = tx.decision is not Decision.CONFIRM or self._branch_ids(tx.xid) == own
+        self.check(is_own, "runs", f"{tx.xid} reported as confirmed to a run with other branches")
+
+    def on_conflict(self, xid: str, run: Sequence[BranchSpec]) -> None:
+        """Check that a rejected run differs from the transaction."""
+        known = self._branch_ids(xid)
         durable = self.durable(xid)
-        known = {as_submitted(branch.spec).id for branch in durable.branches} if durable else set()
+        is_committed = durable is not None and (durable.auto_commit or durable.decided)
+        own = {spec.id for spec in run}
+        differs = known != own if is_committed else not known <= own
+        self.check(differs, "runs", f"{xid} rejected a run with the same branches")
+
+    def _branch_ids(self, xid: str) -> set[str]:
+        durable = self.durable(xid)
+        return {as_submitted(branch.spec).id for branch in durable.branches} if durable else set()
+
+    def on_try_result(self, xid: str, tried: Branch, deliveries: Sequence[BranchSpec]) -> None:
+        """Check that every run gets the first result, and that the sent branches are durable."""
+        key = (xid, tried.spec.id)
+        is_first = tried.state is BranchState.REFUSED or tried.result == self.first_results.get(key)
+        self.check(is_first, "I5", f"{key} has another result than the first one")
+        known, sent = self._branch_ids(xid), (tried.spec, *deliveries)
         lost = [spec.id for spec in sent if spec.id not in known]
         self.check(not lost, "records first", f"{xid} was tried, and the journal has no {lost}")
 

@@ -22,6 +22,7 @@ from trypact_coordinator.core.errors import (
     XidConflict,
 )
 from trypact_coordinator.core.events import (
+    CommitRequested,
     Ok,
     Refused,
     ResumeCommand,
@@ -44,7 +45,7 @@ from tests.sim.faults import Faults, FaultyJournal, Network
 from tests.sim.oracle import Oracle, OracleFailed
 from tests.sim.participants import Site, Status
 from tests.sim.process import POLICY, SETTINGS, Process
-from tests.sim.workload import SITES, SUBSCRIBERS, TOPIC, Job, draw_jobs
+from tests.sim.workload import SITES, SUBSCRIBERS, TOPIC, Job, draw_jobs, draw_repeated_runs
 
 EPOCH_US = 1_800_000_000_000_000
 # Longer than the retry interval of stuck branches.
@@ -127,7 +128,7 @@ class Simulation:
         duplicates = [job for job in self.jobs if not job.spec.interactive][
             : self.rng.choice((0, 0, 1))
         ]
-        self.jobs += duplicates
+        self.jobs += duplicates + draw_repeated_runs(random.Random(self.seed + 2), self.jobs)
         clients = [asyncio.ensure_future(self._client(job)) for job in self.jobs]
         await asyncio.sleep(BUSY_US / 1e6)
         await chaos
@@ -262,9 +263,9 @@ class Simulation:
             except AlreadyConfirmed:
                 self.oracle.on_decision(job.spec.xid, Decision.CONFIRM)
                 return
-            except XidConflict:
-                # The xid was settled before it was begun.
-                self.oracle.on_decision(job.spec.xid, Decision.CANCEL)
+            except XidConflict as error:
+                self.note(f"client of {job.spec.xid}: {error}")
+                self.oracle.on_conflict(job.spec.xid, job.branches + job.deliveries)
                 return
             except CallerError as error:
                 raise AssertionError(f"{job.spec.xid}: {type(error).__name__}: {error}") from error
@@ -294,7 +295,7 @@ class Simulation:
         for count, branch in enumerate(job.branches, 1):
             sent = job.sent_with(job.branches[:count])
             tried = await process.call(coordinator.try_branch(xid, job.spec, branch, sent))
-            self.oracle.on_try_result(xid, (branch, *sent))
+            self.oracle.on_try_result(xid, tried, sent)
             if tried.state is BranchState.REFUSED:
                 self.oracle.on_decision(xid, Decision.CANCEL)
                 return
@@ -304,9 +305,10 @@ class Simulation:
             self.may_cancel(xid)
             call = coordinator.rollback(xid, "changed my mind", job.deliveries, job.until)
         else:
-            call = coordinator.commit(xid, job.deliveries, job.until)
+            run = CommitRequested(job.deliveries, tuple(branch.id for branch in job.branches))
+            call = coordinator.commit(xid, run, job.until)
         try:
-            self.oracle.on_outcome(await process.call(call))
+            self.oracle.on_end_of_run(await process.call(call), job.branches + job.deliveries)
         except TryUnsettled:
             # A crash lost the result of a Try, so the client repeats its requests.
             raise CoordinatorCrashed from None

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.core import draft
+from trypact_coordinator.core import draft, step
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.state_machine import BRANCH, BranchTrigger
@@ -285,3 +285,13 @@ def test_simulator_detects_unlimited_calls_in_flight(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(Dispatcher, "dispatch", dispatch)
     assert_detected("I8: .* calls in flight")
+
+
+def test_simulator_detects_commit_of_the_branches_of_another_run(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(step, "_require_same_branches", lambda tx, event: None)
+    assert_detected("runs: .* to a run with other branches")
+
+
+def test_simulator_detects_result_of_a_try_without_an_answer(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Transaction, "has_try_result", lambda self, branch: True)
+    assert_detected("I5: .* another result")

@@ -48,6 +48,24 @@ def draw_jobs(rng: random.Random, count: int, busy_us: int) -> list[Job]:
     return [*drawn, draw_mixed(rng, charge, busy_us)]
 
 
+def draw_repeated_runs(rng: random.Random, jobs: Sequence[Job]) -> list[Job]:
+    """Draw further runs of some interactive transactions, at the same time or later.
+
+    A run can have one branch more than the first one, and another ending.
+    """
+    runs = []
+    for job in jobs:
+        if job.spec.interactive and rng.random() < 0.3:
+            more = (_draw_branch(rng, "more", Kind.TCC, []),) if rng.random() < 0.5 else ()
+            run = job._replace(
+                branches=job.branches + more,
+                ending=rng.choice(("commit", "commit", "commit", "rollback", "vanish")),
+                starts_us=max(0, job.starts_us + rng.choice((-20_000, 0, 20_000, 500_000))),
+            )
+            runs.append(run)
+    return runs
+
+
 def _draw_job(rng: random.Random, xid: str, busy_us: int) -> Job:
     interactive = rng.random() < 0.35
     branches: list[BranchSpec] = []
@@ -78,7 +96,6 @@ def _job(
         timeout_ms=timeout_ms,
         fingerprint=fingerprint(name, timeout_ms, () if interactive else tried),
         interactive=interactive,
-        nonce=f"n-{xid}" if interactive else "",
     )
     return Job(
         spec=spec,

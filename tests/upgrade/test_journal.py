@@ -122,7 +122,8 @@ async def test_recorded_open_transactions_are_completed(
         assert resumed.code == 0, resumed.err
         async with grpc.aio.insecure_channel(server.address) as channel:
             stub: Any = initiator_pb2_grpc.TransactionServiceStub(channel)
-            await stub.Commit(initiator_pb2.CommitRequest(xid="interactive"))
+            tried = [branch.id for branch in (await client.get("interactive")).branches]
+            await stub.Commit(initiator_pb2.CommitRequest(xid="interactive", branch_ids=tried))
         confirmed = {"confirming", "interactive", "paused", "retrying", "stuck", "trying"}
         for xid in confirmed:
             assert (await client.wait(xid)).state == "confirmed", xid

@@ -13,7 +13,6 @@
     │   ├── UnknownTransaction
     │   ├── UnknownBranch
     │   ├── XidConflict
-    │   ├── XidInUse
     │   ├── BranchConflict
     │   ├── AlreadyConfirmed
     │   ├── AlreadyCancelled
@@ -139,13 +138,6 @@ class XidConflict(CallerError):
 
     status = "ALREADY_EXISTS"
     reason = "XID_CONFLICT"
-
-
-class XidInUse(CallerError):
-    """Another process has begun an interactive transaction with this xid."""
-
-    status = "ALREADY_EXISTS"
-    reason = "XID_IN_USE"
 
 
 class BranchConflict(CallerError):

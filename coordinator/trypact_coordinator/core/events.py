@@ -82,6 +82,9 @@ class CommitRequested(msgspec.Struct, frozen=True, gc=False):
     """The initiator requested Confirm. Its deliveries are admitted with the decision."""
 
     deliveries: tuple[BranchSpec, ...] = ()
+    # The other branches of the initiator's run, and its calls to services that may have joined.
+    branch_ids: tuple[str, ...] = ()
+    call_ids: tuple[str, ...] = ()
 
 
 class RollbackRequested(msgspec.Struct, frozen=True, gc=False):

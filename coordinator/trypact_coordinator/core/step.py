@@ -7,6 +7,7 @@ decides, sends calls and settles. Every kind of branch and every event takes thi
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from trypact.protocol.branch_ids import unlisted
 from trypact.protocol.limits import BRANCHES_MAX
 
 from trypact_coordinator.core.answers import answered, reported
@@ -22,6 +23,7 @@ from trypact_coordinator.core.errors import (
     PivotSent,
     TransactionFrozen,
     TryUnsettled,
+    XidConflict,
 )
 from trypact_coordinator.core.events import (
     Answered,
@@ -43,7 +45,7 @@ from trypact_coordinator.core.events import (
 from trypact_coordinator.core.policy import Policy, deadline
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
-from trypact_coordinator.core.topics import not_yet_admitted
+from trypact_coordinator.core.topics import as_submitted, not_yet_admitted
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
     SETTLED,
@@ -154,25 +156,52 @@ def _registered(draft: Draft, event: Registered) -> None:
     if not draft.tx.spec.interactive:
         raise InvalidArgument("xid", "is a one-shot transaction, which accepts no more branches")
     branches = (event.branch, *event.deliveries)
-    if not_yet_admitted(draft.branches, branches):
-        _require_undecided(draft.tx)
+    _require_admissible(draft.tx, not_yet_admitted(draft.branches, branches))
     draft.admit(branches)
 
 
 def _commit_requested(draft: Draft, event: CommitRequested) -> None:
     tx = draft.tx
-    if tx.decision is Decision.CONFIRM:
-        if not_yet_admitted(draft.branches, event.deliveries):
-            raise AlreadyConfirmed("the decision is already Confirm, without these deliveries")
-        return
     if tx.decision is Decision.CANCEL:
         raise AlreadyCancelled(_cancelled(tx))
+    _require_admissible(tx, not_yet_admitted(draft.branches, event.deliveries))
+    _require_same_branches(tx, event)
+    if tx.decided or tx.auto_commit:
+        return
     # After a recovery, Tries without a recorded OK are sent again, and the decision waits for them.
     if _has_outstanding_try(tx) and not tx.recovered:
         raise TryUnsettled
     draft.admit(event.deliveries)
     draft.update(auto_commit=True)
     draft.log("commit requested")
+    # Even if the decision has to wait, because this record excludes the branches of other runs.
+    draft.write_forced()
+
+
+def _require_admissible(tx: Transaction, new: Sequence[BranchSpec]) -> None:
+    """Raise unless a run can continue the transaction with these new branches."""
+    if tx.decision is Decision.CANCEL:
+        if new:
+            raise AlreadyCancelled(_cancelled(tx))
+    elif tx.decided and tx.pruned:
+        raise AlreadyConfirmed(
+            f"transaction {tx.xid} is confirmed; its branches and their results were removed after "
+            "the retention time"
+        )
+    elif new and (tx.decided or tx.auto_commit):
+        raise XidConflict(f"transaction {tx.xid} was committed without a branch {new[0].id!r}")
+
+
+def _require_same_branches(tx: Transaction, event: CommitRequested) -> None:
+    """Raise XidConflict unless the transaction has exactly the branches of the committing run."""
+    known = [as_submitted(branch.spec).id for branch in tx.branches]
+    added = [as_submitted(spec).id for spec in event.deliveries]
+    for other in unlisted(known, {*event.branch_ids, *added}, set(event.call_ids)):
+        raise XidConflict(
+            f"transaction {tx.xid} has a branch {other!r} of another run or of a failed call"
+        )
+    for missing in unlisted(event.branch_ids, {*known, *added}):
+        raise XidConflict(f"transaction {tx.xid} has no branch {missing!r}")
 
 
 def _has_outstanding_try(tx: Transaction) -> bool:

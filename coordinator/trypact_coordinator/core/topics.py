@@ -76,7 +76,7 @@ def not_yet_admitted(
     for spec in specs:
         submitted = as_submitted(spec)
         if known.get(submitted.id, submitted) != submitted:
-            raise BranchConflict
+            raise BranchConflict(f"branch {submitted.id!r} exists with different content")
         if submitted.id not in known:
             new.append(spec)
     return tuple(new)

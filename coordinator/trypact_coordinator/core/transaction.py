@@ -188,8 +188,8 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     fingerprint: bytes
     # Branches are registered one by one, and the initiator sends Commit or Rollback.
     interactive: bool = False
-    # Identifies the process that began an interactive transaction.
-    nonce: str = ""
+    # Keeps the positions of the following fields in the journal's rows.
+    unused: str = ""
     labels: tuple[tuple[str, str], ...] = ()
     trace_parent: str = ""
     # For the participants, sorted by key. Every call contains it.
@@ -204,6 +204,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     branch_id: str = ""
     detail: str = ""
 
+
+TRY_OK_EVENT = "try ok"
 
 # Later than every real instant.
 NEVER = 1 << 62
@@ -271,6 +273,11 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         return self.state in _SETTLED_STATES
 
     @property
+    def pruned(self) -> bool:
+        """Whether the retention has ended, so that the journal has only the outcome."""
+        return not self.branches and not self.timeline
+
+    @property
     def stuck_reason(self) -> str:
         """Why an operator is needed; empty if none is."""
         if self.frozen:
@@ -279,6 +286,14 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
             if branch.stuck:
                 return f"{branch.spec.id}: {branch.reason}"
         return ""
+
+    def has_try_result(self, branch: Branch) -> bool:
+        """Whether the Try of a branch has returned OK, even if the branch was cancelled since."""
+        # The states after a Cancel do not distinguish an empty result from a missing one.
+        return bool(branch.result) or any(
+            entry.event == TRY_OK_EVENT and entry.branch_id == branch.spec.id
+            for entry in self.timeline
+        )
 
     def branch(self, branch_id: str) -> Branch | None:
         """Return the branch with that id, or None."""

@@ -91,7 +91,6 @@ def check_spec(spec: Spec) -> None:
         check_id("metadata", key, limits.METADATA_KEY_BYTES_MAX)
     check_size("metadata", "".join(map("".join, spec.metadata)), limits.METADATA_BYTES_MAX)
     check_size("trace_parent", spec.trace_parent, limits.TRACE_PARENT_BYTES_MAX)
-    check_size("nonce", spec.nonce, limits.NONCE_BYTES_MAX)
 
 
 def check_branches(

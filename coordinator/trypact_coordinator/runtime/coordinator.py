@@ -54,7 +54,6 @@ from trypact_coordinator.core.topics import not_yet_admitted
 from trypact_coordinator.core.transaction import (
     Branch,
     BranchSpec,
-    BranchState,
     Decision,
     Operation,
     Spec,
@@ -540,7 +539,7 @@ class Coordinator:
         return await self._submit_and_wait(spec, branches, settled_or_conflicting(spec, until))
 
     async def begin(self, spec: Spec) -> Transaction:
-        """Start an interactive transaction, or join the existing one with the same nonce."""
+        """Start an interactive transaction, or join the existing one with the same content."""
         return await self._submit_and_wait(spec, (), exists)
 
     async def try_branch(
@@ -550,7 +549,10 @@ class Coordinator:
         branch: BranchSpec,
         deliveries: tuple[BranchSpec, ...] = (),
     ) -> Branch:
-        """Register a branch durably, call its Try, and return the branch TRIED or REFUSED.
+        """Register a branch durably, call its Try, and return the branch with the answer.
+
+        A repeated request returns the same answer, even after the decision, so that a repeated run
+        of the initiator takes the same path.
 
         Args:
             xid: the id of an interactive transaction.
@@ -571,7 +573,7 @@ class Coordinator:
         else:
             check_deliveries(deliveries)
             tx = await self._submit_and_wait(spec, (branch, *deliveries), exists)
-        if tx.branch(branch.id) is None:
+        if tx.branch(branch.id) is None and not tx.decided:
             await self._check_registered(lambda: self.registry.check((branch,)))
         new = await self._new_deliveries(xid, deliveries)
         await self._driver.request(xid, Registered(branch, new))
@@ -579,17 +581,21 @@ class Coordinator:
         registered = tx.branch(branch.id)
         if registered is None:
             raise UnknownBranch(f"transaction {xid} has no branch {branch.id!r}")
-        refused = registered.state is BranchState.REFUSED and tx.failed_branch_id != branch.id
-        if tx.decision is Decision.CANCEL and not refused:
+        if tx.decision is Decision.CANCEL and not (
+            tx.refused_branch_id == branch.id or tx.has_try_result(registered)
+        ):
             raise AlreadyCancelled(f"transaction {xid} is cancelled: {tx.reason}")
         return registered
 
-    async def commit(
-        self, xid: str, deliveries: tuple[BranchSpec, ...], until: WaitUntil
-    ) -> Transaction:
-        """Decide Confirm. Raises AlreadyCancelled, or TryUnsettled unless every Try is OK."""
-        new = await self._new_deliveries(xid, deliveries)
-        await self._driver.request(xid, CommitRequested(new))
+    async def commit(self, xid: str, run: CommitRequested, until: WaitUntil) -> Transaction:
+        """Decide Confirm.
+
+        Raises AlreadyCancelled, XidConflict unless the transaction has exactly the branches of the
+        run, or TryUnsettled unless every Try is OK.
+        """
+        new = await self._new_deliveries(xid, run.deliveries)
+        branch_ids = (*run.branch_ids, *(delivery.id for delivery in run.deliveries))
+        await self._driver.request(xid, CommitRequested(new, branch_ids, run.call_ids))
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
     async def rollback(
@@ -756,7 +762,11 @@ class Coordinator:
         if not deliveries:
             return ()
         check_deliveries(deliveries)
-        new = not_yet_admitted((await self.get(xid)).branches, deliveries)
+        tx = await self.get(xid)
+        new = not_yet_admitted(tx.branches, deliveries)
+        if tx.decided:
+            # The core rejects them with the decision, which is a better answer than the registry's.
+            return new
         return await self._check_registered(lambda: self._expand_deliveries(new))
 
     def _expand_deliveries(self, deliveries: tuple[BranchSpec, ...]) -> tuple[BranchSpec, ...]:

@@ -4,11 +4,7 @@ from collections.abc import Sequence
 from enum import Enum
 from operator import attrgetter
 
-from trypact_coordinator.core.errors import (
-    AlreadyCancelled,
-    XidConflict,
-    XidInUse,
-)
+from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
     BranchSpec,
@@ -64,9 +60,6 @@ def require_same_content(
     existing = tx.spec
     if not existing.fingerprint:
         raise AlreadyCancelled(f"transaction {requested.xid} was cancelled before it was started")
-    both_interactive = existing.interactive and requested.interactive
-    if both_interactive and existing.nonce != requested.nonce:
-        raise XidInUse(f"another process has started transaction {requested.xid}")
     if (
         existing.interactive != requested.interactive
         or existing.fingerprint != requested.fingerprint
@@ -87,8 +80,8 @@ def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]
         return f"its name is {existing.name!r}, not {requested.name!r}"
     if existing.timeout_ms != requested.timeout_ms:
         return f"its timeout is {existing.timeout_ms} ms, not {requested.timeout_ms} ms"
-    if not tx.branches and not existing.interactive:
-        return "its branches differ; they were removed after the retention time"
+    if tx.pruned:
+        return "its branches or metadata differ; they were removed after the retention time"
     if existing.metadata != requested.metadata:
         return "it has other metadata"
     old = {spec.id: spec for spec in (as_submitted(branch.spec) for branch in tx.branches)}

@@ -86,7 +86,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         """Decide Confirm."""
         tx = await self._coordinator.commit(
             wire.xid_of(request.xid),
-            wire.branch_specs(request.deliveries, "deliveries"),
+            wire.commit_of(request),
             wire.wait_until_of(request.wait_until),
         )
         return initiator_pb2.CommitResponse(outcome=wire.transaction_outcome(tx))

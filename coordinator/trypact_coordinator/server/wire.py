@@ -13,7 +13,7 @@ from trypact.protocol import limits
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
-from trypact_coordinator.core.events import Ok, Refused
+from trypact_coordinator.core.events import CommitRequested, Ok, Refused
 from trypact_coordinator.core.transaction import (
     NEVER,
     Branch,
@@ -134,11 +134,18 @@ def spec_of(
         timeout_ms=timeout_ms,
         fingerprint=fingerprint(begin.name, timeout_ms, branches, metadata),
         interactive=interactive,
-        nonce=begin.nonce,
         labels=tuple(sorted(labels.items())) if (labels := begin.labels) else (),
         trace_parent=begin.trace_parent,
         metadata=metadata,
     )
+
+
+def commit_of(request: initiator_pb2.CommitRequest) -> CommitRequested:
+    """Convert the branches and calls that a Commit lists."""
+    for branch_id in request.branch_ids:
+        check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
+    deliveries = branch_specs(request.deliveries, "deliveries")
+    return CommitRequested(deliveries, tuple(request.branch_ids), tuple(request.call_ids))
 
 
 def wait_until_of(wait_until: int) -> WaitUntil:

@@ -4,6 +4,7 @@ The branch `order` runs first and the others after it. Its mark on the order's r
 other flows of the order, so two flows cannot wait for each other.
 """
 
+import hashlib
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal, Protocol
@@ -58,30 +59,38 @@ async def run(client: trypact.Client, flow: Flow) -> Refused | None:
     """Execute a flow; return the refusal, or None if it was confirmed.
 
     A transaction that no participant refused, for example because its deadline passed, is started
-    again. It is safe to call this again with the same flow. Each call then starts at least one new
+    again. It is safe to call this again with the same flow. Each call then starts or joins a new
     transaction, so a flow also succeeds after a long outage.
 
     Raises TransactionCancelled after TRANSACTIONS_MAX transactions without a business answer, and
     other TrypactErrors while the outcome is unknown.
     """
-    number = 1
+    key = _key(flow.name, flow.key)
+    try:
+        return await _run_attempts(client, flow, key)
+    except trypact.errors.XidConflict:
+        # Of a request with other content, such as another reason. Both can run, because the branch
+        # `order` excludes one of them.
+        content = hashlib.blake2b(repr(flow.branches()).encode(), digest_size=8).hexdigest()
+        return await _run_attempts(client, flow, f"{key}-{content}")
+
+
+async def _run_attempts(client: trypact.Client, flow: Flow, key: str) -> Refused | None:
+    xid, executed = key, 0
     while True:
-        xid = _xid(flow.name, flow.key, number)
-        is_last = number >= TRANSACTIONS_MAX and not await _is_begun(client, xid)
+        executed += 1
         try:
             await _execute(client, flow, xid, TIMEOUT_S, "settled")
         except trypact.TransactionCancelled as cancelled:
             if cancelled.refused_branch_id:
                 return refusal(cancelled.outcome)
-            if is_last:
+            if executed == TRANSACTIONS_MAX:
                 raise
-            number = max(number + 1, await _last_number(client, flow.name, flow.key, number))
-        except trypact.errors.XidConflict:
-            # Of a request with other content, such as another reason. Both can run, because the
-            # branch `order` excludes one of them.
-            number += 1
         else:
             return None
+        attempt = await client.attempt(key)
+        # The last transaction of another call comes first, because its refusal is final.
+        xid = attempt.xid if attempt.last_xid == xid else attempt.last_xid
 
 
 async def begin(client: trypact.Client, flow: Flow) -> str:
@@ -91,10 +100,7 @@ async def begin(client: trypact.Client, flow: Flow) -> str:
 
     Raises TrypactErrors if it is unknown whether the flow was started.
     """
-    number = await _last_number(client, flow.name, flow.key)
-    xid = _xid(flow.name, flow.key, number)
-    if not number or (await client.decision(xid)).decision is trypact.Decision.CANCEL:
-        xid = _xid(flow.name, flow.key, number + 1)
+    xid = (await client.attempt(_key(flow.name, flow.key))).xid
     # `wait` returns the refusal.
     with suppress(trypact.TransactionCancelled):
         await _execute(client, flow, xid, BACKGROUND_TIMEOUT_S, "begun")
@@ -103,8 +109,7 @@ async def begin(client: trypact.Client, flow: Flow) -> str:
 
 async def find(client: trypact.Client, name: str, key: str) -> str:
     """Return the xid of the last transaction of a flow; "" if none was started."""
-    number = await _last_number(client, name, key)
-    return _xid(name, key, number) if number else ""
+    return (await client.attempt(_key(name, key))).last_xid
 
 
 async def wait(client: trypact.Client, xid: str, wait_s: float) -> Refused | None:
@@ -117,26 +122,6 @@ async def wait(client: trypact.Client, xid: str, wait_s: float) -> Refused | Non
     except trypact.OutcomeUnknown:
         return None
     return refusal(outcome) if outcome.cancelled else None
-
-
-async def _is_begun(client: trypact.Client, xid: str) -> bool:
-    """Return whether an earlier call has started the transaction."""
-    return (await client.decision(xid)).decision is not trypact.Decision.UNKNOWN
-
-
-async def _last_number(client: trypact.Client, name: str, key: str, begun: int = 0) -> int:
-    """Return the number of the last transaction of a flow, which is at least `begun`.
-
-    Each attempt during an outage adds a transaction. An exponential search therefore finds the
-    last one, so that a call does not take longer after a long outage.
-    """
-    step = 1
-    while await _is_begun(client, _xid(name, key, begun + step)):
-        begun, step = begun + step, 2 * step
-    while step := step // 2:
-        if await _is_begun(client, _xid(name, key, begun + step)):
-            begun += step
-    return begun
 
 
 async def _execute(
@@ -156,9 +141,9 @@ async def _execute(
     )
 
 
-def _xid(name: str, key: str, number: int) -> str:
-    """Return the id of a transaction of a flow; the first one has the number 1."""
-    return f"{name}-{key}" + (f"-{number}" if number > 1 else "")
+def _key(name: str, key: str) -> str:
+    """Return the xid of the first transaction of a flow, which is the key of its attempts."""
+    return f"{name}-{key}"
 
 
 def labels(order_id: int, buyer_user_id: int) -> dict[str, str]:

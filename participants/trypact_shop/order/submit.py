@@ -304,7 +304,7 @@ def record_refusal(engine: Engine, order_id: int, refused: Refused) -> None:
 
 
 async def execute(client: trypact.Client, submission: Submission) -> Refused | None:
-    """Execute the transaction, or wait for it if it exists already.
+    """Execute the transaction, or continue it if it exists already.
 
     Raises trypact.OutcomeUnknown and other TrypactErrors; calling it again is safe then.
     """
@@ -319,14 +319,9 @@ async def execute(client: trypact.Client, submission: Submission) -> Refused | N
         await client.wait(cancelled.xid)
         return refusal(cancelled.outcome)
     except trypact.BranchRefused as refused:
-        await client.wait(refused.xid)
-        return Refused(refused.action.partition(".")[0], refused.reason)
-    except (
-        trypact.errors.XidInUse,
-        trypact.errors.AlreadyConfirmed,
-        trypact.errors.AlreadyCancelled,
-    ):
-        # Another process has begun or cancelled it: wait for its outcome or its deadline.
+        return refusal(await client.wait(refused.xid))
+    except (trypact.errors.AlreadyConfirmed, trypact.errors.AlreadyCancelled):
+        # The coordinator has only the outcome: after the retention, or after `end_pending`.
         return await outcome_of(client, submission.order_id)
     return None
 

@@ -1,7 +1,8 @@
 """Blocks of interactive transactions, without I/O: the initiator's, and those of joined services.
 
 Both kinds of block cancel the transaction if they end with an exception, or if a Try or call made
-in them has no result. Only the initiator's block commits.
+in them has no result. Only the initiator's block commits. Each execution of that block is a run,
+and all runs with the same xid share one transaction.
 """
 
 import logging
@@ -14,7 +15,7 @@ from google.protobuf.message import Message
 from trypact import errors
 from trypact.action import Action
 from trypact.client import _rpc
-from trypact.client._propagation import TransactionContext, bind_transaction
+from trypact.client._propagation import TransactionContext, bind_transaction, current_transaction
 from trypact.client._requests import (
     cancellation_error,
     get,
@@ -109,7 +110,7 @@ class BranchRegistrar:
         try:
             outcome = yield from self._register(branch)
         except errors.AlreadyCancelled as error:
-            raise (yield from self._cancellation_error(error)) from error
+            raise _as_refusal((yield from self._cancellation_error(error))) from error
         finally:
             # Removed below, once the result is decoded.
             unsettled[branch.id] = f"the Try of {branch.id} has no result"
@@ -133,8 +134,10 @@ class BranchRegistrar:
     def _outgoing(self, name: str) -> RpcSteps[OutgoingCall]:
         """Return the headers for a call, after the transaction was begun at the coordinator."""
         self._require_open(name)
+        # Before Begin, whose replies come in any order: each run must give a call the same id.
+        call = OutgoingCall(self._context, name)
         yield from self._ensure_begun()
-        return OutgoingCall(self._context, name)
+        return call
 
     def _ensure_begun(self) -> RpcSteps[None]:
         """Begin the transaction if this block is its initiator's and has not done so."""
@@ -176,7 +179,7 @@ class BranchRegistrar:
         if not self._context.unsettled:
             return None
         reasons = "; ".join(self._context.unsettled.values())
-        return errors.TryUnsettled(f"transaction {self.xid} is rolled back: {reasons}")
+        return errors.TryUnsettled(f"this run of transaction {self.xid} cannot commit: {reasons}")
 
     def _request_rollback(self, reason: str, deliveries: Iterable[Branch]) -> RpcSteps[None]:
         """Send Rollback. Raises UnknownTransaction; logs other errors."""
@@ -205,6 +208,10 @@ class BranchRegistrar:
             self._outcome = outcome_of(reply.outcome)
         except errors.UnknownTransaction:
             raise
+        except (errors.AlreadyConfirmed, errors.AlreadyCancelled) as error:
+            logger.warning("transaction %s was decided before this rollback: %s", self.xid, error)
+            with suppress(errors.TrypactError):
+                self._outcome = yield from get(self._rpc_client, self.xid)
         except errors.TrypactError as error:
             logger.warning(
                 "transaction %s could not be rolled back; its deadline cancels it: %s",
@@ -224,18 +231,20 @@ class InitiatedTransaction(BranchRegistrar):
         self,
         rpc_client: RpcClient,
         begin: initiator_pb2.Begin,
+        xid_is_new: bool,
         wait_until: WaitUntil | str | None,
         observer: TransactionObserver | None = None,
     ) -> None:
         super().__init__(rpc_client, TransactionContext(begin.xid, begin=self._begin_now))
         self._begin = begin
+        self._xid_is_new = xid_is_new
         self._observer = observer
         self._request_timeout = rpc_client.timeout_for(begin)
         self._wait_until = parse_wait_until(wait_until)
         # The coordinator has accepted a Begin or Try of this block.
         self._begun = False
         # The number of requests in flight or without a response that may have begun it. A rejected
-        # request did not, and the xid may belong to another initiator, so it is not rolled back.
+        # request did not, and the xid may be that of other content, so it is not rolled back.
         self._ambiguous_begins = 0
         # The ids of branches and deliveries that were sent with a Try.
         self._registered: set[str] = set()
@@ -347,17 +356,21 @@ class InitiatedTransaction(BranchRegistrar):
 
     def _call_and_begin(self, rpc: Rpc[ResponseT], request: Message) -> RpcSteps[ResponseT]:
         """Send a request that begins the transaction if nothing has before."""
-        is_new = not self._begun and not self._ambiguous_begins
+        is_first = not self._begun and not self._ambiguous_begins
         self._ambiguous_begins += 1
         try:
             reply = yield from self._rpc_client.call_for_branch(
-                rpc, request, self.xid, self._request_timeout, is_new=is_new
+                rpc, request, self.xid, self._request_timeout, is_new=is_first
             )
         except errors.OutcomeUnknown:
             raise
-        except errors.TrypactError:
+        except errors.TrypactError as error:
             # It was rejected, or never sent.
             self._ambiguous_begins -= 1
+            if isinstance(error, errors.CoordinatorUnavailable) and not self._xid_is_new:
+                # An earlier run may have confirmed the transaction.
+                reason = f"the coordinator at {self._rpc_client.endpoint} does not answer"
+                raise errors.OutcomeUnknown(self.xid, reason) from error
             raise
         self._ambiguous_begins -= 1
         self._begun = True
@@ -380,6 +393,8 @@ class InitiatedTransaction(BranchRegistrar):
             xid=self.xid,
             deliveries=[to_wire(branch) for branch in self._deliveries],
             wait_until=self._wait_until,
+            branch_ids=self._context.branch_ids,
+            call_ids=self._context.call_ids,
         )
         try:
             yield from self._ensure_begun()
@@ -426,6 +441,8 @@ class JoinedTransactionBase(BranchRegistrar):
     def __init__(self, rpc_client: RpcClient, context: TransactionContext) -> None:
         super().__init__(rpc_client, context)
         self._has_branches = False
+        # Otherwise the server's interceptor ends the call, which can have further blocks.
+        self._ends_call = context is not current_transaction()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.xid} in call {self._context.call_id!r}>"
@@ -435,7 +452,8 @@ class JoinedTransactionBase(BranchRegistrar):
         had_branches, self._has_branches = self._has_branches, True
         try:
             reply = yield from self._rpc_client.call_for_branch(_rpc.TRY, request, self.xid)
-        except errors.OutcomeUnknown:
+        except (errors.OutcomeUnknown, errors.BranchConflict):
+            # After a conflict, the initiator's Commit would cover the branch with other content.
             raise
         except errors.TrypactError:
             self._has_branches = had_branches
@@ -444,15 +462,37 @@ class JoinedTransactionBase(BranchRegistrar):
 
     def _end_steps(self, error: BaseException | None) -> RpcSteps[None]:
         """Cancel the transaction if the block added branches and failed."""
-        unsettled = self._unsettled_error()
-        if self._has_branches and (error is not None or unsettled is not None):
-            reason = describe_exit(error) if error is not None else str(unsettled)
+        failure = self._unsettled_error() if error is None else error
+        if failure is None:
+            # The initiator's Commit covers all branches of a call, so only this block can detect
+            # those that an earlier delivery of the call has left.
+            stored = yield from get(self._rpc_client, self.xid)
+            self._context.stored_ids = [branch.id for branch in stored.branches]
+            if self._ends_call:
+                try:
+                    self._context.require_same_branches()
+                except errors.XidConflict as conflict:
+                    failure, self._has_branches = conflict, True
+        if failure is not None and self._has_branches:
+            reason = describe_exit(error) if error is not None else str(failure)
             try:
                 yield from self._request_rollback(f"in call {self._context.call_id}: {reason}", ())
             except errors.UnknownTransaction as unknown:
                 logger.warning("transaction %s could not be rolled back: %s", self.xid, unknown)
-        if error is None and unsettled is not None:
-            raise unsettled
+        if error is None and failure is not None:
+            raise failure
+
+
+def _as_refusal(error: errors.TrypactError) -> errors.TrypactError:
+    """Return BranchRefused if a refusal has cancelled the transaction, and otherwise `error`.
+
+    The error of a Try thus depends only on the outcome, not on the run or on the order of replies.
+    """
+    if not isinstance(error, errors.TransactionCancelled) or not error.refused_branch_id:
+        return error
+    actions = {branch.id: branch.action for branch in error.outcome.branches}
+    refused = error.refused_branch_id
+    return errors.BranchRefused(error.xid, refused, actions.get(refused, ""), error.reason)
 
 
 def describe_exit(error: BaseException) -> str:

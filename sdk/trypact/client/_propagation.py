@@ -15,12 +15,14 @@ from typing import Any
 
 from trypact.client.branches import Branch, free_id, with_ids
 from trypact.context import Context, bound, current
-from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
+from trypact.errors import BranchConflict, InvalidRequest, NoTransaction, XidConflict
+from trypact.protocol.branch_ids import unlisted
 
 XID_KEY = "trypact-xid"
 CALL_ID_KEY = "trypact-call"
 # Longer call ids are replaced by a digest, which leaves room for a verb in a branch id.
 CALL_ID_BYTES_MAX = 32
+_DIGEST_BYTES = 15
 
 
 # The metadata of a gRPC call, or the headers of an HTTP request.
@@ -36,12 +38,17 @@ class TransactionContext:
         call_id: the incoming call; empty in the initiator's block.
         begin: begins the transaction at the coordinator; None if that is done. An awaitable result
             must be awaited.
+        branch_ids: the branches that this block or call has added.
+        stored_ids: the transaction's branches at the end of the last joined block.
     """
 
     xid: str
     call_id: str = ""
     begin: Callable[[], Any] | None = None
+    branch_ids: list[str] = field(default_factory=list)
+    stored_ids: list[str] = field(default_factory=list)
     _ids: set[str] = field(default_factory=set)
+    _successful_calls: set[str] = field(default_factory=set)
     _unsettled: dict[str, str] = field(default_factory=dict)
     # Synchronous calls that were in flight at the last look.
     _pending_calls: list[tuple[str, Any]] = field(default_factory=list)
@@ -55,6 +62,20 @@ class TransactionContext:
         for call_id, call in calls:
             self.track_call(call_id, call)
         return self._unsettled
+
+    @property
+    def call_ids(self) -> list[str]:
+        """The prefixes of the branches that the initiator's successful calls may have added."""
+        calls = self._successful_calls
+        return sorted(calls | set(map(_first_call, calls)))
+
+    def require_same_branches(self) -> None:
+        """Raise XidConflict if an earlier delivery of the incoming call added other branches."""
+        of_call = (id_ for id_ in self.stored_ids if id_.startswith(self._prefix))
+        for other in unlisted(of_call, self.branch_ids, self._successful_calls):
+            raise XidConflict(
+                f"transaction {self.xid} has a branch {other!r} of another run or of a failed call"
+            )
 
     @property
     def _prefix(self) -> str:
@@ -73,6 +94,7 @@ class TransactionContext:
                     f"branch id {named.id!r} is used twice in transaction {self.xid}"
                 )
             self._ids.add(named.id)
+            self.branch_ids.append(named.id)
         return named
 
     def register_call(self, method: str, call_id: str = "") -> str:
@@ -87,7 +109,9 @@ class TransactionContext:
                 call_id = free_id(f"{self._prefix}{method.rpartition('/')[2]}", self._ids)
             self._ids.add(call_id)
         if len(call_id) > CALL_ID_BYTES_MAX:
-            call_id = hashlib.blake2b(call_id.encode(), digest_size=8).hexdigest()
+            # Commit covers a nested call by the initiator's call that it begins with.
+            first = f"{_first_call(self.call_id)}/" if self.call_id else ""
+            call_id = first + _digest(call_id)
         self._unsettled[call_id] = f"the call {call_id} of {method} has no answer"
         return call_id
 
@@ -110,6 +134,18 @@ class TransactionContext:
             self._unsettled[call_id] = f"{reason} ({status})"
         else:
             self._unsettled.pop(call_id, None)
+            if status == "OK" or (isinstance(status, int) and status < 400):
+                self._successful_calls.add(call_id)
+
+
+def _digest(call_id: str) -> str:
+    return hashlib.blake2b(call_id.encode()).hexdigest()[:_DIGEST_BYTES]
+
+
+def _first_call(call_id: str) -> str:
+    """Return the initiator's call in a call id, short enough to precede a digest."""
+    first = call_id.partition("/")[0]
+    return first if len(first) <= _DIGEST_BYTES else _digest(first)
 
 
 def _is_ambiguous(status: str | int) -> bool:
@@ -179,7 +215,8 @@ def require_incoming(metadata: Metadata | None) -> TransactionContext:
 
     Raises NoTransaction, and InvalidRequest in the initiator's own block.
     """
-    transaction = current_transaction() if metadata is None else extract(metadata)
+    outer = current_transaction()
+    transaction = outer if metadata is None else extract(metadata)
     if transaction is None:
         running = current()
         if running is not None and running.operation is not None:
@@ -193,4 +230,7 @@ def require_incoming(metadata: Metadata | None) -> TransactionContext:
             f"transaction {transaction.xid} was opened by this code, which cannot join it; use its "
             "try_"
         )
+    if outer and (outer.xid, outer.call_id) == (transaction.xid, transaction.call_id):
+        # All blocks of one call share its ids.
+        return outer
     return transaction

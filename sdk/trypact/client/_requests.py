@@ -1,5 +1,6 @@
 """One function for each RPC of a client, without I/O. Interactive ones are in `_interactive`."""
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -11,8 +12,15 @@ from trypact._validation import require_number, require_text
 from trypact.client import _rpc
 from trypact.client._rpc import RpcClient, RpcSteps
 from trypact.client.branches import Branch, parse_enum, with_ids, write_branch
-from trypact.client.outcome import DecisionStatus, Outcome, ReportResult, decision_of, outcome_of
-from trypact.enums import Operation, WaitUntil
+from trypact.client.outcome import (
+    Attempt,
+    DecisionStatus,
+    Outcome,
+    ReportResult,
+    decision_of,
+    outcome_of,
+)
+from trypact.enums import Decision, Operation, WaitUntil
 from trypact.ids import new_xid
 from trypact.protocol.limits import TIMEOUT_MS_MAX
 from trypact.protocol.text import shorten
@@ -30,7 +38,6 @@ def build_begin(
     timeout: float | None,
     labels: Mapping[str, str] | None,
     trace_parent: str,
-    nonce: str = "",
     metadata: Mapping[str, str] | None = None,
 ) -> initiator_pb2.Begin:
     """Return the description of a transaction, with a new xid if None. Raises InvalidRequest."""
@@ -41,7 +48,7 @@ def build_begin(
         require_number("timeout", timeout, 0.001, TIMEOUT_MS_MAX / 1000, "seconds")
     for field, texts in (("labels", labels), ("metadata", metadata)):
         _require_texts(field, texts)
-    begin = initiator_pb2.Begin(xid=xid, name=name, trace_parent=trace_parent, nonce=nonce)
+    begin = initiator_pb2.Begin(xid=xid, name=name, trace_parent=trace_parent)
     if timeout is not None:
         begin.timeout_ms = round(timeout * 1000)
     if labels:
@@ -116,6 +123,34 @@ def decision(rpc_client: RpcClient, xid: str, cancel_if_unknown: bool) -> RpcSte
     request = initiator_pb2.GetDecisionRequest(xid=xid, cancel_if_unknown=cancel_if_unknown)
     reply = yield from rpc_client.call(_rpc.GET_DECISION, request)
     return DecisionStatus(decision_of(reply.decision), reply.settled, reply.closed)
+
+
+def attempt(rpc_client: RpcClient, key: str) -> RpcSteps[Attempt]:
+    """Return the first attempt of an operation that is not cancelled.
+
+    An attempt begins only after the previous one was cancelled, so the cancelled attempts have no
+    gaps. A long outage can leave many of them, and an exponential search needs few requests.
+    """
+    require_text("key", key)
+    if re.search(r"~\d+$", key):
+        raise errors.InvalidRequest(
+            f"key: {key!r} is the xid of an attempt; allowed: a key that does not end in ~NUMBER"
+        )
+
+    def xid_of(number: int) -> str:
+        return key if number == 1 else f"{key}~{number}"
+
+    # The highest number that is cancelled, and the lowest one that is not; 0 before one is found.
+    cancelled, current, is_begun = 0, 0, False
+    while current != cancelled + 1:
+        number = (cancelled + current) // 2 if current else max(1, 2 * cancelled)
+        status = yield from decision(rpc_client, xid_of(number), cancel_if_unknown=False)
+        if status.decision is Decision.CANCEL:
+            cancelled = number
+        else:
+            current, is_begun = number, status.decision is not Decision.UNKNOWN
+    last = current if is_begun else cancelled
+    return Attempt(xid_of(current), xid_of(last) if last else "")
 
 
 def report(

@@ -16,10 +16,9 @@ from trypact.client._rpc import (
     Sleep,
 )
 from trypact.client.branches import Branch
-from trypact.client.outcome import DecisionStatus, Outcome, ReportResult
+from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
 from trypact.client.transaction import JoinedTransaction, Transaction
 from trypact.enums import Operation, WaitUntil
-from trypact.ids import new_xid
 from trypact.instrumentation import TransactionObserver, transaction_span
 
 ResultT = TypeVar("ResultT")
@@ -123,7 +122,7 @@ class Client:
         and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a RequestRefused for
         an invalid request.
         """
-        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata=metadata)
+        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         steps = _requests.execute(
             self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
         )
@@ -145,11 +144,16 @@ class Client:
 
         The end of the block commits it. An exception in the block, or the task's cancellation,
         rolls it back. Nothing is sent before the first Try. The arguments are those of `execute`.
+
+        A block with the same xid and the same Tries can run again, in any process and even at the
+        same time. It gets the stored results, continues an undecided transaction, and ends with the
+        same outcome. Other Tries raise XidConflict.
         """
-        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, new_xid(), metadata)
+        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         return Transaction(
             self._rpc_client,
             begin,
+            xid is None,
             wait_until,
             self._observer,
             run=self._run,
@@ -161,13 +165,14 @@ class Client:
 
         `tx.try_` adds branches. The end of the block decides nothing; the initiator does. An
         exception cancels the transaction if the block has added a branch. Use one block for each
-        call: with `metadata` given, a second block would reuse the branch ids of the first.
+        call, unless the server has an interceptor.
 
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler
                 behind `trypact.interceptors.ServerInterceptor` or `trypact.joins`.
 
-        Raises NoTransaction if the call has no transaction.
+        Raises NoTransaction if the call has no transaction. A repeated call raises XidConflict
+        unless it adds the branches of the first one.
         """
         context = require_incoming(metadata)
         return JoinedTransaction(
@@ -203,6 +208,17 @@ class Client:
         coordinator durably cancels the xid first, and rejects such a request later.
         """
         return await self._run(_requests.decision(self._rpc_client, xid, cancel_if_unknown))
+
+    async def attempt(self, key: str) -> Attempt:
+        """Return the xid for an operation that may be tried again after it was cancelled.
+
+        The attempts have the xids `key`, `key~2`, `key~3` and so on. The result is the first one
+        that is not cancelled, so at most one attempt is confirmed, even with concurrent callers.
+
+        Args:
+            key: identifies the operation, for example the payment of an order: "pay-17".
+        """
+        return await self._run(_requests.attempt(self._rpc_client, key))
 
     async def report(
         self,

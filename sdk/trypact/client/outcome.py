@@ -102,6 +102,20 @@ class DecisionStatus(NamedTuple):
     closed: bool
 
 
+class Attempt(NamedTuple):
+    """The current attempt of an operation that can be tried again after a Cancel.
+
+    >>> _ = await client.decision("order-51", cancel_if_unknown=True)
+    >>> await client.attempt("order-51")
+    Attempt(xid='order-51~2', last_xid='order-51')
+    """
+
+    # The first attempt that is not cancelled. It is new, undecided or confirmed.
+    xid: str
+    # The last attempt that was started, which is `xid` unless that is new; empty if there is none.
+    last_xid: str
+
+
 class ReportResult(NamedTuple):
     """The coordinator's response to the report of a PENDING operation.
 

@@ -28,11 +28,10 @@ from trypact.client._rpc import (
     unexpected_failure,
 )
 from trypact.client.branches import Branch
-from trypact.client.outcome import DecisionStatus, Outcome, ReportResult
+from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
 from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
 from trypact.enums import Operation, WaitUntil
 from trypact.errors import InvalidRequest
-from trypact.ids import new_xid
 from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.protocol.channels import open_channel
 from trypact.protocol.metadata import TokenFileUnreadable, token_metadata
@@ -106,7 +105,7 @@ class SyncClient:
         trace_parent: str = "",
     ) -> Outcome:
         """Run a one-shot transaction; see `Client.execute`."""
-        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata=metadata)
+        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         steps = _requests.execute(
             self._rpc_client, branches, begin, wait_until, xid_is_new=xid is None
         )
@@ -125,8 +124,10 @@ class SyncClient:
         trace_parent: str = "",
     ) -> SyncTransaction:
         """Open an interactive transaction: `with client.transaction(...) as tx`."""
-        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, new_xid(), metadata)
-        return SyncTransaction(self._rpc_client, begin, wait_until, self._observer, run=self._run)
+        begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
+        return SyncTransaction(
+            self._rpc_client, begin, xid is None, wait_until, self._observer, run=self._run
+        )
 
     def joined(self, metadata: Metadata | None = None) -> SyncJoinedTransaction:
         """Join the transaction of an incoming call; see `Client.joined`."""
@@ -149,6 +150,10 @@ class SyncClient:
     def decision(self, xid: str, *, cancel_if_unknown: bool = False) -> DecisionStatus:
         """Return the decision for an xid; see `Client.decision`."""
         return self._run(_requests.decision(self._rpc_client, xid, cancel_if_unknown))
+
+    def attempt(self, key: str) -> Attempt:
+        """Return the xid for an operation that may be tried again after it was cancelled."""
+        return self._run(_requests.attempt(self._rpc_client, key))
 
     def report(
         self,

@@ -103,15 +103,16 @@ class _Block(BranchRegistrar):
             payload: as in `trypact.tcc`.
             returns: the type of the result if `action` is a name; plain JSON values if not given.
             kind: "tcc" or "saga".
-            id: unique in its block; the verb if not given.
+            id: unique in its block; the verb if not given, and then "reserve-2" and so on, in the
+                order of the calls. Give it if that order can differ in a repeated run.
             after: for a saga step: the steps that are compensated after it.
             attempts: as in `trypact.tcc`.
             retry_for: as in `trypact.tcc`.
 
-        Raises BranchRefused if the participant refuses, TransactionCancelled if the transaction was
-        cancelled for another reason, such as its deadline or a branch's budget, and OutcomeUnknown
-        if the request was sent but its result did not arrive. Await it inside the block: a Try
-        without a result rolls the transaction back with TryUnsettled.
+        Raises BranchRefused if a participant refuses, TransactionCancelled if the transaction was
+        cancelled for another reason, such as its deadline or a branch's budget, XidConflict if an
+        earlier run had other Tries, and OutcomeUnknown if the result did not arrive. Await it
+        inside the block: a Try without a result rolls the transaction back with TryUnsettled.
         """
         tried = self._try(
             action,

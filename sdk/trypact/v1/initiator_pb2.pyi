@@ -99,7 +99,6 @@ class Begin(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     TRACE_PARENT_FIELD_NUMBER: _builtins.int
-    NONCE_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     """1 to 128 visible ASCII characters."""
@@ -109,8 +108,6 @@ class Begin(_message.Message):
     """An undecided transaction is cancelled after this time. Zero means the coordinator's default."""
     trace_parent: _builtins.str
     """W3C traceparent of the caller."""
-    nonce: _builtins.str
-    """Interactive only: distinguishes a retried Begin from that of another process with the same xid."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """For searching; not part of the identity: {"order": "2026112000017"}."""
@@ -129,12 +126,11 @@ class Begin(_message.Message):
         timeout_ms: _builtins.int = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         trace_parent: _builtins.str = ...,
-        nonce: _builtins.str = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "metadata", b"metadata", "name", b"name", "nonce", b"nonce", "timeout_ms", b"timeout_ms", "trace_parent", b"trace_parent", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "metadata", b"metadata", "name", b"name", "timeout_ms", b"timeout_ms", "trace_parent", b"trace_parent", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -416,7 +412,7 @@ class TransactionServiceTryResponse(_message.Message):
     BRANCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def branch(self) -> _transaction_pb2.BranchOutcome:
-        """TRIED with the result, or REFUSED with the reason (the transaction is being cancelled)."""
+        """REFUSED with the reason (the transaction is being cancelled), or another state with the result."""
 
     def __init__(
         self,
@@ -438,11 +434,23 @@ class CommitRequest(_message.Message):
     XID_FIELD_NUMBER: _builtins.int
     DELIVERIES_FIELD_NUMBER: _builtins.int
     WAIT_UNTIL_FIELD_NUMBER: _builtins.int
+    BRANCH_IDS_FIELD_NUMBER: _builtins.int
+    CALL_IDS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     wait_until: Global___WaitUntil.ValueType
     @_builtins.property
     def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[_transaction_pb2.Branch]:
         """Messages and notices to add together with the decision."""
+
+    @_builtins.property
+    def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The branches that the initiator has added in this run; those in `deliveries` can be omitted."""
+
+    @_builtins.property
+    def call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The successful calls of this run to services that may have joined. A call covers the branches
+        whose ids begin with its id and a slash.
+        """
 
     def __init__(
         self,
@@ -450,10 +458,12 @@ class CommitRequest(_message.Message):
         xid: _builtins.str = ...,
         deliveries: _abc.Iterable[_transaction_pb2.Branch] | None = ...,
         wait_until: Global___WaitUntil.ValueType = ...,
+        branch_ids: _abc.Iterable[_builtins.str] | None = ...,
+        call_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_ids", b"call_ids", "deliveries", b"deliveries", "wait_until", b"wait_until", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -112,21 +112,24 @@ class TransactionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Begin(self, request, context):
-        """Opens an interactive transaction. Optional, because the first Try can contain the Begin.
+        """Opens an interactive transaction, or continues the existing one with the same description.
+        Optional, because the first Try can contain the Begin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Try(self, request, context):
-        """Registers a branch durably, calls its Try and returns the result.
+        """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+        first result, even after the decision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Commit(self, request, context):
-        """Decides Confirm. Rejected unless every Try has succeeded.
+        """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
+        listed branches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,11 +44,17 @@ class TransactionServiceStub:
     retry them with the same xids.
     """
     Begin: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.BeginRequest, _initiator_pb2.BeginResponse]
-    """Opens an interactive transaction. Optional, because the first Try can contain the Begin."""
+    """Opens an interactive transaction, or continues the existing one with the same description.
+    Optional, because the first Try can contain the Begin.
+    """
     Try: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.TransactionServiceTryRequest, _initiator_pb2.TransactionServiceTryResponse]
-    """Registers a branch durably, calls its Try and returns the result."""
+    """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+    first result, even after the decision.
+    """
     Commit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]
-    """Decides Confirm. Rejected unless every Try has succeeded."""
+    """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
+    listed branches.
+    """
     Rollback: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]
     """Decides Cancel."""
     Get: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.GetRequest, _initiator_pb2.GetResponse]
@@ -78,11 +84,17 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     retry them with the same xids.
     """
     Begin: _aio.UnaryUnaryMultiCallable[_initiator_pb2.BeginRequest, _initiator_pb2.BeginResponse]  # type: ignore[assignment]
-    """Opens an interactive transaction. Optional, because the first Try can contain the Begin."""
+    """Opens an interactive transaction, or continues the existing one with the same description.
+    Optional, because the first Try can contain the Begin.
+    """
     Try: _aio.UnaryUnaryMultiCallable[_initiator_pb2.TransactionServiceTryRequest, _initiator_pb2.TransactionServiceTryResponse]  # type: ignore[assignment]
-    """Registers a branch durably, calls its Try and returns the result."""
+    """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+    first result, even after the decision.
+    """
     Commit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]  # type: ignore[assignment]
-    """Decides Confirm. Rejected unless every Try has succeeded."""
+    """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
+    listed branches.
+    """
     Rollback: _aio.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]  # type: ignore[assignment]
     """Decides Cancel."""
     Get: _aio.UnaryUnaryMultiCallable[_initiator_pb2.GetRequest, _initiator_pb2.GetResponse]  # type: ignore[assignment]
@@ -127,7 +139,9 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.BeginRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.BeginResponse, _abc.Awaitable[_initiator_pb2.BeginResponse]]:
-        """Opens an interactive transaction. Optional, because the first Try can contain the Begin."""
+        """Opens an interactive transaction, or continues the existing one with the same description.
+        Optional, because the first Try can contain the Begin.
+        """
 
     @_abc_1.abstractmethod
     def Try(
@@ -135,7 +149,9 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.TransactionServiceTryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.TransactionServiceTryResponse, _abc.Awaitable[_initiator_pb2.TransactionServiceTryResponse]]:
-        """Registers a branch durably, calls its Try and returns the result."""
+        """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
+        first result, even after the decision.
+        """
 
     @_abc_1.abstractmethod
     def Commit(
@@ -143,7 +159,9 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _initiator_pb2.CommitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.CommitResponse, _abc.Awaitable[_initiator_pb2.CommitResponse]]:
-        """Decides Confirm. Rejected unless every Try has succeeded."""
+        """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
+        listed branches.
+        """
 
     @_abc_1.abstractmethod
     def Rollback(

@@ -187,7 +187,7 @@ async def test_tx_watch_prints_timeline_until_closed(harness: Harness) -> None:
 
     await harness.try_(branch("stock"), "w")
     points = branch("points", MESSAGE, after=["stock"])
-    commit = initiator_pb2.CommitRequest(xid="w", deliveries=[points])
+    commit = initiator_pb2.CommitRequest(xid="w", branch_ids=["stock"], deliveries=[points])
     await harness.transactions.Commit(commit)
 
     out, err = await watching.communicate()

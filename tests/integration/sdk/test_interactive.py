@@ -230,19 +230,6 @@ async def test_interactive_block_with_only_a_message_is_confirmed(
     assert tx.outcome.confirmed
 
 
-async def test_interactive_block_does_not_roll_back_a_foreign_transaction(
-    world: World, client: trypact.Client
-) -> None:
-    async with client.transaction("order", xid="17") as tx:
-        await tx.try_("bank.freeze", freeze(30))
-        with pytest.raises(errors.XidInUse):
-            async with client.transaction("order", xid="17") as other:
-                await other.try_("bank.freeze", freeze(1), id="mine")
-
-    assert tx.outcome.confirmed
-    assert world.bank.account == (70, 0)
-
-
 async def test_interactive_block_after_its_deadline_raises_cancelled(
     world: World, client: trypact.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

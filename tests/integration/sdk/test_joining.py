@@ -146,7 +146,7 @@ async def test_joined_call_repeated_with_other_content_is_rejected(
 
 
 @pytest.mark.parametrize(
-    ("xid", "reason"), [("never", "UNKNOWN_TRANSACTION"), ("confirmed", "ALREADY_CONFIRMED")]
+    ("xid", "reason"), [("never", "UNKNOWN_TRANSACTION"), ("confirmed", "XID_CONFLICT")]
 )
 async def test_joining_unknown_or_confirmed_xid_is_rejected(
     client: trypact.Client, sell: Any, xid: str, reason: str
@@ -385,9 +385,10 @@ async def test_sync_services_join_the_transaction(world: World) -> None:
                 calling_synchronously(address, "Fee") as takes_fee,
             ):
                 assert sells(amount(1))["amount"] == -1
-                with client.transaction("order") as tx:
-                    assert sells(amount(30))["frozen"] == 30
-                    takes_fee.future(amount(2)).result()
+                for _run in range(2):
+                    with client.transaction("order", xid="17") as tx:
+                        assert sells(amount(30))["frozen"] == 30
+                        takes_fee.future(amount(2)).result()
                 assert [b.id for b in tx.outcome.branches] == ["Sell/freeze", "Fee/freeze"]
                 with pytest.raises(grpc.RpcError, match="NO_TRANSACTION"):
                     takes_fee(amount(1))

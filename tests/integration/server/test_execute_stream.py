@@ -131,7 +131,9 @@ async def test_stream_requests_leave_no_reference_cycles(harness: Harness) -> No
     try:
         await send(stream, item(1, "x1", "a", "b"), item(2, "x2", "no"), item(3, "with space", "c"))
         await send(stream, tried(4, "x4", "no"))
-        await send(stream, Item(id=5, commit=initiator_pb2.CommitRequest(xid="x")))
+        await send(
+            stream, Item(id=5, commit=initiator_pb2.CommitRequest(xid="x", branch_ids=["b"]))
+        )
         await replies(stream, 5)
         gc.collect()
         left = {type(found) for found in gc.garbage}
@@ -146,10 +148,10 @@ async def test_stream_serves_interactive_transactions(harness: Harness) -> None:
     harness.participant.on("no", "Try", refuses("sold out"))
     stream = harness.transactions.ExecuteStream()
 
-    begin = initiator_pb2.BeginRequest(begin=initiator_pb2.Begin(xid="y", name="test", nonce="n"))
+    begin = initiator_pb2.BeginRequest(begin=initiator_pb2.Begin(xid="y", name="test"))
     await send(stream, tried(1, "x", "b"), tried(2, "z", "no"), Item(id=3, begin=begin))
     first = await replies(stream, 3)
-    commit = initiator_pb2.CommitRequest(xid="x")
+    commit = initiator_pb2.CommitRequest(xid="x", branch_ids=["b"])
     rollback = initiator_pb2.RollbackRequest(xid="y", reason="changed its mind")
     await send(stream, Item(id=4, commit=commit), Item(id=5, rollback=rollback), item(6, "o", "b"))
     then = await replies(stream, 3)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest_asyncio
 import trypact
@@ -37,7 +37,8 @@ async def pair() -> AsyncIterator[Pair]:
 async def test_interactive_transaction_continues_at_another_coordinator(pair: Pair) -> None:
     await pair.driving.begin("17")
     await pair.other.try_(branch("b"), "17")
-    outcome = (await pair.other.transactions.Commit(initiator_pb2.CommitRequest(xid="17"))).outcome
+    commit = initiator_pb2.CommitRequest(xid="17", branch_ids=["b"])
+    outcome = (await pair.other.transactions.Commit(commit)).outcome
 
     assert (outcome.xid, outcome.state) == ("17", CONFIRMED)
     assert pair.driving.participant.count("b", "Try") == 1
@@ -55,12 +56,12 @@ async def test_repeated_execute_joins_the_transaction_of_another_coordinator(pai
 
 
 async def test_client_repeats_a_request_of_its_stream_as_a_unary_call(pair: Pair) -> None:
-    await pair.driving.begin("17", nonce="n")
-    async with trypact.Client(pair.other.server.address, request_timeout=5.0) as client:
-        tx: Any = client.transaction("test", xid="17")
-        tx._begin.nonce = "n"
-        async with tx:
-            await tx.try_("inventory.reserve", id="b")
+    await pair.driving.begin("17")
+    async with (
+        trypact.Client(pair.other.server.address, request_timeout=5.0) as client,
+        client.transaction("test", xid="17") as tx,
+    ):
+        await tx.try_("inventory.reserve", id="b")
 
     assert tx.outcome.confirmed
 

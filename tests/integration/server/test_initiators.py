@@ -250,7 +250,9 @@ async def test_interactive_transaction_tries_each_branch(harness: Harness) -> No
     tried = await harness.try_(branch("stock"))
     assert (tried.state, tried.result) == (3, b"reserved")
 
-    request = initiator_pb2.CommitRequest(xid="x", deliveries=[branch("points", MESSAGE)])
+    request = initiator_pb2.CommitRequest(
+        xid="x", branch_ids=["stock"], deliveries=[branch("points", MESSAGE)]
+    )
     outcome = (await harness.transactions.Commit(request)).outcome
     assert outcome.state == CONFIRMED
     assert harness.participant.count("stock", "Try") == 1
@@ -259,13 +261,13 @@ async def test_interactive_transaction_tries_each_branch(harness: Harness) -> No
 
 async def test_first_try_can_start_transaction(harness: Harness) -> None:
     request = initiator_pb2.TransactionServiceTryRequest(
-        xid="x", begin=initiator_pb2.Begin(xid="x", name="test", nonce="n"), branch=branch()
+        xid="x", begin=initiator_pb2.Begin(xid="x", name="test"), branch=branch()
     )
 
     assert (await harness.transactions.Try(request)).branch.state == 3
 
-    with refused("ALREADY_EXISTS", "XID_IN_USE"):
-        await harness.begin(nonce="another process")
+    with refused("ALREADY_EXISTS", "XID_CONFLICT"):
+        await harness.begin(name="another")
 
 
 async def test_commit_and_rollback_exclude_each_other(harness: Harness) -> None:
@@ -290,7 +292,7 @@ async def test_try_after_decision_is_rejected(harness: Harness) -> None:
     await harness.begin()
     await harness.transactions.Commit(initiator_pb2.CommitRequest(xid="x"))
 
-    with refused("FAILED_PRECONDITION", "ALREADY_CONFIRMED"):
+    with refused("ALREADY_EXISTS", "XID_CONFLICT"):
         await harness.try_(branch("late"))
 
     assert harness.participant.count("late", "Try") == 0
@@ -302,13 +304,26 @@ async def test_commit_with_unsettled_try_is_rejected(harness: Harness) -> None:
     trying = asyncio.create_task(harness.try_(branch()))
     await harness.participant.called("b", "Try")
 
+    commit = initiator_pb2.CommitRequest(xid="x", branch_ids=["b"])
     with refused("FAILED_PRECONDITION", "TRY_UNSETTLED"):
-        await harness.transactions.Commit(initiator_pb2.CommitRequest(xid="x"))
+        await harness.transactions.Commit(commit)
 
     release.set()
     assert (await trying).state == 3
-    outcome = (await harness.transactions.Commit(initiator_pb2.CommitRequest(xid="x"))).outcome
+    outcome = (await harness.transactions.Commit(commit)).outcome
     assert outcome.state == CONFIRMED
+
+
+async def test_commit_rejects_branch_id_over_its_limit(harness: Harness) -> None:
+    await harness.begin()
+    too_long = "b" * (limits.BRANCH_ID_BYTES_MAX + 1)
+
+    with refused("INVALID_ARGUMENT", "LIMIT_EXCEEDED") as errors:
+        await harness.transactions.Commit(
+            initiator_pb2.CommitRequest(xid="x", branch_ids=[too_long])
+        )
+
+    assert errors[0].fields == ["branch_ids"]
 
 
 async def test_branch_id_with_other_content_is_a_conflict(harness: Harness) -> None:

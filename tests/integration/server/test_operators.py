@@ -176,7 +176,7 @@ async def test_skip_branch_requires_a_decision(harness: Harness) -> None:
     with refused("FAILED_PRECONDITION", "NOT_DECIDED"):
         await skip("b")
     harness.participant.on("b", "Confirm", refuses("gone"))
-    commit = initiator_pb2.CommitRequest(xid="x", wait_until=2)
+    commit = initiator_pb2.CommitRequest(xid="x", branch_ids=["b"], wait_until=2)
     await harness.transactions.Commit(commit)
     await harness.participant.called("b", "Confirm")
     with refused("NOT_FOUND", "UNKNOWN_BRANCH"):

@@ -209,6 +209,8 @@ async def test_interactive_transaction_continues_during_overload(
         await harness.begin("y")
     end = getattr(harness.transactions, ending)
     request = getattr(initiator_pb2, f"{ending}Request")(xid="x", wait_until=1)
+    if ending == "Commit":
+        request.branch_ids.extend(["a", "b"])
     expected = CONFIRMED if ending == "Commit" else CANCELLED
     assert (await end(request)).outcome.state == expected
 

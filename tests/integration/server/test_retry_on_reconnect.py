@@ -72,6 +72,8 @@ async def test_stuck_branch_is_retried_when_participant_answers_again() -> None:
 
 async def commit_until_stuck(harness: Harness) -> None:
     decided = initiator_pb2.WAIT_UNTIL_DECIDED
-    await harness.transactions.Commit(initiator_pb2.CommitRequest(xid="x", wait_until=decided))
+    tried = [each.spec.id for each in (await harness.coordinator.get("x")).branches]
+    commit = initiator_pb2.CommitRequest(xid="x", branch_ids=tried, wait_until=decided)
+    await harness.transactions.Commit(commit)
     while not (await harness.coordinator.get("x")).stuck_reason:  # noqa: ASYNC110 - there is no event
         await asyncio.sleep(0)

@@ -71,5 +71,5 @@ async def test_flow_needs_few_requests_after_many_lapsed_transactions(
         with mock.patch.object(env, "_send", wraps=env._send) as send:
             assert await flows.run(env, flow) is None
 
-        assert send.call_count <= 20
-        assert await flows.find(env, flow.name, flow.key) == f"order.ship-{flow.key}-41"
+        assert send.call_count <= 30
+        assert await flows.find(env, flow.name, flow.key) == f"order.ship-{flow.key}~41"

@@ -129,6 +129,10 @@ class World:
             return
         self.apply(result)
 
+    def commit(self, *deliveries: BranchSpec) -> None:
+        assert self.tx is not None
+        self.do(CommitRequested(deliveries, tuple(b.spec.id for b in self.tx.branches)))
+
     def apply(self, result: StepResult) -> None:
         before, after = self.tx, result.transaction
         if before is not None:
@@ -312,7 +316,7 @@ moves = st.one_of(
     st.tuples(st.just("restart"), picks),
     st.sampled_from(
         [
-            ("do", CommitRequested()),
+            ("commit",),
             ("do", RollbackRequested("why")),
             ("do", RetryCommand(**ACT)),
             ("do", PauseCommand(**ACT)),
@@ -335,7 +339,10 @@ def test_step_keeps_invariants_in_random_histories(specs, interactive, timeout_m
     for name, *arguments in history:
         if name == "register":
             for spec in world.late:
-                world.do(CommitRequested((spec,)) if spec.is_delivery else Registered(spec))
+                if spec.is_delivery:
+                    world.commit(spec)
+                else:
+                    world.do(Registered(spec))
         else:
             getattr(world, name)(*arguments)
 

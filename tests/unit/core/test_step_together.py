@@ -73,7 +73,8 @@ def test_step_together_applies_no_event_when_one_is_rejected() -> None:
     opened = begin(spec, BRANCHES, NOW, 1, Policy())
     first = answers_to(opened, [Ok()] * 4)[0]
 
+    commit = CommitRequested(branch_ids=tuple(branch.id for branch in BRANCHES))
     with pytest.raises(TryUnsettled):
-        step_together(opened.transaction, [first, CommitRequested()], NOW, Policy())
+        step_together(opened.transaction, [first, commit], NOW, Policy())
 
     assert opened.transaction.branches[0].state is BranchState.TRYING

@@ -50,7 +50,6 @@ def test_xid_length_is_limited():
     [
         ("name", limits.NAME_BYTES_MAX),
         ("trace_parent", limits.TRACE_PARENT_BYTES_MAX),
-        ("nonce", limits.NONCE_BYTES_MAX),
     ],
 )
 def test_text_field_length_is_limited_in_bytes(field: str, most: int):

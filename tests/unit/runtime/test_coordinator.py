@@ -20,9 +20,9 @@ from trypact_coordinator.core.errors import (
     UnknownParticipant,
     UnknownTransaction,
     XidConflict,
-    XidInUse,
 )
 from trypact_coordinator.core.events import (
+    CommitRequested,
     DecideCommand,
     Ok,
     PauseCommand,
@@ -65,11 +65,10 @@ def spec_of(
     xid: str,
     *branches: BranchSpec,
     interactive: bool = False,
-    nonce: str = "",
     timeout_ms: int = 60_000,
 ) -> Spec:
     content = fingerprint("order.submit", timeout_ms, branches)
-    return Spec(xid, "order.submit", timeout_ms, content, interactive, nonce)
+    return Spec(xid, "order.submit", timeout_ms, content, interactive)
 
 
 class GatedJournal(MemoryJournal):
@@ -344,22 +343,24 @@ async def test_active_transaction_limit_rejects_only_new_transactions(shop: Shop
 
 
 async def test_first_try_starts_interactive_transaction(shop: Shop) -> None:
-    spec = spec_of("x", interactive=True, nonce="me")
+    spec = spec_of("x", interactive=True)
     trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     assert (await trying).result == b"7"
-    committing = asyncio.create_task(shop.coordinator.commit("x", (SMS,), WaitUntil.SETTLED))
+    committing = asyncio.create_task(
+        shop.coordinator.commit("x", CommitRequested((SMS,), ("stock",)), WaitUntil.SETTLED)
+    )
     await shop.answer(Ok(), calls=2)
     assert (await committing).state is State.CONFIRMED
     assert {id_ for id_, _ in shop.sent()} == {"stock", "sms"}
     with pytest.raises(AlreadyConfirmed):
         await shop.coordinator.rollback("x", "", (), WaitUntil.SETTLED)
-    with pytest.raises(AlreadyConfirmed):
+    with pytest.raises(XidConflict):
         await shop.coordinator.try_branch("x", None, COUPON)
 
 
 async def test_repeated_try_returns_first_result(shop: Shop) -> None:
-    spec = spec_of("x", interactive=True, nonce="me")
+    spec = spec_of("x", interactive=True)
     trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
@@ -370,22 +371,22 @@ async def test_repeated_try_returns_first_result(shop: Shop) -> None:
         await shop.coordinator.try_branch("x", None, other)
 
 
-async def test_begin_with_other_nonce_raises_xid_in_use(shop: Shop) -> None:
-    await shop.coordinator.begin(spec_of("x", interactive=True, nonce="me"))
-    await shop.coordinator.begin(spec_of("x", interactive=True, nonce="me"))
-    with pytest.raises(XidInUse):
-        await shop.coordinator.begin(spec_of("x", interactive=True, nonce="other"))
+async def test_begin_joins_only_a_transaction_with_the_same_content(shop: Shop) -> None:
+    for _ in range(2):
+        await shop.coordinator.begin(spec_of("x", interactive=True))
+    with pytest.raises(XidConflict):
+        await shop.coordinator.begin(spec_of("x", interactive=True, timeout_ms=5_000))
     with pytest.raises(XidConflict):
         await shop.coordinator.execute(spec_of("x", STOCK), (STOCK,), WaitUntil.SETTLED)
     await shop.coordinator.rollback("x", "done", (), WaitUntil.SETTLED)
 
 
 async def test_commit_raises_try_unsettled(shop: Shop) -> None:
-    spec = spec_of("x", interactive=True, nonce="me")
+    spec = spec_of("x", interactive=True)
     trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
     await turns_until(lambda: shop.transport.unanswered == 1)
     with pytest.raises(TryUnsettled):
-        await shop.coordinator.commit("x", (), WaitUntil.DECIDED)
+        await shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED)
     rolling = asyncio.create_task(
         shop.coordinator.rollback("x", "changed my mind", (), WaitUntil.SETTLED)
     )
@@ -396,7 +397,7 @@ async def test_commit_raises_try_unsettled(shop: Shop) -> None:
     await shop.answer(Ok())
     assert (await rolling).state is State.CANCELLED
     with pytest.raises(AlreadyCancelled):
-        await shop.coordinator.commit("x", (), WaitUntil.DECIDED)
+        await shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED)
 
 
 async def test_unknown_xid_cancelled_by_decision_rejects_later_execute(shop: Shop) -> None:
@@ -484,7 +485,7 @@ async def test_requests_for_unknown_xid_raise_unknown_transaction(shop: Shop) ->
     for asking in (
         shop.coordinator.get("x"),
         shop.coordinator.wait("x", WaitUntil.DECIDED),
-        shop.coordinator.commit("x", (), WaitUntil.DECIDED),
+        shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED),
         shop.coordinator.run_operator_command("x", SkipCommand("ann", "why", "b")),
     ):
         with pytest.raises(UnknownTransaction):
@@ -513,14 +514,16 @@ async def test_idle_transaction_is_evicted_and_reloaded_by_sweeper() -> None:
 async def test_idle_interactive_transaction_is_evicted_with_its_results() -> None:
     shop = Shop(replace(SETTINGS, evict_after_ms=1))
     await shop.open()
-    spec = spec_of("x", interactive=True, nonce="me")
+    spec = spec_of("x", interactive=True)
     trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
     async with asyncio.timeout(5):
         await shop.coordinator._driver.wait_until_empty()
     assert (await shop.coordinator.get("x")).branches[0].result == b"7"
-    committing = asyncio.create_task(shop.coordinator.commit("x", (), WaitUntil.SETTLED))
+    committing = asyncio.create_task(
+        shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.SETTLED)
+    )
     await shop.answer(Ok())
     assert (await committing).state is State.CONFIRMED
     assert shop.sent() == [("stock", "TRY"), ("stock", "CONFIRM")]

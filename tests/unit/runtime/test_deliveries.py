@@ -12,7 +12,7 @@ from trypact_coordinator.core.errors import (
     UnknownAction,
     UnknownTransaction,
 )
-from trypact_coordinator.core.events import Ok
+from trypact_coordinator.core.events import CommitRequested, Ok
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -38,7 +38,7 @@ async def test_repeated_deliveries_are_accepted_without_live_participant(
     points = Instance("points", "1", "points:1", (("add", (Kind.MESSAGE,)),), 0)
     subscribed = replace(points, topics=(("order.paid", "add"),))
     await shop.coordinator.registry.register(subscribed)
-    spec = spec_of("x", interactive=True, nonce="me")
+    spec = spec_of("x", interactive=True)
     trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK, (paid,)))
     await shop.answer(Ok())
     await trying
@@ -47,7 +47,9 @@ async def test_repeated_deliveries_are_accepted_without_live_participant(
 
     await shop.coordinator.try_branch("x", spec, STOCK, (paid,))
     for _ in range(2):
-        tx = await shop.coordinator.commit("x", (paid,), WaitUntil.DECIDED)
+        tx = await shop.coordinator.commit(
+            "x", CommitRequested((paid,), ("stock",)), WaitUntil.DECIDED
+        )
     assert [branch.spec.id for branch in tx.branches] == ["stock", "paid#1"]
 
 
@@ -68,11 +70,11 @@ async def test_every_request_accepts_deliveries_without_a_live_receiver(
     trying = asyncio.create_task(coordinator.try_branch("try", spec, STOCK, (delivery,)))
     await shop.answer(Ok())
     await trying
-    await coordinator.commit("try", (), WaitUntil.DECIDED)
+    await coordinator.commit("try", CommitRequested((), ("stock", "sms")), WaitUntil.DECIDED)
     await shop.answer(Ok(), calls=2)
     for xid in ("commit", "rollback"):
         await coordinator.begin(spec_of(xid, interactive=True))
-    await coordinator.commit("commit", (delivery,), WaitUntil.DECIDED)
+    await coordinator.commit("commit", CommitRequested((delivery,)), WaitUntil.DECIDED)
     await coordinator.rollback("rollback", "", (delivery,), WaitUntil.DECIDED)
     await shop.execute("execute", delivery)
 
@@ -85,7 +87,7 @@ async def test_every_request_accepts_deliveries_without_a_live_receiver(
 async def test_try_branch_as_delivery_is_rejected(
     shop: Shop,
 ) -> None:
-    spec = spec_of("x", interactive=True, nonce="me")
+    spec = spec_of("x", interactive=True)
     with pytest.raises(InvalidArgument, match=r"deliveries\[0\]\.kind: is tcc"):
         await shop.coordinator.try_branch("x", spec, STOCK, (COUPON,))
     with pytest.raises(UnknownTransaction):

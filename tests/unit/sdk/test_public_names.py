@@ -6,7 +6,8 @@ import sys
 import trypact
 
 NAMES = [
-    "Action", "Branch", "BranchOutcome", "BranchRefused", "BranchState", "Call", "Client",
+    "Action", "Attempt", "Branch", "BranchOutcome", "BranchRefused", "BranchState", "Call",
+    "Client",
     "CoordinatorUnavailable", "Decision", "DecisionStatus", "DeliverOn", "JoinedTransaction",
     "Kind", "NoTransaction", "Operation", "Outcome", "OutcomeUnknown", "OutgoingCall",
     "Overloaded", "PENDING", "Participant", "PayloadError", "Refuse", "ReportResult",

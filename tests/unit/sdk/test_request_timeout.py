@@ -54,7 +54,7 @@ def unknown(script: Script, request_timeout: float = 30.0) -> errors.OutcomeUnkn
 def test_request_timeout_follows_the_timeout_of_the_transaction(
     request_timeout: float | None, timeout: float | None, expected: float
 ) -> None:
-    begin = _requests.build_begin("order", "order-3", timeout, None, "", nonce="n")
+    begin = _requests.build_begin("order", "order-3", timeout, None, "")
     confirmed = initiator_pb2.ExecuteResponse(
         outcome=got(transaction_pb2.TRANSACTION_STATE_CONFIRMED, Decision.CONFIRM).outcome
     )
@@ -62,7 +62,7 @@ def test_request_timeout_follows_the_timeout_of_the_transaction(
 
     client = one_shot.rpc_client(request_timeout)
     one_shot.run(_requests.execute(client, [], begin, None, xid_is_new=True))
-    tx = InitiatedTransaction(interactive.rpc_client(request_timeout), begin, None)
+    tx = InitiatedTransaction(interactive.rpc_client(request_timeout), begin, True, None)
     tx._begun = True
     interactive.run(tx._commit())
 

@@ -38,8 +38,8 @@ SETTLED = initiator_pb2.GetDecisionResponse(decision=transaction_pb2.DECISION_CA
 
 
 def opened(script: Script, request_timeout: float = 10.0) -> InitiatedTransaction:
-    begin = _requests.build_begin("order", "17", 5.0, {"order": "17"}, "", nonce="n")
-    tx = InitiatedTransaction(script.rpc_client(request_timeout), begin, "settled")
+    begin = _requests.build_begin("order", "17", 5.0, {"order": "17"}, "")
+    tx = InitiatedTransaction(script.rpc_client(request_timeout), begin, True, "settled")
     # As `_enter` does, without the context managers.
     tx._entered = True
     return tx
@@ -59,7 +59,7 @@ def test_interactive_first_try_contains_begin() -> None:
     assert script.methods == ["Try", "Try", "Commit"]
     requests: Any = [send.request for send in script.sent]
     assert [requests[0].HasField("begin"), requests[1].HasField("begin")] == [True, False]
-    assert (requests[0].begin.nonce, requests[0].begin.timeout_ms) == ("n", 5000)
+    assert requests[0].begin.timeout_ms == 5000
     assert [requests[0].branch.id, requests[1].branch.id] == ["freeze", "freeze-2"]
     assert tx.outcome.state is State.CONFIRMED
 
@@ -120,8 +120,8 @@ def test_interactive_refused_try_raises_and_rolls_back_once() -> None:
 @pytest.mark.parametrize(
     "failure",
     [
-        refusal("XID_IN_USE"),
         refusal("XID_CONFLICT"),
+        refusal("BRANCH_CONFLICT"),
         refusal("UNKNOWN_ACTION"),
         refusal("INVALID_ARGUMENT"),
         refusal("ALREADY_CONFIRMED"),
@@ -192,8 +192,8 @@ def test_interactive_swallowed_refusal_is_raised_at_commit() -> None:
     with pytest.raises(errors.TryUnsettled) as caught:
         script.run(tx._commit())
 
-    message = "transaction 17 is rolled back: bank.freeze refused branch 'freeze': no money"
-    assert str(caught.value) == message
+    message = "cannot commit: bank.freeze refused branch 'freeze': no money"
+    assert str(caught.value) == f"this run of transaction 17 {message}"
     assert script.methods == ["Try", "Rollback"]
 
 
@@ -279,14 +279,14 @@ def test_interactive_rollback_has_a_short_timeout() -> None:
 def test_interactive_rollback_after_confirm_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    script = Script([TRIED, refusal("ALREADY_CONFIRMED")])
+    script = Script([TRIED, refusal("ALREADY_CONFIRMED"), refusal("INTERNAL")])
     tx = opened(script)
     tx.notice("m.sorry", on="any")
     script.run(try_(tx))
     script.run(tx._rollback("why"))
 
-    assert script.methods == ["Try", "Rollback"]
-    assert "could not be rolled back" in caplog.text
+    assert script.methods == ["Try", "Rollback", "Get"]
+    assert "was decided before this rollback" in caplog.text
 
 
 def test_interactive_branch_ids_are_unique() -> None:
@@ -405,3 +405,14 @@ def test_transaction_rejects_values_that_protobuf_cannot_encode(
 
     with pytest.raises(errors.InvalidRequest, match=message):
         _requests.build_begin(**full)
+
+
+def test_outgoing_calls_get_their_ids_before_the_replies_to_begin() -> None:
+    tx = opened(Script([]))
+    first, second = tx._outgoing("sell"), tx._outgoing("sell")
+    next(first), next(second)
+
+    for steps, call_id in ((second, "sell-2"), (first, "sell")):
+        with pytest.raises(StopIteration) as done:
+            steps.send(initiator_pb2.BeginResponse())
+        assert done.value.value.headers["trypact-call"] == call_id

@@ -370,7 +370,11 @@ def test_explain_counts_further_blocking_branches(waiting: int) -> None:
 
 
 def test_explain_describes_requested_commit_as_confirm() -> None:
-    scenario = Scenario(STOCK, interactive=True).confirmed_tries().apply(CommitRequested())
+    scenario = (
+        Scenario(STOCK, interactive=True)
+        .confirmed_tries()
+        .apply(CommitRequested(branch_ids=(STOCK.id,)))
+    )
 
     assert scenario.tx.decision is Decision.CONFIRM
     assert "is being confirmed" in scenario.explain_after(1)

@@ -112,39 +112,36 @@ COORDINATOR_ERRORS = {
     ),
     "XID_CONFLICT": ErrorHelp(
         "caller",
-        "Use a new xid, or send exactly the first request again; see `trypact tx show XID`.",
+        "Send exactly the first request again; see `trypact tx show XID`. Use another xid only for "
+        "another operation, because the first one may be confirmed.",
         "A transaction with this xid exists, but with another name, timeout, branch, payload or "
         "order, or one of the two is interactive. The coordinator rejects the request, because the "
         "outcome of the first one would be wrong for the second. Usually two different operations "
-        "use the same id. The message names the first difference.",
+        "use the same id. A run of an interactive transaction also gets this error if it has fewer "
+        "branches than an earlier run, or more than a committed one. The message names the first "
+        "difference.",
         "transaction order-17 exists with different content: branch 'reserve' has another payload",
         "XidConflict",
     ),
-    "XID_IN_USE": ErrorHelp(
-        "caller",
-        "Wait until the other process has finished the transaction, or use a new xid.",
-        "An interactive transaction belongs to the process that started it, identified by the "
-        "nonce of its Begin request. Another process tried to start a transaction with the same "
-        "xid.",
-        "another process has started transaction order-17",
-        "XidInUse",
-    ),
     "BRANCH_CONFLICT": ErrorHelp(
         "caller",
-        "Use a new branch id, or send exactly the first request again; see `trypact tx show XID`.",
+        "Send exactly the first request again; see `trypact tx show XID`. Keep times and random "
+        "values out of payloads, and give an `id` to Tries whose order can change.",
         "A Try that is repeated with the same branch id returns the first result. This one has the "
-        "id of an existing branch, but another action or payload.",
-        "This branch id already names a branch with other content.",
+        "id of an existing branch, but another action or payload. The transaction may be confirmed "
+        "with the first content, so another xid could repeat its effect.",
+        "branch 'reserve' exists with different content",
         "BranchConflict",
     ),
     "ALREADY_CONFIRMED": ErrorHelp(
         "caller",
         "A decision never changes: see `trypact tx explain XID`. Start another transaction to "
         "reverse the effect.",
-        "The request tried to cancel a transaction or to add a branch to it, but the transaction "
-        "is already confirmed. The first decision wins, for example of the initiator or an "
-        "operator. A fence refuses with the same reason when a Cancel arrives for a confirmed "
-        "branch.",
+        "The request tried to cancel a transaction that is already confirmed. The first decision "
+        "wins, for example of the initiator or an operator. A repeated run of a confirmed "
+        "interactive transaction also gets this error after the retention, when the results of "
+        "its Tries are deleted. A fence refuses with the same reason when a Cancel arrives for "
+        "a confirmed branch.",
         "The decision is Confirm, and a decision never changes.",
         "AlreadyConfirmed",
     ),
