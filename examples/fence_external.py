@@ -10,7 +10,6 @@ With `trypact dev` in another terminal:
 """
 
 import asyncio
-import json
 import os
 from dataclasses import dataclass
 
@@ -54,7 +53,7 @@ class Card:
         return api.charge(effect.key)
 
     def confirm(self, call: Call[Charge], effect: Effect) -> None:
-        print(f"Confirm, state {effect.state}: {json.loads(effect.result)} is kept")
+        print(f"Confirm, state {effect.state}: {call.try_result()} is kept")
 
     def cancel(self, call: Call[Charge], effect: Effect) -> None:
         # Runs also after a Try with an unknown result, so the payment may not exist.

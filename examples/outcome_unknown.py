@@ -24,7 +24,7 @@ bank = trypact.Participant("slow_bank", fence=fence)
 awake = threading.Event()
 
 
-@bank.tcc("pay", batch=False)
+@bank.tcc("pay")
 class Pay:
     def try_(self, call: Call[int], connection: Connection) -> None:
         awake.wait()

@@ -7,11 +7,12 @@ first Confirm of that action arrives, before its handler runs. With `:committed`
 
 import os
 import signal
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Sequence
+from typing import cast
 
-from trypact.call import Answer, FenceRequest, PendingType
+from trypact.call import Answer, FenceRequest
 from trypact.fence import Fence
+from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchFence, CallResult, Handler
 
 from trypact_shop.errors import Invalid
 
@@ -22,8 +23,6 @@ _ALLOWED = f"ACTION:OPERATION[:committed], where OPERATION is one of {', '.join(
 
 class Failpoint:
     """A fence that kills this process at one operation of one action.
-
-    It has no batches, so that exactly one call is affected.
 
     Args:
         fence: runs the calls.
@@ -41,7 +40,7 @@ class Failpoint:
         self._at = (action, operation)
         self._committed = when == "committed"
 
-    def run(self, call: FenceRequest, handler: Callable[[Any], bytes | PendingType], /) -> Answer:
+    def run(self, call: FenceRequest, handler: Handler, /) -> Answer:
         """Run the call, or kill the process."""
         here = (call.action, str(call.operation)) == self._at
         if here and not self._committed:
@@ -50,6 +49,14 @@ class Failpoint:
         if here:
             os.kill(os.getpid(), signal.SIGKILL)
         return answer
+
+    def run_many(self, calls: Sequence[BatchCall], /) -> list[CallResult]:
+        """Have the calls of a batch run individually, so that exactly one call is affected."""
+        return [RUN_INDIVIDUALLY] * len(calls)
+
+    def isolation_level(self) -> str:
+        """Return the isolation level of the wrapped fence."""
+        return cast("BatchFence", self._fence).isolation_level()
 
 
 def armed_by_environment(fence: Fence) -> Fence:

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from trypact.joining import joins
     from trypact.participant._handlers import batch_handler
     from trypact.participant.participant import Participant
+    from trypact.participant.statements import statement
 
 __all__ = [
     "PENDING",
@@ -102,6 +103,7 @@ __all__ = [
     "new_xid",
     "notice",
     "saga",
+    "statement",
     "tcc",
 ]
 
@@ -155,6 +157,7 @@ __getattr__ = lazy_exports(
         "new_xid": "ids",
         "notice": "client.branches",
         "saga": "client.branches",
+        "statement": "participant.statements",
         "tcc": "client.branches",
     },
 )

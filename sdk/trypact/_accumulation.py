@@ -3,9 +3,6 @@
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 
-# The maximum delay after the end of the previous batch.
-ACCUMULATION_MAX_S = 0.05
-
 
 class Accumulation:
     """The time between two batches in which items are collected.
@@ -15,9 +12,11 @@ class Accumulation:
 
     Args:
         start_next: starts the next batch; called at the end of a delay.
+        delay_max_s: the longest delay.
     """
 
-    def __init__(self, start_next: Callable[[], None]) -> None:
+    def __init__(self, start_next: Callable[[], None], delay_max_s: float) -> None:
+        self._delay_max_s = delay_max_s
         self._start_next = start_next
         self._timer: TimerHandle | None = None
 
@@ -29,7 +28,7 @@ class Accumulation:
     def begin(self, loop: AbstractEventLoop, batch_s: float) -> None:
         """Begin a delay after a batch that took `batch_s` seconds."""
         self.cancel()
-        self._timer = loop.call_later(min(batch_s, ACCUMULATION_MAX_S), self._end)
+        self._timer = loop.call_later(min(batch_s, self._delay_max_s), self._end)
 
     def cancel(self) -> None:
         """End the delay without starting a batch."""

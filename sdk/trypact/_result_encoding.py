@@ -6,6 +6,7 @@ expires is framed with its expiry, so that a repeated call returns the same one.
 
 from typing import Any, NamedTuple
 
+from trypact._local_transactions.results import require_finished
 from trypact.call import Reserved
 from trypact.clock import now_us
 from trypact.errors import ParticipantError, ResultTooLarge
@@ -60,6 +61,7 @@ def encode_checked(
 
     Raises the errors of `encode_value`, and ResultTooLarge.
     """
+    require_finished(result, source)
     data, expires_at_us, _ = encode_value(result, source, allow_reserved=allow_reserved)
     if len(data) > RESULT_BYTES_MAX:
         raise ResultTooLarge(

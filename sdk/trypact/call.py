@@ -1,13 +1,14 @@
 """The argument of handlers, and their answers."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar, overload
 
 from trypact.enums import Decision, Kind, Operation
+from trypact.payload import decode
 
 RequestT = TypeVar("RequestT")
 ResultT = TypeVar("ResultT")
@@ -37,6 +38,21 @@ class Call(Generic[RequestT]):
     trace_parent: str = ""
     # The transaction's metadata, for example the tenant; see `Client.execute`.
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+    # For Confirm and Cancel: the result of the branch's Try, which `try_result` decodes.
+    encoded_try_result: bytes = b""
+
+    @overload
+    def try_result(self, as_type: type[ResultT]) -> ResultT: ...
+    @overload
+    def try_result(self, as_type: Any = Any) -> Any: ...
+    def try_result(self, as_type: Any = Any) -> Any:
+        """In a Confirm or Cancel, return the result of the branch's Try as the given type.
+
+        The result comes from the fence row, so a Cancel has it even if the answer to the Try was
+        lost. Without a type it is a plain JSON value. It is None if the Try returned nothing, or is
+        still PENDING. Raises PayloadError if the result does not fit the type.
+        """
+        return decode(self.encoded_try_result, as_type)
 
 
 class FenceRequest(NamedTuple):
@@ -51,6 +67,12 @@ class FenceRequest(NamedTuple):
     not_after_us: int = 0
     # How long the caller waits for the answer, in milliseconds; 0 for no limit.
     timeout_ms: int = 0
+    on_lock_wait: "Callable[[FenceRequest], object] | None" = None
+
+    def report_lock_wait(self) -> None:
+        """Report that a timeout or a deadlock has ended a wait of this call for a lock."""
+        if self.on_lock_wait is not None:
+            self.on_lock_wait(self)
 
 
 class IncomingCall(NamedTuple):

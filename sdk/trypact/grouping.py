@@ -22,6 +22,8 @@ __all__ = ["Grouped"]
 
 # How long queued items wait for the running group before the next one starts beside it.
 GROUP_WAIT_MAX_S = 0.2
+# The longest time for which a group collects items.
+ACCUMULATION_MAX_S = 0.05
 
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
@@ -76,7 +78,7 @@ class Grouped(Generic[ItemT, ResultT]):
         self._tasks: set[Task[None]] = set()
         # The group that the next one waits for.
         self._blocking: Task[None] | None = None
-        self._accumulation = Accumulation(self._start)
+        self._accumulation = Accumulation(self._start, ACCUMULATION_MAX_S)
 
     async def __call__(self, item: ItemT) -> ResultT:
         """Return the function's result for this item, or raise its exception."""

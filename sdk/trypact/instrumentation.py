@@ -9,9 +9,10 @@ from typing import Any, Protocol, runtime_checkable
 
 from trypact.call import Call
 from trypact.context import Context, bound
+from trypact.enums import Operation
 from trypact.v1 import initiator_pb2
 
-__all__ = ["HandlerObserver", "OverdueObserver", "TransactionObserver"]
+__all__ = ["HandlerObserver", "LockWaitObserver", "OverdueObserver", "TransactionObserver"]
 
 
 class HandlerObserver(Protocol):
@@ -63,6 +64,22 @@ class OverdueObserver(HandlerObserver, Protocol):
         """Receive a call whose handler still runs after the call's timeout.
 
         It is called once for each such handler, on the event loop's thread. It must not block.
+        """
+        ...
+
+
+@runtime_checkable
+class LockWaitObserver(HandlerObserver, Protocol):
+    """A `HandlerObserver` that is also notified of calls that did not get a database lock.
+
+    >>> isinstance(trypact.otel.HandlerSpans(), LockWaitObserver)
+    True
+    """
+
+    def lock_wait(self, action: str, operation: Operation, /) -> None:
+        """Receive a wait for a lock that ended with a timeout or a deadlock; the call runs again.
+
+        It is called in the handler's thread or task, and must not block.
         """
         ...
 

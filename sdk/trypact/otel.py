@@ -43,7 +43,9 @@ class HandlerSpans:
 
     A span is exported when its handler returns. For handlers that do not return, the counter
     `trypact.handlers.overdue` has the number of handlers that ran longer than their call's timeout,
-    with the attributes `trypact.action` and `trypact.operation`.
+    with the attributes `trypact.action` and `trypact.operation`. The counter
+    `trypact.handlers.lock_waits` has the same attributes, and counts the waits for a database lock
+    that ended with a timeout or a deadlock.
 
     Args:
         provider: the tracer provider; the global one if not given.
@@ -72,10 +74,19 @@ class HandlerSpans:
         meter_provider: MeterProvider | None = None,
     ) -> None:
         self._tracer = trace.get_tracer("trypact", tracer_provider=provider)
-        self._overdue = metrics.get_meter("trypact", meter_provider=meter_provider).create_counter(
+        meter = metrics.get_meter("trypact", meter_provider=meter_provider)
+        self._overdue = meter.create_counter(
             "trypact.handlers.overdue",
             description="Handlers that ran longer than their call's timeout.",
         )
+        self._lock_waits = meter.create_counter(
+            "trypact.handlers.lock_waits",
+            description="Waits for a database lock that ended with a timeout or a deadlock.",
+        )
+
+    def lock_wait(self, action: str, operation: Operation, /) -> None:
+        """Count a wait for a lock that ended without the lock."""
+        self._lock_waits.add(1, {"trypact.action": action, "trypact.operation": str(operation)})
 
     def handler_overdue(self, call: Call[Any], /) -> None:
         """Count a handler that does not return in time; see `OverdueObserver`."""

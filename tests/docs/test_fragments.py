@@ -546,12 +546,12 @@ async def test_fences_page_redis_fragment_completes_pending_operation(
     kept = fence.RedisFence(redis, prefix="page")
     trying = trypact.Kind.TCC, trypact.Operation.TRY
     call = FenceRequest("order-17", "ship", "post.ship", *trying)
-    kept.run(call, lambda pipeline: trypact.PENDING)
+    kept.run(call, lambda *_: trypact.PENDING)
     redis.delete("parcels")
     names = {"xid": "order-17", "branch_id": "ship", "result": {"parcel": 1}}
     await run(completing, {**NAMES, **names, "fence": kept})
 
-    assert isinstance(kept.run(call, lambda pipeline: trypact.PENDING), Ok)
+    assert isinstance(kept.run(call, lambda *_: trypact.PENDING), Ok)
     assert redis.get("parcels") == b"1"
     redis.close()
 
@@ -652,3 +652,45 @@ async def test_outbox_page_inbox_fragment_applies_effects(
 
     with engine.connect() as connection:
         assert connection.execute(sa.text("SELECT id FROM parcels")).scalars().all() == [17]
+
+
+async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: str) -> None:
+    recipes = [
+        ("docs/how-to/statements.md", "A counter: stock or balance"),
+        ("docs/how-to/statements.md", "A claim: coupon or seat"),
+        ("docs/how-to/statements.md", "A pending row: order"),
+    ]
+    engine = trypact.fence.postgresql_engine(postgres_url)
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    shop = trypact.Participant("shop", fence=fence)
+
+    def sql(text: str) -> list[Any]:
+        with engine.begin() as connection:
+            result = connection.exec_driver_sql(text)
+            return list(map(tuple, result)) if result.returns_rows else []
+
+    for page, heading in recipes:
+        table, action = sections(page)[heading]
+        sql(table.text)
+        await run(action.text, {"shop": shop, "statement": trypact.statement})
+    sql("INSERT INTO stock VALUES ('tea', 3, 0); INSERT INTO coupon VALUES ('hi', NULL, 'free')")
+
+    async with Environment([shop]) as env:
+
+        async def order(pieces: int, code: str) -> Any:
+            create = trypact.tcc("shop.create", {"buyer": "Ada"})
+            use = trypact.tcc("shop.use", {"code": code}, after=["create"])
+            reserve = trypact.tcc("shop.reserve", {"sku": "tea", "n": pieces}, after=["use"])
+            try:
+                return (await env.execute("order", [create, use, reserve])).result("create")
+            except trypact.TransactionCancelled as error:
+                return error.reason
+
+        outcomes = [await order(*each) for each in ((4, "hi"), (-1, "hi"), (2, "hi"), (1, "hi"))]
+
+    assert outcomes == ["out_of_stock", "out_of_stock", {"id": 3}, "coupon_taken"]
+    assert sql("SELECT free, held FROM stock") == [(1, 0)]
+    assert sql("SELECT state FROM coupon") == [("used",)]
+    assert sql("SELECT id, state FROM orders") == [(3, "placed")]
+    engine.dispose()

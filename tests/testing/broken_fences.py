@@ -58,7 +58,7 @@ class CorrectFence:
 
     def first_try(self, key: Any, handler: Handler) -> Answer:
         try:
-            result = handler(self.ledger)
+            result = handler(self.ledger, b"")
         except Refuse as refusal:
             self.rows[key] = ("REFUSED", refusal.reason.encode())
             return Refused(refusal.reason)
@@ -85,7 +85,7 @@ class CorrectFence:
     def on_confirm(self, key: Any, handler: Handler) -> Answer:
         match self.status(key):
             case "TRIED":
-                handler(self.ledger)
+                handler(self.ledger, b"")
                 self.rows[key] = ("CONFIRMED", self.rows[key][1])
                 return Ok()
             case "CONFIRMED":
@@ -108,7 +108,7 @@ class CorrectFence:
             case "":
                 return self.empty_cancel(key, handler)
             case "TRIED":
-                handler(self.ledger)
+                handler(self.ledger, b"")
                 self.rows[key] = ("CANCELLED", b"")
                 return Ok()
             case "CONFIRMED":
@@ -132,7 +132,7 @@ class CorrectFence:
 
     def on_deliver(self, key: Any, handler: Handler) -> Answer:
         if not self.status(key):
-            result = handler(self.ledger)
+            result = handler(self.ledger, b"")
             assert isinstance(result, bytes)
             self.rows[key] = ("DELIVERED", result)
         return Ok(self.rows[key][1])
@@ -143,7 +143,7 @@ class CorrectFence:
 
 def runs(self: CorrectFence, key: Any, handler: Handler) -> Answer:
     """Run the handler, against the rules."""
-    handler(self.ledger)
+    handler(self.ledger, b"")
     return Ok()
 
 
@@ -198,7 +198,7 @@ class RunsTryAfterConfirm(CorrectFence):
 
     def repeated_try(self, key: Any, handler: Handler) -> Answer:
         if self.status(key) == "CONFIRMED":
-            handler(self.ledger)
+            handler(self.ledger, b"")
         return Ok(self.rows[key][1])
 
 
@@ -233,7 +233,7 @@ class RunsCancelWithoutTry(CorrectFence):
     failing_case = "cancel-without-try"
 
     def empty_cancel(self, key: Any, handler: Handler) -> Answer:
-        handler(self.ledger)
+        handler(self.ledger, b"")
         return super().empty_cancel(key, handler)
 
 
@@ -349,7 +349,7 @@ class RunsRepeatedDelivery(CorrectFence):
     failing_case = "duplicate-delivery"
 
     def on_deliver(self, key: Any, handler: Handler) -> Answer:
-        result = handler(self.ledger)
+        result = handler(self.ledger, b"")
         assert isinstance(result, bytes)
         return Ok(result)
 

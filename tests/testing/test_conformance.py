@@ -265,7 +265,7 @@ async def test_conformance_logs_a_repeated_traceback_once(
     def fail(call: object, connection: object) -> None:
         raise KeyError("nothing")
 
-    warehouse.participant.message("break", batch=False)(fail)
+    warehouse.participant.message("break")(fail)
 
     with pytest.raises(NotConformant) as raised:
         await conformance(warehouse.participant, "warehouse.break", request_timeout=2.0)

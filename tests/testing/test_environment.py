@@ -149,7 +149,7 @@ async def test_lose_commit_rolls_back_only_the_local_transaction(
         notify(call, connection)
         receipts.append(call.xid)
 
-    warehouse.participant.message("send", batch=False)(send)
+    warehouse.participant.message("send")(send)
     async with Environment([warehouse.participant]) as env:
         env.faults("warehouse.send").lose_commit()
 

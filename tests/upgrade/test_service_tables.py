@@ -57,7 +57,8 @@ def test_fence_answers_from_recorded_row(
         kind, action = Kind.MESSAGE, "shop.mail"
     handler_calls = []
     answer = fence.run(
-        FenceRequest(f"fence-{row}", "b", action, kind, operation), handler_calls.append
+        FenceRequest(f"fence-{row}", "b", action, kind, operation),
+        lambda *given: handler_calls.append(given),
     )
     assert len(handler_calls) == (row == "tried" and operation is not TRY)
     if isinstance(expected, str):

@@ -11,7 +11,7 @@ from trypact.fence import Fence
 
 from trypact_shop.balance.requests import FreezeRequest, RefundRequest
 from trypact_shop.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
-from trypact_shop.batch_handlers import accepted, change_all, decide_each
+from trypact_shop.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import must_change
 
@@ -50,9 +50,9 @@ def _move(source: Column[int], target: Column[int]) -> Update:
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    balance = Participant(NAME, fence=fence)
-    balance.tcc("freeze", request=FreezeRequest)(Freeze)
-    balance.tcc("freeze_coins", request=FreezeRequest)(FreezeCoins)
+    balance = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    balance.tcc("freeze", request=FreezeRequest, batch=True)(Freeze)
+    balance.tcc("freeze_coins", request=FreezeRequest, batch=True)(FreezeCoins)
     balance.tcc("refund", request=RefundRequest)(Refund)
     balance.tcc("refund_coins", request=RefundRequest)(RefundCoins)
     return balance

@@ -8,7 +8,7 @@ from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.amounts import yuan
-from trypact_shop.batch_handlers import change_all, decide_each
+from trypact_shop.batch_handlers import BATCH_DELAY_S, change_all, decide_each
 from trypact_shop.coupon.requests import GiveBackRequest, UseRequest, UseResult
 from trypact_shop.coupon.tables import Use, coupon, has_expired
 
@@ -45,8 +45,8 @@ _KEEP = _changing(Use.RETURNING, {"is_used": Use.USED})
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    coupons = Participant(NAME, fence=fence)
-    coupons.tcc("use", request=UseRequest)(UseCoupon)
+    coupons = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    coupons.tcc("use", request=UseRequest, batch=True)(UseCoupon)
     coupons.tcc("give_back", request=GiveBackRequest)(GiveBack)
     return coupons
 

@@ -10,6 +10,7 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
+from trypact_shop.batch_handlers import BATCH_DELAY_S
 from trypact_shop.dispatch.requests import DispatchRequest, PutBackRequest, ShippedRequest
 from trypact_shop.dispatch.tables import outbox
 
@@ -18,10 +19,10 @@ NAME = "dispatch"
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    dispatch = Participant(NAME, fence=fence)
-    dispatch.subscribe("order.created", request=DispatchRequest)(lock)
-    dispatch.subscribe("order.paid", request=DispatchRequest)(deduct)
-    dispatch.subscribe("order.cancelled", request=DispatchRequest)(unlock)
+    dispatch = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    dispatch.subscribe("order.created", request=DispatchRequest, batch=True)(lock)
+    dispatch.subscribe("order.paid", request=DispatchRequest, batch=True)(deduct)
+    dispatch.subscribe("order.cancelled", request=DispatchRequest, batch=True)(unlock)
     dispatch.subscribe("order.refunded", request=PutBackRequest)(put_back)
     dispatch.message("ship", request=ShippedRequest)(ship)
     return dispatch

@@ -15,7 +15,13 @@ from sqlalchemy import Column, Connection, Update, bindparam, func, select, upda
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import accepted, change_all, decide_each, execute_all
+from trypact_shop.batch_handlers import (
+    BATCH_DELAY_S,
+    accepted,
+    change_all,
+    decide_each,
+    execute_all,
+)
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import BUSY_RETRY_S
 from trypact_shop.inventory.available_stock import AvailableStock
@@ -84,10 +90,10 @@ def _move(source: Column[int], target: Column[int]) -> Update:
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    inventory = Participant(NAME, fence=fence)
-    inventory.tcc("reserve", request=ReserveRequest)(Reserve)
-    inventory.tcc("deduct", request=OrderStockRequest)(Deduct)
-    inventory.tcc("release", request=OrderStockRequest)(Release)
+    inventory = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    inventory.tcc("reserve", request=ReserveRequest, batch=True)(Reserve)
+    inventory.tcc("deduct", request=OrderStockRequest, batch=True)(Deduct)
+    inventory.tcc("release", request=OrderStockRequest, batch=True)(Release)
     inventory.tcc("return", request=TakeBackRequest)(Return)
     inventory.tcc("write_off", request=TakeBackRequest)(WriteOff)
     return inventory

@@ -8,7 +8,7 @@ from sqlalchemy import Connection, bindparam, insert, select, update
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import accepted, decide_each, execute_all
+from trypact_shop.batch_handlers import BATCH_DELAY_S, accepted, decide_each, execute_all
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.business import GoodsRequest
 from trypact_shop.member.membership import Extend, Shorten
@@ -38,10 +38,10 @@ _CREDIT = (
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    members = Participant(NAME, fence=fence)
+    members = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
     members.tcc("extend", request=GoodsRequest)(Extend)
     members.tcc("shorten", request=GoodsRequest)(Shorten)
-    members.subscribe("order.paid", request=AddPointsRequest)(add_points)
+    members.subscribe("order.paid", request=AddPointsRequest, batch=True)(add_points)
     members.subscribe("order.refunded", request=TakePointsRequest)(take_points)
     return members
 

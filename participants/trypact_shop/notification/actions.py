@@ -8,6 +8,7 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
+from trypact_shop.batch_handlers import BATCH_DELAY_S
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.notification.requests import SendRequest
 from trypact_shop.notification.tables import outbox, sent_log
@@ -32,8 +33,8 @@ _TEXTS = {
 
 def participant(fence: Fence, *, by_sms: bool = False) -> Participant:
     """Return the participant with all its actions. Without `by_sms`, texts are only logged."""
-    notification = Participant(NAME, fence=fence)
-    notification.notice("send", request=SendRequest)(send if by_sms else log)
+    notification = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    notification.notice("send", request=SendRequest, batch=True)(send if by_sms else log)
     return notification
 
 

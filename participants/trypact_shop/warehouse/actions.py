@@ -13,6 +13,7 @@ from trypact import Call, Participant, Refuse, RetryLater
 from trypact.clock import now_us
 from trypact.fence import Fence
 
+from trypact_shop.batch_handlers import BATCH_DELAY_S
 from trypact_shop.bulk_insert import insert_all
 from trypact_shop.database import BUSY_RETRY_S
 from trypact_shop.warehouse import shipments
@@ -41,10 +42,10 @@ UNKNOWN_RETRY_S = 0.5
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    warehouse = Participant(NAME, fence=fence)
-    warehouse.message("lock", request=ParcelsRequest)(lock)
-    warehouse.message("deduct", request=ParcelsRequest)(deduct)
-    warehouse.message("unlock", request=ParcelsRequest)(unlock)
+    warehouse = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    warehouse.message("lock", request=ParcelsRequest, batch=True)(lock)
+    warehouse.message("deduct", request=ParcelsRequest, batch=True)(deduct)
+    warehouse.message("unlock", request=ParcelsRequest, batch=True)(unlock)
     warehouse.message("put_back", request=PutBackRequest)(put_back)
     warehouse.message("ship", request=ShipParcelsRequest)(ship)
     warehouse.tcc("outbound", request=OutboundRequest)(Outbound)

@@ -6,22 +6,14 @@ SQLAlchemy only builds the SQL here. Django executes it, so the statements are p
 
 import sys
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import Table
-from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy import Dialect, Table
 from sqlalchemy.schema import CreateColumn, CreateIndex, CreateTable
 
-from trypact._database.queries import Query, Result
+from trypact._database.compiled import compiled, dialect_named
+from trypact._database.queries import Query, Result, result_of
 from trypact.errors import WrongTable
-
-# Django's `connection.vendor` -> the SQLAlchemy dialect.
-_DIALECTS: dict[str, Any] = {
-    "postgresql": postgresql.dialect,
-    "mysql": mysql.dialect,
-    "sqlite": sqlite.dialect,
-}
 
 
 def is_django_connection(value: object) -> bool:
@@ -33,13 +25,13 @@ def is_django_connection(value: object) -> bool:
     return isinstance(value, base.BaseDatabaseWrapper | utils.ConnectionProxy)
 
 
-def dialect_of(connection: Any) -> Any:
+def dialect_of(connection: Any) -> Dialect:
     """Return the SQLAlchemy dialect of a Django connection. Raises ValueError for Oracle."""
-    dialect = _dialect(connection.vendor)
-    if dialect is None:
-        allowed = ", ".join(_DIALECTS)
-        raise ValueError(f"{connection.vendor} is not supported; allowed: {allowed}")
-    return dialect
+    drivers = {"postgresql": "psycopg2", "mysql": "mysqldb", "sqlite": "pysqlite"}
+    if connection.vendor not in drivers:
+        raise ValueError(f"{connection.vendor} is not supported; allowed: {', '.join(drivers)}")
+    is_psycopg = connection.Database.__name__ == "psycopg"
+    return dialect_named(connection.vendor, "psycopg" if is_psycopg else drivers[connection.vendor])
 
 
 def execute(connection: Any, query: Query) -> Result:
@@ -47,13 +39,10 @@ def execute(connection: Any, query: Query) -> Result:
 
     Raises the errors of `django.db`.
     """
-    statement, values = query
-    compiled = _compiled(statement, connection.vendor, tuple(values))
-    if compiled.post_compile_params or compiled.literal_execute_params:
-        # Lists become one parameter for each value.
-        expanded = compiled.construct_expanded_state(values)
-        return _run(connection, expanded.statement, dict(expanded.parameters))
-    return _run(connection, str(compiled), compiled.construct_params(values))
+    statement = compiled(query.statement, dialect_of(connection), (), tuple(query.values))
+    with connection.cursor() as cursor:
+        cursor.execute(*statement.bind(query.values))
+        return result_of(cursor)
 
 
 def create_table(connection: Any, table: Table) -> None:
@@ -92,21 +81,3 @@ def notify_after_commit(connection: Any, callback: Callable[[], object]) -> None
     from django.db import transaction
 
     transaction.on_commit(callback, using=connection.alias)
-
-
-def _run(connection: Any, text: str, parameters: dict[str, Any]) -> Result:
-    with connection.cursor() as cursor:
-        cursor.execute(text, parameters)
-        rows = cursor.fetchall() if cursor.description else []
-        return Result(list(rows), cursor.rowcount)
-
-
-@lru_cache(maxsize=8)
-def _dialect(vendor: str) -> Any:
-    dialect = _DIALECTS.get(vendor)
-    return None if dialect is None else dialect(paramstyle="pyformat")
-
-
-@lru_cache(maxsize=256)
-def _compiled(statement: Any, vendor: str, names: tuple[str, ...]) -> Any:
-    return statement.compile(dialect=_dialect(vendor), column_keys=list(names))

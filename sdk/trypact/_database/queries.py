@@ -1,6 +1,6 @@
 """Statements and their results, independent of the connection's library."""
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 ResultT = TypeVar("ResultT")
@@ -19,6 +19,18 @@ class Result(NamedTuple):
     rows: list[Any]
     # Number of inserted, changed or deleted rows.
     changed: int
+    # The cursor's `description`: the name and the type code of each column.
+    columns: Sequence[Any] = ()
+
+
+def result_of(cursor: Any) -> Result:
+    """Return the result of the statement that a driver's cursor has executed."""
+    columns = cursor.description
+    if not columns:
+        return Result([], cursor.rowcount)
+    # SQLite counts the rows of a statement with RETURNING only after the fetch.
+    rows = list(cursor.fetchall())
+    return Result(rows, len(rows), columns)
 
 
 Queries = Generator[Query, Result, ResultT]

@@ -7,19 +7,19 @@ committed or rolled back here.
 
 import asyncio
 from collections.abc import Callable
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 
 from trypact._database import django
-from trypact._database.error_messages import BEGIN_FIRST
+from trypact._database.compiled import Parameters, compiled, dialect_named
+from trypact._database.errors import BEGIN_FIRST
 from trypact._database.loaded_types import is_loaded_type, is_orm_session
 from trypact._database.poolers import watch_engine
 from trypact._database.queries import Queries as Queries
 from trypact._database.queries import Query as Query
 from trypact._database.queries import Result as Result
+from trypact._database.queries import result_of
 from trypact.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -129,20 +129,12 @@ def _execute(connection: Connection, query: Query) -> Result:
 
 
 def _execute_plain(connection: Any, query: Query) -> Result:
-    text, values = _compile_for_psycopg(query)
-    cursor = connection.execute(text, values)
-    return Result(cursor.fetchall() if cursor.description else [], cursor.rowcount)
+    return result_of(connection.execute(*_compile_for_psycopg(query)))
 
 
-def _compile_for_psycopg(query: Query) -> tuple[str, dict[str, Any]]:
-    compiled = _compiled(query.statement, tuple(query.values))
-    return str(compiled), compiled.construct_params(query.values)
-
-
-@lru_cache(maxsize=256)
-def _compiled(statement: Any, names: tuple[str, ...]) -> Any:
-    dialect = psycopg_dialect.dialect()  # type: ignore[no-untyped-call]
-    return statement.compile(dialect=dialect, column_keys=list(names))
+def _compile_for_psycopg(query: Query) -> tuple[str, Parameters]:
+    dialect = dialect_named("postgresql", "psycopg")
+    return compiled(query.statement, dialect, (), tuple(query.values)).bind(query.values)
 
 
 def _is_async_sqlalchemy(connection: Any) -> bool:

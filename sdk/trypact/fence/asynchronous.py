@@ -6,13 +6,14 @@ implementation of the fence.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Table
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from trypact._local_transactions.asynchronous import in_greenlet
 from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.client.async_client import Client
 from trypact.client.outcome import DecisionStatus
@@ -26,9 +27,9 @@ from trypact.fence.cleanup import (
     require_same_mode,
 )
 from trypact.fence.external import Effect, ExternalFence
-from trypact.fence.local import LocalFence
-from trypact.fence.protocols import AsyncHandler, CleanableFence
-from trypact.fence.sqlalchemy_database import SqlAlchemyDatabase
+from trypact.fence.local import COMPLETER, subject_of
+from trypact.fence.protocols import AsyncHandler, CallResult, CleanableFence, StatementCall
+from trypact.fence.sql import SqlFence, database_and_table
 
 # Writes the effect of a PENDING operation, and returns its encoded result.
 AsyncEffect = Callable[[AsyncConnection], Awaitable[bytes]]
@@ -62,14 +63,27 @@ class AsyncSqlAlchemyFence:
         if not isinstance(engine, AsyncEngine):
             raise ValueError("engine: allowed: an engine from `create_async_engine`")
         self._engine = engine
-        self._database = SqlAlchemyDatabase(engine.sync_engine, table)
         # The sync fence, which works in a greenlet only.
-        self.local = LocalFence(self._database, now=now, sleep=_sleep)
-        self.table = self._database.table
+        self.local = SqlFence(*database_and_table(engine.sync_engine, table), now=now, sleep=_sleep)
+        self.table = self.local.table
+
+    @property
+    def dialect(self) -> str:
+        """The database: "sqlite", "postgresql", "mysql" or "mariadb"."""
+        return self.local.dialect
+
+    @property
+    def groups_statements(self) -> bool:
+        """Whether `run_statements` can answer calls."""
+        return self.local.groups_statements
+
+    async def run_statements(self, calls: Sequence[StatementCall], /) -> Sequence[CallResult]:
+        """Answer calls of statement handlers with one commit, as `SqlAlchemyFence` does."""
+        return await greenlet_spawn(self.local.run_statements, calls)
 
     async def create_tables(self) -> None:
         """Create the fence's table, or add the columns that an earlier version lacks."""
-        await greenlet_spawn(self._database.create_tables)
+        await greenlet_spawn(self.local.create_tables)
 
     async def run(self, call: FenceRequest, handler: AsyncHandler, /) -> Answer:
         """Answer a call, running the handler only if it has not run before; see `Fence.run`.
@@ -77,8 +91,9 @@ class AsyncSqlAlchemyFence:
         The handler receives an `AsyncConnection`.
         """
 
-        def sync_handler(connection: Connection) -> bytes | PendingType:
-            return await_only(handler(AsyncConnection(self._engine, connection)))
+        def sync_handler(connection: Connection, try_result: bytes) -> bytes | PendingType:
+            awaited = in_greenlet(self._engine, lambda c: handler(c, try_result), subject_of(call))
+            return awaited(connection)
 
         return await greenlet_spawn(self.local.run, call, sync_handler)
 
@@ -103,10 +118,7 @@ class AsyncSqlAlchemyFence:
         self, xid: str, branch_id: str, operation: Operation | str, effect: AsyncEffect
     ) -> Ok | Refused:
         """Complete a PENDING operation; see `LocalFence.run_and_complete`."""
-
-        def sync_effect(connection: Connection) -> bytes:
-            return await_only(effect(AsyncConnection(self._engine, connection)))
-
+        sync_effect = in_greenlet(self._engine, effect, COMPLETER)
         return await greenlet_spawn(
             self.local.run_and_complete, xid, branch_id, operation, sync_effect
         )
@@ -144,8 +156,8 @@ class AsyncExternalFence:
         The handler receives an `Effect`.
         """
 
-        def sync_handler(effect: Effect) -> bytes | PendingType:
-            return await_only(handler(effect))
+        def sync_handler(effect: Effect, try_result: bytes) -> bytes | PendingType:
+            return await_only(handler(effect, try_result))
 
         return await greenlet_spawn(self._external.run, call, sync_handler)
 

@@ -1,9 +1,13 @@
 """Runs many calls in one local transaction, with one SQL statement for each step.
 
 One statement inserts the rows of the whole batch, a second one reads the existing rows, then the
-handlers run, and a third statement writes their results. Each plain handler runs behind a
-savepoint. A batch handler runs once for all its calls. The rules are those of one call, in
+handlers run, and a third statement writes their results. Each handler runs behind a savepoint. A
+batch handler runs once for all its calls. The rules are those of one call, in
 `trypact.fence.rules`.
+
+The batches of two instances lock business rows in any order. To prevent deadlocks, only the first
+handler of a batch waits for locks. When a later one meets a locked row, the batch commits what is
+done, and the remaining calls form the next batch.
 """
 
 import logging
@@ -12,92 +16,42 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any, NamedTuple, Protocol
 
+from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
 from trypact.call import FenceRequest, PendingType
 from trypact.enums import Operation
-from trypact.errors import FenceUnavailable, ParticipantError
+from trypact.errors import FenceUnavailable
 from trypact.fence import rules
-from trypact.fence.local import Database, ErrorClass, LocalFence, Sleep, driver_message
-from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchHandler, CallResult
+from trypact.fence.local import Database, LocalFence, LocalTransaction, subject_of
+from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchHandler, CallResult, Rerun
 from trypact.fence.rules import CallOutcome, FenceRow, Key, Row, key_of
-from trypact.fence.transaction_control import Savepoint
 
 logger = logging.getLogger("trypact.fence")
 
-
-# No plain handler of a batch starts after this duration of the handlers before it.
+# No handler of a batch starts after this duration of the handlers before it.
 HANDLERS_MAX_S = 0.2
 
 
-class BatchAborted(Exception):
-    """The transaction of the whole batch is lost; each call has to run individually."""
-
-
-class BatchTransaction(Protocol):
+class BatchTransaction(LocalTransaction, Protocol):
     """An open local transaction that many calls share. Rows and keys are sorted and unique."""
 
-    # Renewed before each handler.
-    savepoint: Savepoint
-
-    @property
-    def handle(self) -> Any:
-        """The object that handlers receive, for example a connection."""
-        ...
-
-    def insert(self, rows: Sequence[FenceRow]) -> set[Key]:
+    def insert_many(self, rows: Sequence[FenceRow]) -> set[Key]:
         """Insert the rows whose keys do not exist; return those keys."""
         ...
 
-    def read(self, keys: Sequence[Key]) -> dict[Key, Row]:
+    def read_many(self, keys: Sequence[Key]) -> dict[Key, Row]:
         """Return the existing rows, and lock them."""
         ...
 
-    def write(self, rows: Sequence[FenceRow]) -> None:
+    def write_many(self, rows: Sequence[FenceRow]) -> None:
         """Update rows that this transaction has inserted or locked."""
         ...
 
-    def remove(self, keys: Sequence[Key]) -> None:
+    def remove_many(self, keys: Sequence[Key]) -> None:
         """Delete rows."""
         ...
 
-    def limit_waits(self) -> None:
-        """Limit the waits of the handlers, since the other calls of the batch wait too.
-
-        A handler that also writes through its own connection can wait for a row that the batch has
-        locked. PostgreSQL does not detect this deadlock, because the batch's connection is only
-        idle. So the idle session is ended, and the calls of the batch run individually.
-        """
-        ...
-
-    def commits_blocked(self) -> AbstractContextManager[None]:
-        """Raise ParticipantError if a handler ends the transaction, which it shares with others."""
-        ...
-
-    def is_active(self) -> bool:
-        """Whether the transaction is open."""
-        ...
-
-    def has_open_savepoint(self) -> bool:
-        """Whether a handler has left a savepoint open that hides later changes."""
-        ...
-
-    def problem(self) -> str | None:
-        """Return why the transaction cannot be committed; None if it can."""
-        ...
-
-    def classify_error(self, error: Exception) -> ErrorClass:
-        """Return the meaning of a handler's error."""
-        ...
-
-    def is_lost_by(self, error: Exception) -> bool:
-        """Whether an error ends the whole transaction, so that a savepoint does not help."""
-        ...
-
-    def commit(self, subject: str) -> None:
-        """Commit; see `LocalTransaction.commit`."""
-        ...
-
-    def discard(self, error: Exception) -> None:
-        """Close the connection if the database may still have an ended transaction open."""
+    def yield_to_locks(self) -> None:
+        """Make later statements fail instead of waiting for a lock."""
         ...
 
 
@@ -105,10 +59,7 @@ class BatchDatabase(Database, Protocol):
     """A database whose local transactions many calls can share."""
 
     def begin_batch(self) -> AbstractContextManager[BatchTransaction]:
-        """Begin a local transaction. Leaving the context without a commit rolls it back.
-
-        Raises FenceUnavailable if no connection can be opened.
-        """
+        """Begin a local transaction with short waits. Leaving it without a commit rolls back."""
         ...
 
     def revert_rows(
@@ -118,73 +69,60 @@ class BatchDatabase(Database, Protocol):
         ...
 
 
-class BatchingFence(LocalFence):
-    """A `LocalFence` that also runs many calls in one local transaction.
+def run_in_batches(
+    fence: LocalFence, database: BatchDatabase, calls: Sequence[BatchCall]
+) -> list[CallResult]:
+    """Answer calls as `BatchFence.run_many` describes, with a batch for each call of a branch."""
+    results: list[CallResult] = [RUN_INDIVIDUALLY] * len(calls)
+    for positions in _split_by_branch(calls):
+        batch_results = _run_batch(fence, database, [calls[position] for position in positions])
+        for position, result in zip(positions, batch_results, strict=True):
+            results[position] = result
+    return results
 
-    Args:
-        database: the database with the fence's rows.
-        now: returns microseconds since 1970-01-01T00:00Z.
-        sleep: waits before a transaction is retried.
-    """
 
-    # See `BatchFence`.
-    single_writer = False
-
-    def __init__(self, database: BatchDatabase, *, now: Callable[[], int], sleep: Sleep) -> None:
-        super().__init__(database, now=now, sleep=sleep)
-        self._batches = database
-
-    def run_many(self, calls: Sequence[BatchCall], /) -> list[CallResult]:
-        """Answer many calls in one local transaction; see `BatchFence.run_many`."""
-        results: list[CallResult] = [RUN_INDIVIDUALLY] * len(calls)
-        for positions in _split_by_branch(calls):
-            batch_results = self._run_batch([calls[position] for position in positions])
-            for position, result in zip(positions, batch_results, strict=True):
-                results[position] = result
-        return results
-
-    def _run_batch(self, calls: list[BatchCall]) -> list[CallResult]:
-        """Run calls of different branches in one local transaction."""
-        if len(calls) == 1:
-            # One call alone needs fewer statements than a batch of one.
-            try:
-                return [self.run(calls[0].call, calls[0].handler)]
-            except Exception as error:
-                return [error]
-        with ExitStack() as stack:
-            try:
-                transaction = stack.enter_context(self._batches.begin_batch())
-            except FenceUnavailable as error:
-                return [FenceUnavailable(str(error)) for _ in calls]
-            batch = Batch(transaction, self.now)
-            try:
-                transaction.limit_waits()
-                results = batch.run(calls)
-                if batch.removed:
-                    transaction.remove(batch.removed)
-                transaction.commit("a batch")
-            except Exception as error:
-                logger.info(
-                    "a batch of %d calls failed; they run individually: %s",
-                    len(calls),
-                    driver_message(error),
-                )
-                transaction.discard(error)
-            else:
-                return results
-        self._revert_rows(batch)
-        return [RUN_INDIVIDUALLY] * len(calls)
-
-    def _revert_rows(self, batch: "Batch") -> None:
-        """Correct the rows of a failed batch, in case a handler has committed them."""
-        deleted, updated = batch.rows_to_revert()
-        if not (deleted or updated):
-            return
+def _run_batch(
+    fence: LocalFence, database: BatchDatabase, calls: list[BatchCall]
+) -> list[CallResult]:
+    """Run calls of different branches in one local transaction."""
+    if len(calls) == 1:
+        # One call alone needs fewer statements than a batch of one.
         try:
-            self._batches.revert_rows(batch.inserted_at, deleted, updated)
+            return [fence.run(calls[0].call, calls[0].handler)]
         except Exception as error:
-            # There is usually nothing to correct: a handler has to commit for that.
-            logger.warning("the rows of a failed batch were not checked: %s", driver_message(error))
+            return [error]
+    with ExitStack() as stack:
+        try:
+            transaction = fence.run_with_retries(
+                lambda: stack.enter_context(database.begin_batch())
+            )
+        except FenceUnavailable as error:
+            return [FenceUnavailable(str(error)) for _ in calls]
+        batch = Batch(transaction, database.classify_error, fence.now)
+        try:
+            results = batch.run(calls)
+            transaction.commit()
+        except Exception as error:
+            if is_lock_wait(error):
+                calls[0].call.report_lock_wait()
+            message = "a batch of %d calls failed; they run individually: %s"
+            logger.info(message, len(calls), driver_message(error))
+        else:
+            return results
+    _revert_rows(database, batch)
+    return [RUN_INDIVIDUALLY] * len(calls)
+
+
+def _revert_rows(database: BatchDatabase, batch: "Batch") -> None:
+    """Correct the rows of a failed batch, in case a handler has committed them."""
+    deleted, updated = batch.rows_to_revert()
+    if not (deleted or updated):
+        return
+    try:
+        database.revert_rows(batch.inserted_at, deleted, updated)
+    except Exception as error:
+        # There is usually nothing to correct: a handler has to commit for that.
+        logger.warning("the rows of a failed batch were not checked: %s", driver_message(error))
 
 
 class _HandlerRun(NamedTuple):
@@ -199,18 +137,25 @@ class Batch:
 
     Args:
         transaction: the open local transaction.
+        classify_error: returns the meaning of an error for the transaction.
         now: returns microseconds since 1970-01-01T00:00Z.
     """
 
-    def __init__(self, transaction: BatchTransaction, now: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        transaction: BatchTransaction,
+        classify_error: Callable[[Exception], ErrorClass],
+        now: Callable[[], int],
+    ) -> None:
         self._transaction = transaction
+        self._classify_error = classify_error
         self._now = now
         self._inserted: set[Key] = set()
         self._found: dict[Key, Row] = {}
         self._results: dict[Key, CallResult] = {}
         self._updated: list[FenceRow] = []
-        # Keys of inserted rows that the caller has to delete before the commit.
-        self.removed: list[Key] = []
+        # Keys of inserted rows that have to be deleted before the commit.
+        self._removed: list[Key] = []
         # Keys of the calls whose handler has been started.
         self._started: set[Key] = set()
         # The `created_at` of the inserted rows.
@@ -223,27 +168,30 @@ class Batch:
 
         After HANDLERS_MAX_S, the result of the calls that have not started is RUN_INDIVIDUALLY.
 
-        Raises BatchAborted, or the database's error, if the transaction cannot be committed.
+        Raises the error of a handler or of the database if the transaction cannot be committed.
         """
         self._insert_or_read([one.call for one in calls])
         runs = _handler_runs(one for one in calls if key_of(one.call) not in self._results)
-        savepoint = self._transaction.savepoint
         started = time.perf_counter()
-        with self._transaction.commits_blocked():
-            for number, run in enumerate(runs):
-                if number and time.perf_counter() - started > HANDLERS_MAX_S:
-                    for one in run.calls:
-                        self._roll_back(one.call, RUN_INDIVIDUALLY)
-                elif run.batch_handler is None:
-                    self._run_one(run.calls[0], savepoint)
-                else:
-                    # The only handler of a batch needs no savepoint.
-                    needed = len(runs) > 1 or savepoint.detects_lost_transaction
-                    self._run_set(run.batch_handler, run.calls, savepoint if needed else None)
-            if savepoint.detects_lost_transaction:
-                savepoint.end()
+        # The result of the remaining calls, once the batch starts no further handler.
+        rest: Rerun | None = None
+        for number, run in enumerate(runs):
+            if number and time.perf_counter() - started > HANDLERS_MAX_S:
+                rest = rest or RUN_INDIVIDUALLY
+            if rest is not None:
+                self._return(run, rest)
+                continue
+            if number == 1:
+                self._transaction.yield_to_locks()
+            if not self._run_handler(run, undoable=len(runs) > 1 or run.batch_handler is None):
+                run.calls[0].call.report_lock_wait()
+                # The first handler has waited as long as a batch may.
+                rest = Rerun.IN_NEXT_BATCH if number else None
+                self._return(run, rest or RUN_INDIVIDUALLY)
         if self._updated:
-            self._transaction.write(sorted(self._updated))
+            self._transaction.write_many(sorted(self._updated))
+        if self._removed:
+            self._transaction.remove_many(sorted(self._removed))
         self._written = True
         return [self._results[key_of(one.call)] for one in calls]
 
@@ -257,7 +205,7 @@ class Batch:
             return [], []
         waiting = self._inserted - self._started - self._results.keys()
         updated = [row for row in self._updated if (row.xid, row.branch_id) in self._inserted]
-        return sorted(waiting.union(self.removed)), sorted(updated)
+        return sorted(waiting.union(self._removed)), sorted(updated)
 
     def _insert_or_read(self, calls: list[FenceRequest]) -> None:
         """Insert or read the row of each call, and set the results that need no handler."""
@@ -267,10 +215,10 @@ class Batch:
         ]
         if new:
             self.inserted_at = now
-            self._inserted = self._transaction.insert(sorted(new))
+            self._inserted = self._transaction.insert_many(sorted(new))
         others = [key for call in calls if (key := key_of(call)) not in self._inserted]
         if others:
-            self._found = self._transaction.read(sorted(others))
+            self._found = self._transaction.read_many(sorted(others))
         # Read the clock again: the statements may have waited for locks.
         now = self._now()
         for call in calls:
@@ -282,76 +230,54 @@ class Batch:
 
     # ------------------------------------------------------------ handlers
 
-    def _run_one(self, one: BatchCall, savepoint: Savepoint) -> None:
-        """Run a plain handler behind a savepoint."""
-        result: bytes | PendingType | Exception
-        savepoint.begin()
-        self._started.add(key_of(one.call))
+    def _run_handler(self, run: _HandlerRun, *, undoable: bool) -> bool:
+        """Run a handler, and set the results of its calls; return False if it met a locked row."""
+        first = run.calls[0].call
+        self._started.update(key_of(one.call) for one in run.calls)
+        results: Sequence[bytes | PendingType | Exception]
         try:
-            result = one.handler(self._transaction.handle)
-            self._require_sound(one.call.action)
-        except Exception as error:
-            result = error
-        if isinstance(result, Exception):
-            self._undo(result, savepoint)
-            if self._transaction.classify_error(result) is ErrorClass.UNAVAILABLE:
-                # Usually a lock timeout, which is shorter in a batch.
-                self._roll_back(one.call, RUN_INDIVIDUALLY)
-                return
-        self._apply_result(one.call, result)
-
-    def _run_set(
-        self, batch_handler: BatchHandler, calls: list[BatchCall], savepoint: Savepoint | None
-    ) -> None:
-        """Run a batch handler for all its calls. If it fails, each call has to run individually."""
-        if savepoint is not None:
-            savepoint.begin()
-        self._started.update(key_of(one.call) for one in calls)
-        try:
-            results = batch_handler(calls, self._transaction.handle)
-            self._require_sound(calls[0].call.action)
-        except Exception as error:
-            self._undo(error, savepoint)
-            call = calls[0].call
-            logger.warning(
-                "the batch handler of %s failed for %d calls; they run individually: %s",
-                f"{call.action} {call.operation}",
-                len(calls),
-                type(error).__name__,
+            results = self._transaction.run(
+                lambda c: self._call(run, c), subject_of(first), undoable=undoable
             )
-            for one in calls:
-                self._roll_back(one.call, RUN_INDIVIDUALLY)
-            return
-        for one, result in zip(calls, results, strict=True):
-            self._apply_result(one.call, result)
+        except Exception as error:
+            error_class = self._classify_error(error)
+            met_lock = error_class is not ErrorClass.NONE and is_lock_wait(error)
+            if run.batch_handler is not None and not met_lock:
+                message = (
+                    "the batch handler of %s %s failed for %d calls; they run individually: %s"
+                )
+                name = type(error).__name__
+                logger.warning(message, first.action, first.operation, len(run.calls), name)
+            if error_class is ErrorClass.RETRYABLE or not self._transaction.undo():
+                raise
+            if met_lock:
+                return False
+            if run.batch_handler is not None or error_class is ErrorClass.UNAVAILABLE:
+                self._return(run, RUN_INDIVIDUALLY)
+                return True
+            results = [error]
+        for one, result in zip(run.calls, results, strict=True):
+            inserted = key_of(one.call) in self._inserted
+            self._apply(one.call, rules.outcome_of_handler(one.call, result, is_done=inserted))
+        return True
 
-    def _require_sound(self, action: str) -> None:
-        self._require_active()
-        if self._transaction.has_open_savepoint():
-            raise BatchAborted(f"a handler of {action} has left a savepoint open")
-        if (problem := self._transaction.problem()) is not None:
-            raise ParticipantError(f"the handler of {action} {problem}")
-
-    def _undo(self, error: Exception, savepoint: Savepoint | None) -> None:
-        """Roll back the last handler's writes. Raises BatchAborted if that is impossible."""
-        if (
-            savepoint is None
-            or isinstance(error, BatchAborted)
-            or self._transaction.is_lost_by(error)
-        ):
-            raise BatchAborted(str(error)) from error
-        self._require_active()
-        savepoint.rollback()
-
-    def _require_active(self) -> None:
-        if not self._transaction.is_active():
-            raise BatchAborted("a handler has ended the local transaction")
+    def _call(self, run: _HandlerRun, handle: Any) -> Sequence[bytes | PendingType | Exception]:
+        calls = [
+            one._replace(try_result=row.result)
+            if (row := self._found.get(key_of(one.call))) and row.result
+            else one
+            for one in run.calls
+        ]
+        if run.batch_handler is not None:
+            return run.batch_handler(calls, handle)
+        return [calls[0].handler(handle, calls[0].try_result)]
 
     # ------------------------------------------------------------ results
 
-    def _apply_result(self, call: FenceRequest, result: bytes | PendingType | Exception) -> None:
-        inserted = key_of(call) in self._inserted
-        self._apply(call, rules.outcome_of_handler(call, result, inserted=inserted))
+    def _return(self, run: _HandlerRun, rerun: Rerun) -> None:
+        """Leave the calls of a handler unanswered."""
+        for one in run.calls:
+            self._roll_back(one.call, rerun)
 
     def _apply(self, call: FenceRequest, outcome: CallOutcome) -> None:
         """Set a call's result, and collect the change of its row."""
@@ -373,7 +299,7 @@ class Batch:
         """Set a call's result, and restore the row to its state before the call."""
         key = key_of(call)
         if key in self._inserted:
-            self.removed.append(key)
+            self._removed.append(key)
         self._results[key] = result
 
 

@@ -6,163 +6,164 @@ while it grows. So PostgreSQL reads row by row inside one statement (LATERAL), a
 inserts that always conflict with an existing row.
 """
 
+import json
+from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
-from sqlalchemy import (
-    JSON,
-    BigInteger,
-    Connection,
-    Table,
-    Text,
-    bindparam,
-    cast,
-    column,
-    func,
-    literal,
-    select,
-    true,
-)
-from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy import Table, text
 
-from trypact.fence.json_rows import keys_json, new_rows_json, updated_rows_json
+from trypact._database.compiled import Parameters, compiled, table_name
+from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
 from trypact.fence.rules import FenceRow, Key, Row, Status
 
-_KEY = ("xid", "branch_id")
+_COLUMNS = ", ".join(FenceRow._fields)
+_NOW = "CAST(:now AS bigint)"
+_READ = "action, kind, status, result, reason"
 _UPDATED = ("status", "result", "reason", "updated_at")
+_ON_CONFLICT_UPDATE = "ON CONFLICT (xid, branch_id) DO UPDATE SET " + ", ".join(
+    f"{name} = excluded.{name}" for name in _UPDATED
+)
 
 
 class BulkStatements(Protocol):
     """The statements for many rows of a fence's table."""
 
-    def insert(self, connection: Connection, rows: Sequence[FenceRow]) -> set[Key]:
+    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
         """Insert the rows whose keys do not exist; return those keys.
 
         Waits for concurrent transactions that have inserted one of them.
         """
         ...
 
-    def read(self, connection: Connection, keys: Sequence[Key]) -> dict[Key, Row]:
+    def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
         """Return the existing rows, locked in databases with row locks."""
         ...
 
-    def write(self, connection: Connection, rows: Sequence[FenceRow]) -> None:
-        """Update rows that this transaction has inserted or locked."""
+    def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
+        """Return the statement that updates rows which the transaction has inserted or locked."""
+        ...
+
+    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
+        """Delete rows."""
         ...
 
 
-def bulk_statements(table: Table, dialect: str) -> BulkStatements:
-    """Return the statements for a table and a SQL dialect."""
-    if dialect == "postgresql":
-        return _PostgresStatements(table)
-    return _SqliteStatements(table) if dialect == "sqlite" else _MysqlStatements(table)
+def bulk_statements(table: Table, database: SqlDatabase) -> BulkStatements:
+    """Return the statements for a table in a database."""
+    name = table_name(table, database.dialect, database.schemas)
+    if database.dialect.name == "postgresql":
+        return _PostgresStatements(name, database)
+    return _SqliteStatements(name) if database.dialect.name == "sqlite" else _MysqlStatements(name)
+
+
+def row_of(action: str, kind: str, status: str, result: Any, reason: str) -> Row:
+    """Return a row from the values that a driver has read."""
+    return Row(action, kind, Status(status), bytes(result), reason)
 
 
 def _rows(found: Iterable[Any]) -> dict[Key, Row]:
-    return {
-        (xid, branch_id): Row(action, kind, Status(status), bytes(result), reason)
-        for xid, branch_id, action, kind, status, result, reason in found
-    }
+    return {(xid, branch_id): row_of(*columns) for xid, branch_id, *columns in found}
 
 
 class _PostgresStatements:
-    """Sends all rows as one JSON text; see `trypact.fence.json_rows`."""
+    """Sends all rows as one JSON text, because arrays of strings cost the driver ten times more."""
 
-    _INSERT_COLUMNS = ("xid", "branch_id", "action", "kind", "status", "not_after")
-    _UPDATE_COLUMNS = ("xid", "branch_id", "status", "result", "reason")
-
-    def __init__(self, table: Table) -> None:
-        columns = table.c
-        empty: dict[str, Any] = {
-            "result": bindparam("empty_result", b""),
-            "reason": bindparam("empty_reason", ""),
-        }
-        times = {name: bindparam("now", type_=BigInteger) for name in ("created_at", "updated_at")}
-        new, updated = _json_rows(self._INSERT_COLUMNS), _json_rows(self._UPDATE_COLUMNS)
-        keys = _json_rows(_KEY)
-        self._insert = (
-            _insert(table, {**dict(new.c), **empty, **times})
-            .on_conflict_do_nothing()
-            .returning(columns.xid, columns.branch_id)
+    def __init__(self, table: str, database: SqlDatabase) -> None:
+        rows = (
+            "json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS rows (xid text, branch_id text"
         )
-        # NOT NULL columns need a value, though this insert always conflicts.
-        unused = {"action": literal(""), "kind": literal(""), "not_after": literal(0)}
-        result = func.decode(updated.c.result, "base64")
-        upsert = _insert(table, {**dict(updated.c), "result": result, **unused, **times})
-        self._write = upsert.on_conflict_do_update(
-            index_elements=[columns.xid, columns.branch_id],
-            set_={name: upsert.excluded[name] for name in _UPDATED},
+        self._insert = text(
+            f"INSERT INTO {table} ({_COLUMNS})"
+            f" SELECT xid, branch_id, action, kind, status, '', '', {_NOW}, {_NOW}, not_after"
+            f" FROM {rows}, action text, kind text, status text, not_after bigint)"
+            " ON CONFLICT DO NOTHING RETURNING xid, branch_id"
         )
-        row = (
-            select(columns.action, columns.kind, columns.status, columns.result, columns.reason)
-            .where(columns.xid == keys.c.xid, columns.branch_id == keys.c.branch_id)
-            .with_for_update()
-            .lateral("found")
+        own_row = "f.xid = rows.xid AND f.branch_id = rows.branch_id"
+        self._read = text(
+            f"SELECT rows.xid, rows.branch_id, found.* FROM {rows})"
+            f" JOIN LATERAL (SELECT {_READ} FROM {table} AS f WHERE {own_row} FOR UPDATE) AS found"
+            " ON true"
         )
-        self._read = select(keys.c.xid, keys.c.branch_id, *row.c).select_from(
-            keys.join(row, true())
+        write = text(
+            f"INSERT INTO {table} ({_COLUMNS})"
+            " SELECT xid, branch_id, '', '', status, decode(result, 'base64'), reason,"
+            f" {_NOW}, {_NOW}, 0 FROM {rows}, status text, result text, reason text)"
+            f" {_ON_CONFLICT_UPDATE}"
+        )
+        self._write = compiled(write, database.dialect)
+        self._remove = text(
+            f"DELETE FROM {table} WHERE ctid = ANY (ARRAY("
+            f"SELECT (SELECT ctid FROM {table} AS f WHERE {own_row}) FROM {rows})))"
         )
 
-    def insert(self, connection: Connection, rows: Sequence[FenceRow]) -> set[Key]:
-        parameters = {"rows": new_rows_json(rows), "now": rows[0].created_at}
-        inserted = connection.execute(self._insert, parameters)
-        return {(xid, branch_id) for xid, branch_id in inserted}
+    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
+        values = [
+            {
+                "xid": row.xid,
+                "branch_id": row.branch_id,
+                "action": row.action,
+                "kind": row.kind,
+                "status": row.status,
+                "not_after": row.not_after,
+            }
+            for row in rows
+        ]
+        parameters = {"rows": json.dumps(values), "now": rows[0].created_at}
+        return set(map(tuple, transaction.execute(self._insert, parameters).rows))
 
-    def read(self, connection: Connection, keys: Sequence[Key]) -> dict[Key, Row]:
-        return _rows(connection.execute(self._read, {"rows": keys_json(keys)}))
+    def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
+        return _rows(transaction.execute(self._read, _keys_json(keys)).rows)
 
-    def write(self, connection: Connection, rows: Sequence[FenceRow]) -> None:
-        parameters = {"rows": updated_rows_json(rows), "now": rows[0].updated_at}
-        connection.execute(self._write, parameters)
+    def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
+        values = [
+            {
+                "xid": row.xid,
+                "branch_id": row.branch_id,
+                "status": row.status,
+                "result": b64encode(row.result).decode(),
+                "reason": row.reason,
+            }
+            for row in rows
+        ]
+        return self._write.bind({"rows": json.dumps(values), "now": rows[0].updated_at})
+
+    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
+        transaction.execute(self._remove, _keys_json(keys))
 
 
-def _json_rows(names: Sequence[str]) -> Any:
-    """Return the JSON parameter `rows` as a table with these columns."""
-    typed = (column(name, BigInteger if name == "not_after" else Text) for name in names)
-    records = func.json_to_recordset(cast(bindparam("rows", type_=Text), JSON))
-    return records.table_valued(*typed).render_derived(name="rows", with_types=True)
-
-
-def _insert(table: Table, values: dict[str, Any]) -> Any:
-    return postgresql.insert(table).from_select(list(values), select(*values.values()))
+def _keys_json(keys: Sequence[Key]) -> dict[str, str]:
+    return {"rows": json.dumps([{"xid": xid, "branch_id": branch_id} for xid, branch_id in keys])}
 
 
 class _SqliteStatements:
-    """Uses one SQL text for many rows, which avoids SQLAlchemy's overhead for each row."""
+    """Uses one SQL text with the parameters of all rows."""
 
-    def __init__(self, table: Table) -> None:
-        dialect: Any = sqlite.dialect()
-        self._table = dialect.identifier_preparer.format_table(table)
-        self._columns = ", ".join(FenceRow._fields)
-        changes = ", ".join(f"{name} = ?" for name in _UPDATED)
-        by_key = "xid = ? AND branch_id = ?"
-        self._write = f"UPDATE {self._table} SET {changes} WHERE {by_key}"  # noqa: S608
+    def __init__(self, table: str) -> None:
+        self._table = table
 
-    def insert(self, connection: Connection, rows: Sequence[FenceRow]) -> set[Key]:
-        statement = (
-            f"INSERT INTO {self._table} ({self._columns})"  # noqa: S608
-            f" VALUES {_placeholders(len(FenceRow._fields), len(rows))}"
-            " ON CONFLICT DO NOTHING RETURNING xid, branch_id"
-        )
-        inserted = connection.exec_driver_sql(statement, _flat(rows))
-        return {(xid, branch_id) for xid, branch_id in inserted}
+    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
+        statement = _insert(self._table, rows, "ON CONFLICT DO NOTHING RETURNING xid, branch_id")
+        return set(map(tuple, transaction.send(*statement).rows))
 
-    def read(self, connection: Connection, keys: Sequence[Key]) -> dict[Key, Row]:
+    def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
+        columns = f"f.xid, f.branch_id, {_READ}"
+        return _rows(transaction.send(self._select(columns, keys), _flat(keys)).rows)
+
+    def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
+        return _insert(self._table, rows, _ON_CONFLICT_UPDATE)
+
+    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
+        statement = f"DELETE FROM {self._table} WHERE rowid IN ({self._select('f.rowid', keys)})"
+        transaction.send(statement, _flat(keys))
+
+    def _select(self, columns: str, keys: Sequence[Key]) -> str:
         # SQLite keeps the order of a CROSS JOIN: one lookup in the primary key for each key.
-        statement = (
-            f"WITH keys (xid, branch_id) AS (VALUES {_placeholders(2, len(keys))})"  # noqa: S608
-            " SELECT f.xid, f.branch_id, f.action, f.kind, f.status, f.result, f.reason"
-            f" FROM keys CROSS JOIN {self._table} f"
+        return (
+            f"WITH keys (xid, branch_id) AS (VALUES {_placeholders(keys, '?')})"
+            f" SELECT {columns} FROM keys CROSS JOIN {self._table} f"
             " WHERE f.xid = keys.xid AND f.branch_id = keys.branch_id"
         )
-        return _rows(connection.exec_driver_sql(statement, _flat(keys)))
-
-    def write(self, connection: Connection, rows: Sequence[FenceRow]) -> None:
-        changes = [
-            (row.status, row.result, row.reason, row.updated_at, row.xid, row.branch_id)
-            for row in rows
-        ]
-        connection.exec_driver_sql(self._write, changes)
 
 
 class _MysqlStatements:
@@ -172,45 +173,43 @@ class _MysqlStatements:
     afterwards only the inserted ones have `updated_at = created_at`.
     """
 
-    def __init__(self, table: Table) -> None:
-        dialect: Any = mysql.dialect()
-        self._table = dialect.identifier_preparer.format_table(table)
-        self._columns = ", ".join(FenceRow._fields)
-        self._changes = ", ".join(f"{name} = VALUES({name})" for name in _UPDATED)
+    def __init__(self, table: str) -> None:
+        self._table = table
 
-    def insert(self, connection: Connection, rows: Sequence[FenceRow]) -> set[Key]:
-        later = "updated_at = GREATEST(updated_at, created_at) + 1"
-        self._insert(connection, rows, later)
-        statement = (
-            f"SELECT xid, branch_id FROM {self._table}"  # noqa: S608
-            f" WHERE (xid, branch_id) IN ({_placeholders(2, len(rows), '%s')})"
-            " AND updated_at = created_at FOR UPDATE"
-        )
-        keys = _flat([row[: len(_KEY)] for row in rows])
-        return {(xid, branch_id) for xid, branch_id in connection.exec_driver_sql(statement, keys)}
+    def insert(self, transaction: SqlTransaction, rows: Sequence[FenceRow]) -> set[Key]:
+        later = "ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, created_at) + 1"
+        transaction.send(*_insert(self._table, rows, later, "%s"))
+        keys = [(row.xid, row.branch_id) for row in rows]
+        statement = f"SELECT xid, branch_id {self._from(keys)} AND updated_at = created_at"
+        return set(map(tuple, transaction.send(f"{statement} FOR UPDATE", _flat(keys)).rows))
 
-    def read(self, connection: Connection, keys: Sequence[Key]) -> dict[Key, Row]:
-        statement = (
-            "SELECT xid, branch_id, action, kind, status, result, reason"  # noqa: S608
-            f" FROM {self._table}"
-            f" WHERE (xid, branch_id) IN ({_placeholders(2, len(keys), '%s')}) FOR UPDATE"
-        )
-        return _rows(connection.exec_driver_sql(statement, _flat(keys)))
+    def read(self, transaction: SqlTransaction, keys: Sequence[Key]) -> dict[Key, Row]:
+        statement = f"SELECT xid, branch_id, {_READ} {self._from(keys)} FOR UPDATE"
+        return _rows(transaction.send(statement, _flat(keys)).rows)
 
-    def write(self, connection: Connection, rows: Sequence[FenceRow]) -> None:
-        self._insert(connection, rows, self._changes)
+    def write(self, rows: Sequence[FenceRow]) -> tuple[str, Parameters]:
+        changes = ", ".join(f"{name} = VALUES({name})" for name in _UPDATED)
+        return _insert(self._table, rows, f"ON DUPLICATE KEY UPDATE {changes}", "%s")
 
-    def _insert(self, connection: Connection, rows: Sequence[FenceRow], changes: str) -> None:
-        statement = (
-            f"INSERT INTO {self._table} ({self._columns})"  # noqa: S608
-            f" VALUES {_placeholders(len(FenceRow._fields), len(rows), '%s')}"
-            f" ON DUPLICATE KEY UPDATE {changes}"
-        )
-        connection.exec_driver_sql(statement, _flat(rows))
+    def remove(self, transaction: SqlTransaction, keys: Sequence[Key]) -> None:
+        # With a list of keys, MariaDB's DELETE may scan the table and wait for other batches.
+        for key in keys:
+            transaction.send(f"DELETE FROM {self._table} WHERE xid = %s AND branch_id = %s", key)
+
+    def _from(self, keys: Sequence[Key]) -> str:
+        listed = _placeholders(keys, "%s")
+        return f"FROM {self._table} FORCE INDEX (PRIMARY) WHERE (xid, branch_id) IN ({listed})"
 
 
-def _placeholders(columns: int, rows: int, mark: str = "?") -> str:
-    return ", ".join([f"({', '.join([mark] * columns)})"] * rows)
+def _insert(
+    table: str, rows: Sequence[FenceRow], on_conflict: str, mark: str = "?"
+) -> tuple[str, Parameters]:
+    values = _placeholders(rows, mark)
+    return f"INSERT INTO {table} ({_COLUMNS}) VALUES {values} {on_conflict}", _flat(rows)
+
+
+def _placeholders(rows: Sequence[Sequence[Any]], mark: str) -> str:
+    return ", ".join([f"({', '.join([mark] * len(rows[0]))})"] * len(rows))
 
 
 def _flat(rows: Sequence[Sequence[Any]]) -> tuple[Any, ...]:

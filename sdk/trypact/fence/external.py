@@ -11,14 +11,13 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from trypact._result_encoding import decode_result
 from trypact.call import PENDING, Answer, FenceRequest, Ok, Pending, PendingType, Refused
 from trypact.enums import Operation
 from trypact.errors import NotPending, Refuse
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
 from trypact.fence.protocols import Handler
-from trypact.fence.rules import WITH_RESULT, Row, Status
+from trypact.fence.rules import WITH_RESULT, Status
 
 logger = logging.getLogger("trypact.fence")
 
@@ -52,8 +51,6 @@ class Effect(NamedTuple):
     key: str
     # Key of the branch: the same for its Try, Confirm and Cancel.
     branch: str
-    # The result of the Try, if it has completed.
-    result: bytes = b""
 
 
 class ExternalFence:
@@ -94,11 +91,13 @@ class ExternalFence:
 
     def run(self, call: FenceRequest, handler: Handler, /) -> Answer:
         """Answer a call, running the handler unless its result is stored; see `Fence.run`."""
-        effect = unknown = _effect(call, EffectState.UNKNOWN, None)
+        effect = unknown = _effect(call, EffectState.UNKNOWN)
+        stored = b""
 
-        def store_intent(handle: Any) -> PendingType:
-            nonlocal effect
-            effect = self._effect_before(call, handle)
+        def store_intent(handle: Any, try_result: bytes) -> PendingType:
+            nonlocal effect, stored
+            stored = try_result
+            effect = _effect(call, self._state_before(call, handle))
             return PENDING
 
         def attempt() -> Answer:
@@ -108,15 +107,15 @@ class ExternalFence:
             effect = unknown
             return self.local.run_once(call, store_intent)
 
-        answer = self.local.run_with_retries(attempt)
+        answer = self.local.run_with_retries(attempt, call)
         if not isinstance(answer, Pending):
             return answer
         if effect.state is EffectState.UNKNOWN:
             if (late := rules.try_too_late(call, self.local.now())) is not None:
                 raise late
-            effect = effect._replace(result=self._stored_result(call))
+            stored = self._stored_result(call)
         try:
-            result = handler(effect)
+            result = handler(effect, stored)
         except Refuse as refusal:
             refused = Refused(refusal.reason, refusal.failed)
             if call.operation is Operation.CANCEL and effect.state is EffectState.UNKNOWN:
@@ -134,13 +133,13 @@ class ExternalFence:
         """
         return self.local.run_and_complete(xid, branch_id, operation, effect)
 
-    def _effect_before(self, call: FenceRequest, handle: Any) -> Effect:
+    def _state_before(self, call: FenceRequest, handle: Any) -> EffectState:
         """Return the state of the effect, read in the transaction that commits the intent."""
         if call.operation in (Operation.TRY, Operation.DELIVER):
-            return _effect(call, EffectState.NOTHING, None)
+            return EffectState.NOTHING
         row = self.local.database.join(handle).read((call.xid, call.branch_id))
-        tried = row is not None and row.status is Status.TRIED
-        return _effect(call, EffectState.DONE if tried else EffectState.UNKNOWN, row)
+        tried = row is not None and row.status is not Status.TRY_PENDING
+        return EffectState.DONE if tried else EffectState.UNKNOWN
 
     def _complete(self, call: FenceRequest, outcome: Ok | Refused) -> Answer:
         """Store the outcome of the handler."""
@@ -171,19 +170,15 @@ class ExternalFence:
     def _stored_result(self, call: FenceRequest) -> bytes:
         with self.local.database.begin() as transaction:
             row = transaction.read((call.xid, call.branch_id))
-        return _result_of(row)
+        return row.result if row else b""
 
 
-def _effect(call: FenceRequest, state: EffectState, row: Row | None) -> Effect:
+def _effect(call: FenceRequest, state: EffectState) -> Effect:
     branch = f"{call.xid}/{call.branch_id}"
-    return Effect(state, f"{branch}/{call.operation}", branch, _result_of(row))
+    return Effect(state, f"{branch}/{call.operation}", branch)
 
 
-def _result_of(row: Row | None) -> bytes:
-    return decode_result(row.result).result if row else b""
-
-
-def _return_pending(handle: Any) -> PendingType:
+def _return_pending(handle: Any, try_result: bytes) -> PendingType:
     """Replace the handler in a call that only reads the stored answer.
 
     The handler runs if a refusal has reset the row meanwhile.

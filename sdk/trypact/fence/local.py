@@ -9,11 +9,11 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from enum import Enum
 from typing import Any, Protocol, TypeVar
 
+from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
 from trypact._result_encoding import encode_checked
-from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
+from trypact.call import Answer, FenceRequest, Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import (
     CancelledBeforeCompletion,
@@ -24,7 +24,7 @@ from trypact.errors import (
 )
 from trypact.fence import rules
 from trypact.fence.protocols import Handler
-from trypact.fence.rules import FenceRow, Key, Row, RowFilter, Status
+from trypact.fence.rules import CallOutcome, FenceRow, Key, Row, RowFilter, Status
 from trypact.protocol.text import shorten
 
 logger = logging.getLogger("trypact.fence")
@@ -32,42 +32,44 @@ logger = logging.getLogger("trypact.fence")
 # Attempts at a local transaction that the database aborts because of a concurrent one.
 ATTEMPTS_MAX = 5
 RETRY_SPREAD_S = 0.02
+# The name of a completer's effect in error messages.
+COMPLETER = "the effect of a completer"
 
 ResultT = TypeVar("ResultT")
 # Waits for the given number of seconds.
 Sleep = Callable[[float], object]
 
-MAYBE_COMMITTED = "the local transaction may or may not have been committed"
-ENDED_TRANSACTION = "ended the fence's local transaction; its writes cannot be undone"
-HID_DATABASE_ERROR = "hid a database error, which rolled back the fence's local transaction"
-
-
-def not_a_connection(given: object, allowed: str) -> TypeError:
-    """Return the error for a handle of the wrong type."""
-    return TypeError(f"a {type(given).__name__} is not an open connection; allowed: {allowed}")
-
-
-class ErrorClass(Enum):
-    """The meaning of an error for the local transaction that raised it."""
-
-    # Not an error of the database: the handler's own, or a bug.
-    NONE = "none"
-    # The database aborted the transaction in favour of a concurrent one. A retry may succeed.
-    RETRYABLE = "retryable"
-    # The database is unreachable, or the outcome of the transaction is unknown.
-    UNAVAILABLE = "unavailable"
-
 
 class LocalTransaction(Protocol):
     """An open local transaction with access to the fence's rows."""
 
-    @property
-    def handle(self) -> Any:
-        """The object that handlers receive, for example a connection."""
+    def run(
+        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
+    ) -> ResultT:
+        """Run a handler with the connection; `subject` names it in error messages.
+
+        Raises the handler's exceptions, and ParticipantError if it has damaged the transaction.
+        """
+        ...
+
+    def undo(self) -> bool:
+        """Roll back the writes of the last handler, which has raised an exception.
+
+        Returns False if only the whole transaction can be rolled back. That can happen unless the
+        handler was `undoable`, and if it has ended the transaction.
+        """
         ...
 
     def insert(self, row: FenceRow) -> bool:
         """Insert a row; return False if its key exists. Waits for concurrent inserts of the key."""
+        ...
+
+    def finish_tried(self, call: FenceRequest, now: int) -> bytes | None:
+        """Give a row in TRIED the status of a successful Confirm or Cancel; return its result.
+
+        This is the usual case in one statement. Returns None without a change for any other row,
+        and in a database that cannot do it.
+        """
         ...
 
     def read(self, key: Key) -> Row | None:
@@ -88,20 +90,8 @@ class LocalTransaction(Protocol):
         """Delete a row."""
         ...
 
-    def savepoint(self, *, refusable: bool) -> AbstractContextManager[None]:
-        """Surround a handler; if `refusable`, a Refuse rolls back the handler's writes only.
-
-        Raises ParticipantError at the end if the handler has ended the transaction, in databases
-        where only a lost savepoint shows this.
-        """
-        ...
-
-    def commit(self, subject: str) -> None:
-        """Commit; `subject` names the writer in error messages.
-
-        Raises ParticipantError if the transaction is already ended or aborted, and FenceUnavailable
-        if the outcome of the commit is unknown.
-        """
+    def commit(self) -> None:
+        """Commit. Raises the database's error, and FenceUnavailable if the outcome is unknown."""
         ...
 
 
@@ -144,6 +134,19 @@ class Database(Protocol):
         ...
 
 
+class _RolledBackRefusal(Exception):
+    """A refusal whose writes were rolled back with the whole transaction.
+
+    It replaces the handler in a second transaction, which stores it.
+    """
+
+    def __init__(self, refusal: Refuse) -> None:
+        self.refusal = refusal
+
+    def __call__(self, *_: Any) -> Any:
+        return self.refusal
+
+
 class LocalFence:
     """A fence in a database with local transactions.
 
@@ -165,20 +168,23 @@ class LocalFence:
 
     def run(self, call: FenceRequest, handler: Handler, /) -> Answer:
         """Answer a call, running the handler only if it has not run before; see `Fence.run`."""
-        return self.run_with_retries(lambda: self.run_once(call, handler))
+        try:
+            return self.run_with_retries(lambda: self.run_once(call, handler), call)
+        except _RolledBackRefusal as refusal:
+            return self.run(call, refusal)
 
     def run_once(self, call: FenceRequest, handler: Handler) -> Answer:
         """Do the same as `run` in a single local transaction, without retries."""
-        key = rules.key_of(call)
         with self.database.begin(call.timeout_ms) as transaction:
-            inserted = call.operation is not Operation.CONFIRM and transaction.insert(
-                rules.new_row(call, self.now())
-            )
-            row = None if inserted else transaction.read(key)
-            outcome = rules.resolve(call, row, inserted=inserted, now_us=self.now())
+            outcome, try_result, is_done = self._claim(transaction, call)
             if outcome is None:
-                result = _run_handler(transaction, call, handler)
-                outcome = rules.outcome_of_handler(call, result, inserted=inserted)
+                result = _run_handler(
+                    transaction,
+                    lambda handle: handler(handle, try_result),
+                    subject_of(call),
+                    stores_refusal=call.operation is Operation.TRY,
+                )
+                outcome = rules.outcome_of_handler(call, result, is_done=is_done)
             if isinstance(outcome.answer, Exception):
                 raise outcome.answer
             if outcome.rolled_back:
@@ -186,11 +192,32 @@ class LocalFence:
                 return outcome.answer
             if outcome.update is not None:
                 status, result, reason = outcome.update
-                transaction.write(key, status, self.now(), result=result, reason=reason)
-            transaction.commit(f"the handler of {call.action}")
+                transaction.write(rules.key_of(call), status, self.now(), result, reason)
+            transaction.commit()
             return outcome.answer
 
-    def run_with_retries(self, attempt: Callable[[], ResultT]) -> ResultT:
+    def _claim(
+        self, transaction: LocalTransaction, call: FenceRequest
+    ) -> tuple[CallOutcome | None, bytes, bool]:
+        """Lock the row of a call.
+
+        Returns the outcome, or None if the handler has to run; the stored result of the Try; and
+        whether the row already has the status of a success.
+        """
+        if call.operation in (Operation.CONFIRM, Operation.CANCEL):
+            try_result = transaction.finish_tried(call, self.now())
+            if try_result is not None:
+                return None, try_result, True
+        inserted = call.operation is not Operation.CONFIRM and transaction.insert(
+            rules.new_row(call, self.now())
+        )
+        row = None if inserted else transaction.read(rules.key_of(call))
+        outcome = rules.resolve(call, row, inserted=inserted, now_us=self.now())
+        return outcome, row.result if row else b"", inserted
+
+    def run_with_retries(
+        self, attempt: Callable[[], ResultT], call: FenceRequest | None = None
+    ) -> ResultT:
         """Run a local transaction, and retry it if the database aborts it for a concurrent one.
 
         Raises FenceUnavailable if the database does not respond, and the other errors of `attempt`.
@@ -203,6 +230,8 @@ class LocalFence:
                 error_class, failures = self.database.classify_error(error), failures + 1
                 if error_class is ErrorClass.NONE:
                     raise
+                if call is not None and is_lock_wait(error):
+                    call.report_lock_wait()
                 if error_class is ErrorClass.UNAVAILABLE or failures == ATTEMPTS_MAX:
                     raise FenceUnavailable(driver_message(error)) from error
                 logger.debug("retrying a local transaction: %s", driver_message(error))
@@ -283,9 +312,12 @@ class LocalFence:
         Raises NotPending, CancelledBeforeCompletion, FenceUnavailable, and the errors of `effect`.
         """
         operation = Operation(operation)
-        return self.run_with_retries(
-            lambda: self._run_and_complete_once((xid, branch_id), operation, effect)
-        )
+        try:
+            return self.run_with_retries(
+                lambda: self._run_and_complete_once((xid, branch_id), operation, effect)
+            )
+        except _RolledBackRefusal as refusal:
+            return self.run_and_complete(xid, branch_id, operation, refusal)
 
     def _run_and_complete_once(
         self, key: Key, operation: Operation, effect: Callable[[Any], bytes]
@@ -293,14 +325,12 @@ class LocalFence:
         with self.database.begin() as transaction:
             # The fence row is locked first, as in `run_once`; another order could deadlock.
             self._require_pending(transaction, key, operation)
-            answer: Ok | Refused
-            try:
-                with transaction.savepoint(refusable=True):
-                    answer = Ok(effect(transaction.handle))
-            except Refuse as refusal:
-                answer = Refused(refusal.reason, refusal.failed)
+            result = _run_handler(transaction, effect, COMPLETER, stores_refusal=True)
+            answer: Ok | Refused = (
+                Refused(result.reason, result.failed) if isinstance(result, Refuse) else Ok(result)
+            )
             self._write_completion(transaction, key, operation, answer)
-            transaction.commit("the completion of a PENDING operation")
+            transaction.commit()
             return answer
 
     def _require_pending(
@@ -339,19 +369,22 @@ class LocalFence:
             transaction.write(key, Status.TRIED, now)
 
 
+def subject_of(call: FenceRequest) -> str:
+    """Return the name of a call's handler in error messages."""
+    return f"the handler of {call.action} {call.operation}"
+
+
 def _run_handler(
-    transaction: LocalTransaction, call: FenceRequest, handler: Handler
-) -> bytes | PendingType | Refuse:
+    transaction: LocalTransaction,
+    handler: Callable[[Any], ResultT],
+    subject: str,
+    *,
+    stores_refusal: bool,
+) -> ResultT | Refuse:
     """Return the handler's result or its refusal; other exceptions propagate."""
     try:
-        with transaction.savepoint(refusable=call.operation is Operation.TRY):
-            return handler(transaction.handle)
+        return transaction.run(handler, subject)
     except Refuse as refusal:
+        if stores_refusal and not transaction.undo():
+            raise _RolledBackRefusal(refusal) from None
         return refusal
-
-
-def driver_message(error: Exception) -> str:
-    """Return the first line of a driver's error, without the statement and its parameters."""
-    original = getattr(error, "orig", None) or error
-    text = str(original).strip().splitlines()
-    return f"{type(original).__name__}: {text[0] if text else ''}"

@@ -1,6 +1,6 @@
 """The interfaces between a participant and its fence."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
@@ -9,23 +9,25 @@ from trypact.enums import Operation
 from trypact.errors import Refuse, RetryLater
 from trypact.fence.rules import RowFilter
 
-Handler = Callable[[Any], "bytes | PendingType"]
-AsyncHandler = Callable[[Any], "Awaitable[bytes | PendingType]"]
+# Takes the open connection and, for a Confirm or Cancel, the stored result of the Try.
+Handler = Callable[[Any, bytes], "bytes | PendingType"]
+AsyncHandler = Callable[[Any, bytes], "Awaitable[bytes | PendingType]"]
 # The result of a batch handler for one of its calls.
 HandlerResult = bytes | PendingType | Refuse | RetryLater
 
 
-class RunIndividuallyType(Enum):
-    """The type of RUN_INDIVIDUALLY."""
+class Rerun(Enum):
+    """The result of a call that its batch has not answered. No effect of it was committed."""
 
-    RUN_INDIVIDUALLY = "run individually"
+    INDIVIDUALLY = "individually"
+    # The batch has met a locked row, and has committed early to release its own locks.
+    IN_NEXT_BATCH = "in the next batch"
 
 
-# Result of a call in a batch: no effect was committed; run this call again on its own.
-RUN_INDIVIDUALLY: Final = RunIndividuallyType.RUN_INDIVIDUALLY
+RUN_INDIVIDUALLY: Final = Rerun.INDIVIDUALLY
 
-# The result of a call in a batch: its answer, the exception of its handler, or RUN_INDIVIDUALLY.
-CallResult = Answer | Exception | RunIndividuallyType
+# The result of a call in a batch: its answer, the exception of its handler, or how to run it again.
+CallResult = Answer | Exception | Rerun
 
 
 class BatchCall(NamedTuple):
@@ -38,6 +40,22 @@ class BatchCall(NamedTuple):
     run_batch: "BatchHandler | None" = None
     # The participant's own data for `run_batch`; the fence does not use it.
     request: Any = None
+    # Set by the fence for `run_batch`: the stored result of the Try.
+    try_result: bytes = b""
+
+
+class StatementCall(NamedTuple):
+    """One call of a statement handler."""
+
+    call: FenceRequest
+    # One INSERT, UPDATE or DELETE of SQLAlchemy, and its parameters.
+    statement: Any
+    values: Mapping[str, Any]
+    # Whether the statement has a RETURNING clause, and the function that encodes its rows.
+    returns: bool
+    encode: Callable[[Any], "bytes | PendingType"]
+    # The reason if the statement changes no row.
+    refusal: str
 
 
 # Takes calls and the open connection; returns one result for each call, in the same order.
@@ -153,8 +171,9 @@ class CleanableFence(Protocol):
 class BatchFence(Fence, Protocol):
     """A fence that can answer many calls in one local transaction."""
 
-    # Whether the database allows only one writing transaction at a time, as SQLite does.
-    single_writer: bool
+    def isolation_level(self) -> str:
+        """Return the isolation level of local transactions; "" for a single writer. Blocks."""
+        ...
 
     def run_many(self, calls: Sequence[BatchCall], /) -> Sequence[CallResult]:
         """Answer each call as `run` would, in one local transaction for all of them.
@@ -167,6 +186,31 @@ class BatchFence(Fence, Protocol):
         these calls one by one, so that a failing call does not affect the others. Such a handler
         can run twice; the writes of its first run are rolled back, or the fence row shows them.
 
+        The result is `Rerun.IN_NEXT_BATCH` for a call that has met a locked row while its batch
+        held others, and for the calls after it.
+
         Calls of one branch run in order, each in its own transaction. Blocks. Does not raise.
+        """
+        ...
+
+
+@runtime_checkable
+class StatementFence(Protocol):
+    """A fence in a SQL database, which can run statement handlers."""
+
+    @property
+    def dialect(self) -> str:
+        """The database: "sqlite", "postgresql", "mysql" or "mariadb"."""
+        ...
+
+    @property
+    def groups_statements(self) -> bool:
+        """Whether `run_statements` can answer calls. Otherwise statements run as handlers do."""
+        ...
+
+    def run_statements(self, calls: Sequence[StatementCall], /) -> Any:
+        """Answer calls of different branches with one commit; return a `CallResult` for each.
+
+        In an `AsyncFence` this method is a coroutine.
         """
         ...

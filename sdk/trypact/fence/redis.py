@@ -14,18 +14,23 @@ import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from redis import Redis, exceptions
 from redis.client import Pipeline
 
+from trypact._database.errors import ErrorClass
+from trypact._local_transactions.results import ENDED_TRANSACTION, require_finished
+from trypact.call import FenceRequest
 from trypact.clock import now_us
-from trypact.errors import ParticipantError, Refuse
+from trypact.errors import ParticipantError
 from trypact.fence import rules
-from trypact.fence.local import ENDED_TRANSACTION, ErrorClass, LocalFence
+from trypact.fence.local import LocalFence
 from trypact.fence.rules import FenceRow, Key, Row, RowFilter, Status
 
 logger = logging.getLogger("trypact.fence")
+
+ResultT = TypeVar("ResultT")
 
 # Separates xid and branch id. Both are visible ASCII, which sorts after a space.
 _SEPARATOR: Final = " "
@@ -100,7 +105,7 @@ class RedisFence(LocalFence):
         """
         with self._database.begin() as transaction:
             yield transaction.handle
-            transaction.commit("the transaction")
+            transaction.commit()
 
 
 class _Pipeline(Pipeline):
@@ -111,15 +116,18 @@ class _Pipeline(Pipeline):
         self._read_commands = read_commands
         # The fence rows to write at EXEC; None deletes the row.
         self.rows: dict[Key, FenceRow | None] = {}
+        # The error of a rejected write, which a handler may have caught.
+        self.rejected: ParticipantError | None = None
 
     def immediate_execute_command(self, *args: Any, **options: Any) -> Any:
         """Run a reading command; raise ParticipantError for any other."""
         name = str(args[0]).upper()
         if name not in self._read_commands():
-            raise ParticipantError(
+            self.rejected = ParticipantError(
                 f"{name} before multi() could not be rolled back; allowed: read first, then call "
                 "multi(), then write"
             )
+            raise self.rejected
         return super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
 
 
@@ -228,6 +236,7 @@ class _Transaction:
     def __init__(self, pipeline: _Pipeline, prefix: str) -> None:
         self.handle = pipeline
         self._prefix = prefix
+        self._subject = "the transaction"
 
     def insert(self, row: FenceRow) -> bool:
         key = row.xid, row.branch_id
@@ -235,6 +244,9 @@ class _Transaction:
             return False
         self.handle.rows[key] = row
         return True
+
+    def finish_tried(self, call: FenceRequest, now: int) -> None:
+        """Do nothing: a row costs one read in any case."""
 
     def read(self, key: Key) -> Row | None:
         row = self._load(key)
@@ -261,20 +273,24 @@ class _Transaction:
     def remove(self, key: Key) -> None:
         self.handle.rows[key] = None
 
-    @contextmanager
-    def savepoint(self, *, refusable: bool) -> Iterator[None]:
-        """Surround a handler; a Refuse discards its queued writes."""
-        try:
-            yield
-        except Refuse:
-            self.handle.command_stack = []
-            self._require_watching("the handler")
-            raise
-        self._require_watching("the handler")
+    def run(
+        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
+    ) -> ResultT:
+        self._subject = subject
+        result = handler(self.handle)
+        require_finished(result, subject)
+        if self.handle.rejected is not None:
+            raise self.handle.rejected
+        self._require_watching()
+        return result
 
-    def commit(self, subject: str) -> None:
-        pipeline = self.handle
-        self._require_watching(subject)
+    def undo(self) -> bool:
+        self.handle.command_stack = []
+        return bool(self.handle.watching)
+
+    def commit(self) -> None:
+        pipeline, subject = self.handle, self._subject
+        self._require_watching()
         if not pipeline.explicit_transaction:
             pipeline.multi()
         for key, row in pipeline.rows.items():
@@ -303,9 +319,9 @@ class _Transaction:
             pipeline.rows[key] = _decode(found)
         return pipeline.rows[key]
 
-    def _require_watching(self, subject: str) -> None:
+    def _require_watching(self) -> None:
         if not self.handle.watching:
-            raise ParticipantError(f"{subject} {ENDED_TRANSACTION}")
+            raise ParticipantError(f"{self._subject} {ENDED_TRANSACTION}")
 
 
 def _name(key: Key) -> str:

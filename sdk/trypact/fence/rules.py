@@ -229,14 +229,14 @@ def resolve(
 
 
 def outcome_of_handler(
-    call: FenceRequest, result: bytes | PendingType | Exception, *, inserted: bool
+    call: FenceRequest, result: bytes | PendingType | Exception, *, is_done: bool
 ) -> CallOutcome:
     """Return the outcome of a call whose handler has run.
 
     Args:
         call: the call.
         result: what the handler returned or raised.
-        inserted: whether this call has inserted its row.
+        is_done: whether this call has already given its row the status of a success.
     """
     if isinstance(result, Refuse):
         refused = Refused(result.reason, result.failed)
@@ -249,7 +249,7 @@ def outcome_of_handler(
     if isinstance(result, PendingType):
         return CallOutcome(Pending(), RowUpdate(PENDING_STATUS[call.operation]))
     kept = result if call.operation in WITH_RESULT else b""
-    complete = inserted and not kept
+    complete = is_done and not kept
     update = None if complete else RowUpdate(DONE_STATUS[call.operation], kept)
     return CallOutcome(Ok(kept), update)
 

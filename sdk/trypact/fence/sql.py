@@ -1,16 +1,122 @@
-"""The fence over SQLAlchemy, for SQLite, PostgreSQL, MySQL and MariaDB."""
+"""The fence in a SQL database, and its form for SQLAlchemy."""
 
+import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from sqlalchemy import Engine, Table
+from sqlalchemy import Engine, MetaData, Table, event
 
+from trypact._database.errors import driver_message, is_lock_wait
+from trypact._local_transactions.guard import MYSQL, SqlDatabase
+from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.clock import now_us
-from trypact.fence.batch import BatchingFence
-from trypact.fence.sqlalchemy_database import SqlAlchemyBatchDatabase
+from trypact.fence import rules
+from trypact.fence.batch import run_in_batches
+from trypact.fence.local import LocalFence, Sleep
+from trypact.fence.one_round_trip import PARAMETER_STYLES, OneRoundTrip
+from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, CallResult, StatementCall
+from trypact.fence.rows import FenceTable
+from trypact.fence.sqlite import require_file
+from trypact.fence.table import fence_table
+
+logger = logging.getLogger("trypact.fence")
+
+READ_COMMITTED = "READ COMMITTED"
+# Shorter than the coordinator's call timeout.
+_SET_LOCK_WAIT_TIMEOUT = (
+    "SET SESSION innodb_lock_wait_timeout = LEAST(@@innodb_lock_wait_timeout, 4)"
+)
 
 
-class SqlAlchemyFence(BatchingFence):
+class SqlFence(LocalFence):
+    """A fence in a SQL database, through any library.
+
+    Args:
+        database: the database.
+        table: the fence's table.
+        now: returns microseconds since 1970-01-01T00:00Z.
+        sleep: waits before a transaction is retried; by default it blocks the thread.
+    """
+
+    def __init__(
+        self,
+        database: SqlDatabase,
+        table: Table,
+        *,
+        now: Callable[[], int],
+        sleep: Sleep | None = None,
+    ) -> None:
+        self._rows = FenceTable(database, table)
+        # `Event.wait` sleeps, since the event is never set.
+        super().__init__(self._rows, now=now, sleep=sleep or threading.Event().wait)
+        self.table = table
+        self._sql_database = database
+        self._one_round_trip = OneRoundTrip(self._rows)
+        self._isolation_level: str | None = None
+
+    def create_tables(self) -> None:
+        """Create the fence's table, or add the columns that an earlier version lacks."""
+        self._sql_database.create_table(self.table)
+
+    @property
+    def dialect(self) -> str:
+        """The database: "sqlite", "postgresql", "mysql" or "mariadb"."""
+        return self._sql_database.dialect.name
+
+    def isolation_level(self) -> str:
+        """Return the isolation level of local transactions, such as "READ COMMITTED".
+
+        SQLite has a single writer, and "" as its level. Raises FenceUnavailable.
+        """
+        if self._isolation_level is None:
+            self._isolation_level = self.run_with_retries(self._rows.isolation_level)
+        return self._isolation_level
+
+    @property
+    def groups_statements(self) -> bool:
+        """Whether `run_statements` can answer calls.
+
+        A group runs without a BEGIN, so it would miss a stricter isolation level, and the
+        application's hooks at the start of a transaction.
+        """
+        database = self._sql_database
+        return (
+            self.dialect == "postgresql"
+            and database.dialect.paramstyle in PARAMETER_STYLES
+            and self._isolation_level in (None, READ_COMMITTED)
+            and not database.has_begin_hooks
+        )
+
+    def run_statements(self, calls: Sequence[StatementCall], /) -> Sequence[CallResult]:
+        """Answer calls of statement handlers in one round trip and one commit, in the given order.
+
+        The calls are of different branches. All results are RUN_INDIVIDUALLY if any call is a
+        duplicate, is late, fails, or waits long for a lock. Does not raise.
+        """
+        if not calls:
+            return []
+        try:
+            self.isolation_level()
+            now = self.now()
+            if self.groups_statements and not any(rules.try_too_late(c.call, now) for c in calls):
+                return self._one_round_trip.run(calls, now)
+        except Exception as error:
+            if is_lock_wait(error):
+                calls[0].call.report_lock_wait()
+            logger.info("%d statements run individually: %s", len(calls), driver_message(error))
+        return [RUN_INDIVIDUALLY] * len(calls)
+
+
+class BatchingSqlFence(SqlFence):
+    """A fence in a SQL database whose calls can share a local transaction."""
+
+    def run_many(self, calls: Sequence[BatchCall], /) -> list[CallResult]:
+        """Answer many calls in one local transaction, as described at `BatchFence.run_many`."""
+        return run_in_batches(self, self._rows, calls)
+
+
+class SqlAlchemyFence(BatchingSqlFence):
     """A fence in the database of a SQLAlchemy engine.
 
     Args:
@@ -35,12 +141,22 @@ class SqlAlchemyFence(BatchingFence):
     ) -> None:
         if not isinstance(engine, Engine) or engine.dialect.is_async:
             raise ValueError("engine: allowed: a sync Engine; for others see AsyncSqlAlchemyFence")
-        self._database = SqlAlchemyBatchDatabase(engine, table)
-        # `Event.wait` sleeps, since the event is never set.
-        super().__init__(self._database, now=now, sleep=threading.Event().wait)
-        self.single_writer = self._database.single_writer
-        self.table = self._database.table
+        super().__init__(*database_and_table(engine, table), now=now)
+        self.engine = engine
 
-    def create_tables(self) -> None:
-        """Create the fence's table, or add the columns that an earlier version lacks."""
-        self._database.create_tables()
+
+def database_and_table(engine: Engine, table: Table | None) -> tuple[SqlDatabase, Table]:
+    """Prepare an engine for a fence. Raises ValueError for one that a fence cannot use."""
+    database = SqlAlchemyDatabase(engine)
+    if engine.dialect.name == "sqlite":
+        require_file(engine.url)
+    if engine.dialect.name in MYSQL:
+        event.listen(engine, "connect", _limit_lock_waits)
+    return database, fence_table(MetaData()) if table is None else table
+
+
+def _limit_lock_waits(connection: Any, record: Any) -> None:
+    """Set MySQL's lock wait timeout, which is 50 s by default and has no transaction scope."""
+    cursor = connection.cursor()
+    cursor.execute(_SET_LOCK_WAIT_TIMEOUT)
+    cursor.close()

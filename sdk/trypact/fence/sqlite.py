@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL, make_url
 
+from trypact._local_transactions.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._optional_imports import requires_extra
 
 if TYPE_CHECKING:
@@ -13,11 +14,6 @@ if TYPE_CHECKING:
 
 # Shorter than the coordinator's call timeout.
 BUSY_TIMEOUT_MS = 4_000
-# Keys in the `info` of a pooled connection: settings that need no further check.
-_DURABLE = "trypact.durable"
-_IMMEDIATE = "trypact.immediate"
-# Execution option of a connection that only reads and needs no write lock.
-READ_ONLY = "trypact_reads"
 
 
 def sqlite_engine(database: str | Path | URL, **arguments: Any) -> Engine:
@@ -81,7 +77,7 @@ def _set_up(engine: Engine) -> None:
         ):
             cursor.execute(f"PRAGMA {pragma}")
         cursor.close()
-        record.info.update({_DURABLE: True, _IMMEDIATE: True})
+        record.info.update({DURABLE: True, IMMEDIATE: True})
 
     @event.listens_for(engine, "begin")
     def _begun(connection: Connection) -> None:
@@ -105,31 +101,3 @@ def require_file(url: URL) -> None:
 
 def _url(database: str) -> URL:
     return make_url(database) if "://" in database else URL.create("sqlite", database=database)
-
-
-def begin_immediate(connection: Connection) -> None:
-    """Take the write lock and make commits durable, also for engines not made by this module."""
-    if connection.info.get(_IMMEDIATE):
-        return
-    raw: Any = connection.connection.driver_connection
-    if not connection.info.get(_DURABLE):
-        _require_full_sync(connection.connection.dbapi_connection, raw.in_transaction)
-        connection.info[_DURABLE] = True
-    if raw.in_transaction:
-        # The engine has the event hook of SQLAlchemy's documentation, which began a deferred
-        # transaction. It has no writes yet and can be restarted.
-        connection.exec_driver_sql("ROLLBACK")
-    connection.exec_driver_sql("BEGIN IMMEDIATE")
-
-
-def _require_full_sync(connection: Any, in_transaction: bool) -> None:
-    cursor = connection.cursor()
-    try:
-        cursor.execute("PRAGMA synchronous")
-        (level,) = cursor.fetchone()
-        if level < 2:
-            if in_transaction:
-                connection.rollback()
-            cursor.execute("PRAGMA synchronous = FULL")
-    finally:
-        cursor.close()

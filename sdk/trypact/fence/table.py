@@ -7,7 +7,6 @@ from sqlalchemy import (
     BigInteger,
     CheckConstraint,
     Column,
-    CursorResult,
     LargeBinary,
     MetaData,
     String,
@@ -17,15 +16,17 @@ from sqlalchemy import (
     bindparam,
     delete,
     func,
+    literal_column,
     or_,
     select,
+    text,
     update,
 )
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
+from trypact._local_transactions.guard import MYSQL
 from trypact.fence import rules
-from trypact.fence.rules import Status
-from trypact.fence.transaction_checks import MYSQL
+from trypact.fence.rules import FenceRow, Status
 
 # Each dialect's INSERT, which supports ON CONFLICT or ON DUPLICATE KEY.
 INSERTS: dict[str, Callable[[Table], Any]] = {
@@ -38,6 +39,12 @@ INSERTS: dict[str, Callable[[Table], Any]] = {
 # for bytes is smaller than the largest result.
 _MYSQL_TABLE = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
 _BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
+# A condition that PostgreSQL evaluates before the rest of its statement. It has the effect of
+# SET LOCAL without the round trip. NULL keeps the database's default.
+_LIMIT_LOCK_WAITS = text(
+    "(SELECT set_config('lock_timeout',"
+    " coalesce(CAST(:lock_timeout AS text), current_setting('lock_timeout')), true)) IS NOT NULL"
+)
 
 
 def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
@@ -82,8 +89,6 @@ class Statements:
             columns.xid == bindparam("key_xid"),
             columns.branch_id == bindparam("key_branch_id"),
         )
-        # MySQL commits implicitly, for example before DDL.
-        self.implicit_commits = dialect in MYSQL
         self.insert = _insert(table, dialect)
         # SQLite has no row locks and ignores FOR UPDATE.
         self.select = (
@@ -93,6 +98,14 @@ class Statements:
         )
         # A write takes the row's lock; on SQLite, the database's write lock.
         self.lock = _update(table, by_key, "updated_at")
+        tried = (
+            columns.action == bindparam("key_action"),
+            columns.kind == bindparam("key_kind"),
+            columns.status == literal_column(f"'{Status.TRIED}'"),
+        )
+        limit = (_LIMIT_LOCK_WAITS,) if dialect == "postgresql" else ()
+        finish_tried = _update(table, (*by_key, *tried, *limit), "status", "updated_at")
+        self.finish_tried = finish_tried.returning(columns.result)
         self.update = _update(table, by_key, "status", "updated_at")
         self.update_with_result = _update(table, by_key, "status", "updated_at", "result")
         self.update_refused = _update(table, by_key, "status", "updated_at", "result", "reason")
@@ -101,6 +114,10 @@ class Statements:
         own = (*by_key, columns.created_at == bindparam("inserted_at"))
         self.delete_own = delete(table).where(*own)
         self.update_own = _update(table, own, "status", "result", "reason", "updated_at")
+        self._define_cleanup(table)
+
+    def _define_cleanup(self, table: Table) -> None:
+        columns = table.c
         before_us = bindparam("before_us", type_=BigInteger)
         expired = (columns.updated_at <= before_us, columns.not_after <= before_us)
         checked = or_(
@@ -136,18 +153,16 @@ class Statements:
             *expired,
         )
 
-    def was_inserted(self, result: CursorResult[Any]) -> bool:
-        """Whether `insert` has inserted its row; False if the key existed."""
-        # MySQL counts an existing row that ON DUPLICATE KEY has updated as two.
-        return result.rowcount == 1 if self.implicit_commits else result.first() is not None
-
 
 def _insert(table: Table, dialect: str) -> Any:
     """Return an INSERT that ignores an existing key, and waits for concurrent inserts of it."""
-    insert = INSERTS[dialect](table)
-    if dialect not in MYSQL:
-        # Returns no row if the key exists.
-        return insert.on_conflict_do_nothing().returning(table.c.xid)
+    values = {name: bindparam(name, type_=table.c[name].type) for name in FenceRow._fields}
+    if dialect == "postgresql":
+        row = select(*values.values()).where(_LIMIT_LOCK_WAITS)
+        return postgresql.insert(table).from_select(list(values), row).on_conflict_do_nothing()
+    insert = INSERTS[dialect](table).values(values)
+    if dialect == "sqlite":
+        return insert.on_conflict_do_nothing()
     # INSERT IGNORE would take a shared lock, and two duplicates would deadlock. The new
     # `updated_at` is greater than `created_at`, which shows a batch that the row existed.
     return insert.on_duplicate_key_update(updated_at=later_than_created(table))

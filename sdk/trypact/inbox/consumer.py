@@ -3,11 +3,14 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterable, Awaitable, Callable
-from typing import TYPE_CHECKING, Protocol, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
 
 from sqlalchemy import Connection, Engine
+from sqlalchemy.util import greenlet_spawn
 
 from trypact._database.transactions import LocalDatabase
+from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.inbox.inbox import Inbox
 from trypact.inbox.tables import State
 from trypact.outbox.message import Message
@@ -65,9 +68,11 @@ class Consumer:
         inbox: of the consumer's group.
         handler: takes the message and the connection on which it writes its effects. Use an
             `async def` with an AsyncEngine. An exception rolls the effects back; the broker
-            delivers the message again, until it is DEAD.
+            delivers the message again, until it is DEAD. So does a handler that ends the
+            transaction, hides a database error that aborts it, or omits an `await`.
 
-    Raises TypeError for a handler that does not match the engine.
+    Raises TypeError for a handler that does not match the engine, and ValueError for an engine in
+    AUTOCOMMIT.
 
     >>> from redis.asyncio import Redis
     >>> from trypact.outbox import Message, RedisPublisher, RedisSubscription
@@ -91,6 +96,9 @@ class Consumer:
         self._database = LocalDatabase(engine)
         if asyncio.iscoroutinefunction(handler) == isinstance(engine, Engine):
             raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
+        self._guarded = SqlAlchemyDatabase(
+            engine if isinstance(engine, Engine) else engine.sync_engine
+        )
         self._inbox = inbox
         self._handler = handler
 
@@ -130,17 +138,23 @@ class Consumer:
         return await self._database.run(lambda connection: self._inbox.begin(connection, message))
 
     async def _process(self, message: Message) -> None:
-        if not isinstance(self._engine, Engine):
-            async with self._engine.begin() as connection:
-                if await self._inbox.take_async(connection, message):
-                    await cast("AsyncHandler", self._handler)(message, connection)
+        subject = f"the handler of {message.topic}"
+        handler: Callable[[Any], Any] = partial(self._handler, message)
+        if isinstance(self._engine, Engine):
+            await asyncio.to_thread(self._take_and_commit, message, handler, subject)
             return
+        from trypact._local_transactions.asynchronous import in_greenlet
 
-        def process(connection: Connection) -> None:
-            if self._inbox.take(connection, message):
-                cast("Handler", self._handler)(message, connection)
+        handler = in_greenlet(self._engine, handler, subject)
+        await greenlet_spawn(self._take_and_commit, message, handler, subject)
 
-        await self._database.run(process)
+    def _take_and_commit(
+        self, message: Message, handler: Callable[[Connection], object], subject: str
+    ) -> None:
+        with self._guarded.begin() as transaction:
+            if self._inbox.take(transaction.handle, message):
+                transaction.run(handler, subject)
+            transaction.commit()
 
     async def _fail(self, message: Message, reason: str) -> None:
         try:

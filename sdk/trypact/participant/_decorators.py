@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol, TypeVar, overload
 
 from trypact.enums import Kind, Operation
-from trypact.participant._handlers import Handler, HandlerT
+from trypact.participant._handlers import Handler, HandlerT, is_statement
 
 # The method names of handler classes.
 METHODS: Mapping[Kind, Mapping[Operation, str]] = {
@@ -17,6 +17,8 @@ METHODS: Mapping[Kind, Mapping[Operation, str]] = {
     },
     Kind.SAGA: {Operation.TRY: "try_", Operation.CANCEL: "cancel"},
 }
+# The end of the error for a saga action without a Cancel.
+NO_COMPENSATION = ", or compensation=False"
 
 
 class SagaHandlers(Protocol):
@@ -134,15 +136,30 @@ _FUNCTIONS: Mapping[Kind, type[SagaFunctions]] = {
 
 
 def register_handlers(
-    action: str, kind: Kind, target: Any, check: CheckHandler, register: Register
+    action: str,
+    kind: Kind,
+    target: Any,
+    check: CheckHandler,
+    register: Register,
+    *,
+    compensation: bool = True,
 ) -> Any:
     """Register the decorated object, and return its replacement.
 
     Raises TypeError for a class that lacks a handler, and for an invalid handler.
     """
+    is_function = inspect.isroutine(target) or is_statement(target)
     if kind not in METHODS:
         handlers: Mapping[Operation, Handler] = {Operation.DELIVER: target}
-    elif inspect.isroutine(target):
+    elif not compensation:
+        if getattr(target, "cancel", None) is not None:
+            raise TypeError(
+                f"{action}: has a cancel, which would never be called; allowed: no cancel, or no "
+                "compensation=False"
+            )
+        names = {Operation.TRY: "try_"}
+        handlers = {Operation.TRY: target} if is_function else _methods(action, names, target)
+    elif is_function:
         return _FUNCTIONS[kind](action, target, check, register)
     else:
         handlers = _methods(action, METHODS[kind], target)
@@ -157,9 +174,10 @@ def _methods(action: str, names: Mapping[Operation, str], target: Any) -> dict[O
     instance = _instantiate(action, target) if isinstance(target, type) else target
     missing = [name for name in names.values() if getattr(instance, name, None) is None]
     if missing:
+        hint = NO_COMPENSATION if names is METHODS[Kind.SAGA] and missing == ["cancel"] else ""
         raise TypeError(
             f"{action}: {type(instance).__name__} has no {', '.join(missing)}; allowed: a class "
-            f"with {', '.join(names.values())}, or a function for each"
+            f"with {', '.join(names.values())}, or a function for each{hint}"
         )
     _reject_similar_names(action, instance)
     return {operation: getattr(instance, name) for operation, name in names.items()}

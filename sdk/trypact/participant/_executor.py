@@ -1,4 +1,4 @@
-"""Runs a participant's calls: batches one after another, other calls concurrently.
+"""Runs a participant's calls on a limited number of workers.
 
 Blocking handlers run on threads, async handlers in tasks of the event loop. The executor owns these
 tasks, so a client that disconnects cancels none of them.
@@ -7,14 +7,11 @@ Calls of one branch run one after another. A repeated call joins the running one
 answer, so a handler that hangs occupies one worker, and not one more for each retry. A call that
 has not started in time is returned to the coordinator, which calls again after its back-off.
 
-A batch contains all calls that arrived since the previous batch started. After a batch with several
-transactions, the next one accumulates calls for as long as that batch took, because each local
-transaction has a high fixed cost. A full batch starts immediately, and so does a call without
-concurrent transactions (docs/decisions/0021-accumulate-calls-under-load.md).
-
-By default only one batch runs at a time, because two batches that lock the same business rows in
-different orders could deadlock. After `BATCH_WAIT_MAX_S` the next batch starts anyway, so that one
-slow handler does not block all others.
+Calls that may share a local transaction wait in one queue, and a batch contains all calls that
+arrived since the previous batch of that queue started. So a queue runs one batch at a time. After
+`BATCH_WAIT_MAX_S` the next one starts anyway, so that one slow handler does not block all others.
+With a `batch_delay`, the next batch also collects calls for as long as the previous one took
+(docs/decisions/0021-accumulate-calls-under-load.md).
 """
 
 import asyncio
@@ -22,23 +19,21 @@ import logging
 import math
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from trypact._accumulation import Accumulation
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import RetryLater
-from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
+from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult, Rerun
 from trypact.fence.rules import Key, key_of
 
 logger = logging.getLogger("trypact.participant")
 
 # How long queued calls wait for the running batch before the next one starts beside it.
 BATCH_WAIT_MAX_S = 0.2
-# Maximum sum of the expected durations of a batch's handlers. One call is always allowed.
-BATCH_DURATION_MAX_S = 0.1
 
 # Timeouts of queued and running calls are checked at this interval.
 TIMEOUT_CHECK_INTERVAL_S = 0.5
@@ -63,23 +58,17 @@ WAITING_SHARE = 0.5
 class CallHandler(Protocol):
     """The part of a participant that the executor uses."""
 
-    # Whether handlers are async; there are no batches then.
+    # Whether handlers are async.
     is_async: bool
     # Maximum number of concurrent local transactions.
     workers: int
-    # How many of them can be batches.
-    concurrent_batches: int
     # Maximum number of calls in a batch.
     batch_size: int
-    # Whether a second batch can make progress beside a slow one.
-    allows_concurrent_batches: bool
+    # Maximum number of seconds for which a batch collects calls.
+    batch_delay: float
 
-    def may_be_batched(self, call: IncomingCall, /) -> bool:
-        """Whether a call may share a local transaction with others; it can change at any time."""
-        ...
-
-    def expected_duration(self, call: IncomingCall, /) -> float:
-        """Return how many seconds the handler of a batched call is expected to take."""
+    def batch_key(self, call: IncomingCall, /) -> Hashable | None:
+        """Return a value that is equal for calls that may share a local transaction; else None."""
         ...
 
     def answer(self, call: IncomingCall, /) -> Answer:
@@ -94,6 +83,10 @@ class CallHandler(Protocol):
         """Answer many calls in one local transaction, in the calling thread."""
         ...
 
+    async def answer_many_async(self, calls: Sequence[IncomingCall], /) -> Sequence[CallResult]:
+        """Answer many calls in one local transaction, on the event loop."""
+        ...
+
     def report_overdue_handlers(self) -> None:
         """Report the handlers that still run after their call's timeout."""
         ...
@@ -104,19 +97,24 @@ class _QueuedCall(NamedTuple):
     on_result: ResultCallback
     # When to return it to the coordinator unless it has started, by the event loop's clock.
     start_before: float
-    # Whether a batch has returned it.
-    was_batched: bool = False
 
 
-class _Batch:
+class _Queue:
+    """The waiting calls with one batch key, or those without a key."""
+
+    def __init__(self, accumulation: Accumulation) -> None:
+        self.calls: deque[_QueuedCall] = deque()
+        self.accumulation = accumulation
+        # The running batch that the next one waits for.
+        self.blocking: _Batch | None = None
+
+
+class _Batch(NamedTuple):
     """A running batch."""
 
-    def __init__(self, queued: list[_QueuedCall], started_at: float) -> None:
-        self.queued = queued
-        self.started_at = started_at
-        # Whether the next batch waits for this one.
-        self.blocks_next = True
-        self.timer: TimerHandle | None = None
+    queue: _Queue
+    queued: list[_QueuedCall]
+    started_at: float
 
 
 class HandlerExecutor:
@@ -141,17 +139,14 @@ class HandlerExecutor:
         self._name = name
         self._threads = threads or ThreadPoolExecutor(handler.workers, f"{name}-handler")
         self._tasks: set[asyncio.Task[None]] = set()
-        self._batchable: deque[_QueuedCall] = deque()
-        self._unbatched: deque[_QueuedCall] = deque()
+        # By batch key. The queues take turns, in this order, so that none starves another.
+        self._queues: dict[Hashable | None, _Queue] = {}
+        self._individual = self._queue_for(None).calls
         # For each branch with a queued or running call: its later calls, which wait for that one.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
         self._timeout_check: TimerHandle | None = None
-        # Running local transactions, and those of them that are batches and block the next one.
+        # Running local transactions.
         self._running = 0
-        self._blocking_batches = 0
-        # Whether a batch was started last. Alternating keeps one queue from starving the other.
-        self._last_was_batch = False
-        self._accumulation = Accumulation(self._start)
         self._start_scheduled = False
         self._closed = False
 
@@ -171,7 +166,8 @@ class HandlerExecutor:
         coordinator retries their calls.
         """
         self._closed = True
-        self._accumulation.cancel()
+        for queue in self._queues.values():
+            queue.accumulation.cancel()
         if self._timeout_check is not None:
             self._timeout_check.cancel()
         if self._tasks:
@@ -195,7 +191,7 @@ class HandlerExecutor:
             self._branches[key].append(queued)
         else:
             self._branches[key] = deque()
-            self._queue(queued)
+            self._queue_for(self._handler.batch_key(queued.call)).calls.append(queued)
 
     def _end(self, queued: _QueuedCall, result: Answer | BaseException) -> list[_QueuedCall]:
         """Return the calls that the result of a call answers: it and its repetitions."""
@@ -213,9 +209,10 @@ class HandlerExecutor:
             self._add(other)
         _notify(queued, Overloaded())
 
-    def _queue(self, queued: _QueuedCall) -> None:
-        batchable = not queued.was_batched and self._handler.may_be_batched(queued.call)
-        (self._batchable if batchable else self._unbatched).append(queued)
+    def _queue_for(self, key: Hashable | None) -> _Queue:
+        if key not in self._queues:
+            self._queues[key] = _Queue(Accumulation(self._start, self._handler.batch_delay))
+        return self._queues[key]
 
     def _schedule_start(self) -> None:
         # In the next iteration of the loop, so that all calls of one message form one batch.
@@ -226,79 +223,62 @@ class HandlerExecutor:
     def _start(self) -> None:
         """Start queued calls while there are free workers."""
         self._start_scheduled = False
-        handler = self._handler
-        while not self._closed and self._running < handler.workers:
-            can_batch = (
-                self._blocking_batches < handler.concurrent_batches and not self._accumulates()
-            )
-            if self._batchable and can_batch and not (self._unbatched and self._last_was_batch):
-                self._start_batch()
-            elif self._unbatched:
-                self._last_was_batch = False
-                if (queued := self._take(self._unbatched)) is not None:
-                    self._start_one(queued)
+        while not self._closed and self._running < self._handler.workers:
+            for key, queue in self._queues.items():
+                if self._is_ready(queue):
+                    self._queues[key] = self._queues.pop(key)
+                    break
             else:
                 return
+            queued = self._take(queue, 1 if key is None else self._handler.batch_size)
+            if not queued:
+                continue
+            self._running += 1
+            if key is None:
+                self._start_one(queued[0])
+            else:
+                self._start_batch(_Batch(queue, queued, self._loop.time()))
 
-    def _accumulates(self) -> bool:
-        """Whether the next batch waits for more calls."""
-        return self._accumulation.is_active and len(self._batchable) < self._handler.batch_size
+    def _is_ready(self, queue: _Queue) -> bool:
+        if not queue.calls or queue.blocking is not None:
+            return False
+        return not queue.accumulation.is_active or len(queue.calls) >= self._handler.batch_size
 
-    def _take(self, queue: deque[_QueuedCall]) -> _QueuedCall | None:
-        """Remove the first call of a queue; return it unless it has waited too long."""
-        queued = queue.popleft()
-        if queued.start_before > self._loop.time():
-            return queued
-        self._drop(queued)
-        return None
+    def _take(self, queue: _Queue, limit: int) -> list[_QueuedCall]:
+        """Remove and return the first calls of a queue; drop those that have waited too long."""
+        taken: list[_QueuedCall] = []
+        now = self._loop.time()
+        while queue.calls and len(taken) < limit:
+            queued = queue.calls.popleft()
+            if queued.start_before > now:
+                taken.append(queued)
+            else:
+                self._drop(queued)
+        return taken
 
     def _start_one(self, queued: _QueuedCall) -> None:
-        self._running += 1
-        if not self._handler.is_async:
+        if self._handler.is_async:
+            self._start_task(self._run_one_async(queued))
+        else:
             self._threads.submit(self._run_one, queued)
-            return
-        task = self._loop.create_task(self._run_one_async(queued))
+
+    def _start_batch(self, batch: _Batch) -> None:
+        batch.queue.accumulation.cancel()
+        batch.queue.blocking = batch
+        timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
+        if self._handler.is_async:
+            self._start_task(self._run_batch_async(batch, timer))
+        else:
+            self._threads.submit(self._run_batch, batch, timer)
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _start_batch(self) -> None:
-        self._last_was_batch = True
-        queued = self._next_batch()
-        if not queued:
-            return
-        self._accumulation.cancel()
-        batch = _Batch(queued, self._loop.time())
-        if self._handler.allows_concurrent_batches:
-            batch.timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch)
-        self._running += 1
-        self._blocking_batches += 1
-        self._threads.submit(self._run_batch, batch)
-
-    def _next_batch(self) -> list[_QueuedCall]:
-        """Remove and return the calls of the next batch."""
-        batch: list[_QueuedCall] = []
-        expected_s = 0.0
-        while self._batchable and len(batch) < self._handler.batch_size:
-            call = self._batchable[0].call
-            if not self._handler.may_be_batched(call):
-                # Its handler has become slow since it was queued.
-                self._unbatched.append(self._batchable.popleft())
-                continue
-            expected_s += self._handler.expected_duration(call)
-            if batch and expected_s > BATCH_DURATION_MAX_S:
-                break
-            if (queued := self._take(self._batchable)) is not None:
-                batch.append(queued)
-        return batch
-
-    def _on_slow_batch(self, batch: _Batch) -> None:
-        self._unblock_next(batch)
+    def _on_slow_batch(self, queue: _Queue) -> None:
+        queue.blocking = None
         self._start()
-
-    def _unblock_next(self, batch: _Batch) -> None:
-        if batch.blocks_next:
-            batch.blocks_next = False
-            self._blocking_batches -= 1
 
     # ------------------------------------------------------------ on a worker thread
 
@@ -308,21 +288,15 @@ class HandlerExecutor:
             result = self._handler.answer(queued.call)
         except BaseException as error:  # without a result the coordinator would wait
             result = error
-        self._loop.call_soon_threadsafe(self._on_one_done, queued, result)
+        self._loop.call_soon_threadsafe(self._on_results, [queued], [result])
 
-    def _run_batch(self, batch: _Batch) -> None:
-        calls = [queued.call for queued in batch.queued]
+    def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
+        results: Sequence[CallResult] | BaseException
         try:
-            results = self._handler.answer_many(calls)
-            # The fence may be the user's own implementation.
-            if len(results) != len(calls):
-                raise ValueError(
-                    f"the fence returned {len(results)} results for {len(calls)} calls"
-                )
-        except BaseException:
-            logger.exception("a batch of %d calls failed; they run individually", len(calls))
-            results = [RUN_INDIVIDUALLY] * len(calls)
-        self._loop.call_soon_threadsafe(self._on_batch_done, batch, results)
+            results = self._handler.answer_many([queued.call for queued in batch.queued])
+        except BaseException as error:
+            results = error
+        self._loop.call_soon_threadsafe(self._on_batch_done, batch, timer, results)
 
     # ------------------------------------------------------------ on the event loop
 
@@ -332,37 +306,50 @@ class HandlerExecutor:
             result = await self._handler.answer_async(queued.call)
         except BaseException as error:  # without a result the coordinator would wait
             result = error
-        self._on_one_done(queued, result)
-
-    def _on_one_done(self, queued: _QueuedCall, result: Answer | BaseException) -> None:
-        self._running -= 1
-        if not queued.was_batched and self._handler.may_be_batched(queued.call):
-            # The handler was unknown or slow when this call started, and is quick now.
-            waiting, self._unbatched = self._unbatched, deque()
-            for one in waiting:
-                self._queue(one)
         self._on_results([queued], [result])
 
-    def _on_batch_done(self, batch: _Batch, results: Sequence[CallResult]) -> None:
-        self._running -= 1
-        xids = {queued.call.fenced.xid for queued in batch.queued}
-        if batch.blocks_next and len(xids) > 1 and not self._closed:
-            # Concurrent transactions: more calls arrive soon.
-            self._accumulation.begin(self._loop, self._loop.time() - batch.started_at)
-        self._unblock_next(batch)
-        if batch.timer is not None:
-            batch.timer.cancel()
-        self._on_results(batch.queued, results)
+    async def _run_batch_async(self, batch: _Batch, timer: TimerHandle) -> None:
+        results: Sequence[CallResult] | BaseException
+        try:
+            results = await self._handler.answer_many_async([one.call for one in batch.queued])
+        except BaseException as error:
+            results = error
+        self._on_batch_done(batch, timer, results)
+
+    def _on_batch_done(
+        self, batch: _Batch, timer: TimerHandle, results: Sequence[CallResult] | BaseException
+    ) -> None:
+        timer.cancel()
+        queue, queued, started_at = batch
+        # The fence may be the user's own implementation.
+        if isinstance(results, BaseException) or len(results) != len(queued):
+            why = repr(results) if isinstance(results, BaseException) else f"{len(results)} results"
+            logger.error("a batch of %d calls failed; they run individually: %s", len(queued), why)
+            results = [RUN_INDIVIDUALLY] * len(queued)
+        returned = [
+            one
+            for one, result in zip(queued, results, strict=True)
+            if result is Rerun.IN_NEXT_BATCH
+        ]
+        queue.calls.extendleft(reversed(returned))
+        if queue.blocking is batch:
+            queue.blocking = None
+            accumulates = self._handler.batch_delay and not returned and not self._closed
+            # With concurrent transactions, more calls arrive soon.
+            if accumulates and len({one.call.fenced.xid for one in queued}) > 1:
+                queue.accumulation.begin(self._loop, self._loop.time() - started_at)
+        self._on_results(queued, results)
 
     def _on_results(
         self, calls: Sequence[_QueuedCall], results: Sequence[CallResult | BaseException]
     ) -> None:
         """Start the next calls, and answer these calls and the repeated ones that joined them."""
+        self._running -= 1
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
         for queued, result in zip(calls, results, strict=True):
             if result is RUN_INDIVIDUALLY:
-                self._unbatched.append(queued._replace(was_batched=True))
-            else:
+                self._individual.append(queued)
+            elif not isinstance(result, Rerun):
                 answers += [(answered, result) for answered in self._end(queued, result)]
         # The next calls run while the answers are sent.
         self._start()
@@ -383,17 +370,25 @@ class HandlerExecutor:
         self._timeout_check = None
         self._handler.report_overdue_handlers()
         now = self._loop.time()
-        for queue in (*self._branches.values(), self._batchable, self._unbatched):
-            for _ in range(len(queue)):
-                queued = queue.popleft()
-                if queued.start_before > now:
-                    queue.append(queued)
-                elif queue is self._batchable or queue is self._unbatched:
-                    self._drop(queued)
-                else:
-                    _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
+        for waiting in self._branches.values():
+            for queued in _remove_late(waiting, now):
+                _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
+        for queue in list(self._queues.values()):
+            for queued in _remove_late(queue.calls, now):
+                self._drop(queued)
+        self._start()
         if self._branches:
             self._schedule_timeout_check()
+
+
+def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
+    """Remove and return the calls that have waited too long."""
+    late = [queued for queued in calls if queued.start_before <= now]
+    if late:
+        others = [queued for queued in calls if queued.start_before > now]
+        calls.clear()
+        calls.extend(others)
+    return late
 
 
 def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation]:

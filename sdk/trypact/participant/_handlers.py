@@ -1,14 +1,15 @@
 """Calls a service's handler functions, and encodes their results for the fence.
 
-There are plain handlers for one call, batch handlers for many calls, and async handlers. The fence
-receives all of them in one form: a function of the open connection that returns bytes or PENDING,
-or raises.
+There are plain handlers for one call, batch handlers for many calls, statement handlers and async
+handlers. The fence receives all of them in one form: a function of the open connection that returns
+bytes or PENDING, or raises.
 
 The running handlers are watched. One that waits without a timeout, for example for another service,
 occupies a worker until the process ends.
 """
 
 import logging
+import math
 import sys
 import threading
 import time
@@ -16,10 +17,12 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
-from trypact._result_encoding import encode_checked
-from trypact.call import Call, IncomingCall, PendingType
+from trypact._database.loaded_types import is_loaded_type
+from trypact._local_transactions.results import require_finished
+from trypact._result_encoding import decode_result, encode_checked
+from trypact.call import Call, FenceRequest, IncomingCall, PendingType
 from trypact.enums import Kind, Operation
 from trypact.errors import (
     HandlerAnswer,
@@ -28,9 +31,18 @@ from trypact.errors import (
     Refuse,
     RetryLater,
 )
-from trypact.fence.protocols import AsyncHandler, BatchCall, HandlerResult
-from trypact.instrumentation import HandlerObserver, OverdueObserver, handler_context
+from trypact.fence.protocols import AsyncHandler, BatchCall, HandlerResult, StatementCall
+from trypact.instrumentation import (
+    HandlerObserver,
+    LockWaitObserver,
+    OverdueObserver,
+    handler_context,
+)
 from trypact.payload import decode
+from trypact.protocol.text import shorten
+
+if TYPE_CHECKING:
+    from trypact.participant.statements import Statement
 
 Handler = Callable[[Any, Any], Any]
 HandlerT = TypeVar("HandlerT", bound=Handler)
@@ -41,11 +53,8 @@ _BATCH_MARK = "__trypact_batch_handler__"
 
 logger = logging.getLogger("trypact.participant")
 
-# Plain handlers above this average duration run in local transactions of their own. A statement
-# takes about 1 ms. 50 ms are normal where many calls update one row, and batches are faster there.
-QUICK_MAX_S = 0.1
-# The weight of the last run in the average.
-_LAST_RUN_WEIGHT = 0.25
+# The log has at most one line about lock waits for each operation in this time.
+LOCK_WAIT_LOG_INTERVAL_S = 60.0
 
 
 class HandlerNotFound(LookupError):
@@ -61,6 +70,9 @@ def batch_handler(handler: MarkedT) -> MarkedT:
     It receives at least one call, all of different branches. It returns one item for each call, in
     the same order: the result, `Refuse(...)`, `RetryLater(...)` or PENDING. None means that all
     calls succeeded without a result.
+
+    Its calls share a local transaction with each other. They share it with the calls of other
+    handlers only if the action has `batch=True`.
 
     The handler must not write anything for a call that it refuses or postpones. If it raises, all
     its writes are rolled back, and it runs again for each call individually.
@@ -84,6 +96,11 @@ def is_batch_handler(handler: Any) -> bool:
     return bool(getattr(handler, _BATCH_MARK, False))
 
 
+def is_statement(handler: Any) -> "TypeGuard[Statement]":
+    """Whether a handler is the result of `trypact.statement`."""
+    return is_loaded_type(handler, "trypact.participant.statements", "Statement")
+
+
 class _Run:
     """One running handler."""
 
@@ -105,6 +122,8 @@ class RunningHandlers:
     def __init__(self, observer: HandlerObserver | None) -> None:
         self._observer = observer
         self._runs: set[_Run] = set()
+        # For each operation: when its lock waits were last logged, and how many there were since.
+        self._lock_waits: dict[str, tuple[float, int]] = {}
 
     @contextmanager
     def context(self, calls: Sequence[Call[Any]], timeout_ms: int) -> Iterator[None]:
@@ -116,6 +135,23 @@ class RunningHandlers:
                 yield
         finally:
             self._runs.discard(run)
+
+    def report_lock_wait(self, call: FenceRequest) -> None:
+        """Count a wait for a lock that ended with a timeout or a deadlock, and log some of them."""
+        if isinstance(self._observer, LockWaitObserver):
+            self._observer.lock_wait(call.action, call.operation)
+        name, now = _name(call), time.perf_counter()
+        logged_at, waits = self._lock_waits.get(name, (-math.inf, 0))
+        if now - logged_at < LOCK_WAIT_LOG_INTERVAL_S:
+            self._lock_waits[name] = logged_at, waits + 1
+            return
+        self._lock_waits[name] = now, 0
+        logger.warning(
+            "%s of %s did not get a lock that another local transaction holds, and runs again%s",
+            name,
+            call.xid,
+            f" ({waits} more such waits since the last message)" if waits else "",
+        )
 
     def report_overdue(self) -> None:
         """Report each handler that still runs after its timeout, once.
@@ -144,7 +180,7 @@ class RunningHandlers:
                 )
 
 
-def _name(call: Call[Any]) -> str:
+def _name(call: Call[Any] | FenceRequest) -> str:
     return f"{call.action} {call.operation}"
 
 
@@ -163,8 +199,10 @@ class BoundHandler:
         request: the type to which payloads are decoded.
         handler: a function of (call, connection), or a batch handler of (calls, connection).
         running: surrounds the handler while it runs.
-        batch: whether its calls may share a local transaction with other calls.
+        batch: whether its calls may share a local transaction with those of other handlers.
         strict: whether unknown fields of payloads are rejected.
+        check_request: raises Refuse for a decoded request that the handler must not receive.
+        statement: the statement that the handler runs, if it is a statement handler.
     """
 
     def __init__(
@@ -173,95 +211,85 @@ class BoundHandler:
         handler: Handler,
         running: RunningHandlers,
         *,
-        batch: bool,
+        batch: bool = False,
         strict: bool = False,
+        check_request: Callable[[Any], None] | None = None,
+        statement: "Statement | None" = None,
     ) -> None:
         self._strict = strict
         self._request = request
         self._handler = handler
         self._running = running
-        self._batch = batch
-        self._is_batch = is_batch_handler(handler)
-        # The moving average of a plain handler's duration; None before its first run.
-        self._average_s: float | None = None
-        self._slow_logged = False
-
-    @property
-    def may_be_batched(self) -> bool:
-        """Whether its next call may share a local transaction with other calls.
-
-        The other calls wait for this handler, so a plain one must have been quick until now.
-        """
-        if not self._batch or self._is_batch:
-            return self._batch
-        return self._average_s is not None and self._average_s <= QUICK_MAX_S
-
-    @property
-    def expected_s(self) -> float:
-        """The expected duration of a plain handler in seconds; 0 for batch handlers."""
-        return self._average_s or 0.0
+        self._check_request = check_request
+        self.batch = batch
+        self.is_batch_handler = is_batch_handler(handler)
+        self.statement = statement
 
     def bind(self, call: IncomingCall) -> BatchCall:
         """Return a call with its handler, for `Fence.run` and `BatchFence.run_many`."""
         return BatchCall(
-            call.fenced,
+            self._observed(call),
             partial(self._run_one, call),
-            self._run_batch if self._is_batch else None,
+            self._run_batch if self.is_batch_handler else None,
             call,
         )
 
-    def bind_async(self, call: IncomingCall) -> AsyncHandler:
-        """Return the async handler of a call, for `AsyncFence.run`."""
-        return partial(self._run_one_async, call)
+    def bind_async(self, call: IncomingCall) -> tuple[FenceRequest, AsyncHandler]:
+        """Return the arguments of `AsyncFence.run` for a call."""
+        return self._observed(call), partial(self._run_one_async, call)
 
-    async def _run_one_async(self, incoming: IncomingCall, connection: Any) -> bytes | PendingType:
-        call = self._decode(incoming)
+    def bind_statement(
+        self, incoming: IncomingCall, statement: "Statement"
+    ) -> tuple[Call[Any], StatementCall]:
+        """Return a decoded call, and its form for the fence. Raises Refuse for an invalid one."""
+        call = self._decode(incoming, b"")
+        return call, StatementCall(
+            self._observed(incoming),
+            statement.sql,
+            statement.values(call),
+            statement.returns,
+            lambda result: _encode(call, statement.result(call, result), 0),
+            shorten(statement.refusal(call)),
+        )
+
+    def _observed(self, call: IncomingCall) -> FenceRequest:
+        return FenceRequest(*call.fenced[:-1], self._running.report_lock_wait)
+
+    async def _run_one_async(
+        self, incoming: IncomingCall, connection: Any, try_result: bytes
+    ) -> bytes | PendingType:
+        call = self._decode(incoming, try_result)
         with self._running.context((call,), incoming.fenced.timeout_ms):
-            result = await self._handler(call, connection)
+            if self.statement is None:
+                result = await self._handler(call, connection)
+            else:
+                result = await connection.run_sync(partial(self.statement, call))
             return _encode(call, result, incoming.coordinator_ahead_us)
 
-    def _run_one(self, incoming: IncomingCall, connection: Any) -> bytes | PendingType:
-        if self._is_batch:
-            (result,) = self._run_many([incoming], connection)
+    def _run_one(
+        self, incoming: IncomingCall, connection: Any, try_result: bytes
+    ) -> bytes | PendingType:
+        if self.is_batch_handler:
+            (result,) = self._run_many([(incoming, try_result)], connection)
             if isinstance(result, Exception):
                 raise result
             return result
-        call = self._decode(incoming)
-        timeout_ms = incoming.fenced.timeout_ms
-        with self._measured(call), self._running.context((call,), timeout_ms):
+        call = self._decode(incoming, try_result)
+        with self._running.context((call,), incoming.fenced.timeout_ms):
             return _encode(call, self._handler(call, connection), incoming.coordinator_ahead_us)
 
-    @contextmanager
-    def _measured(self, call: Call[Any]) -> Iterator[None]:
-        """Add the duration of a plain handler's run to the average."""
-        started = time.perf_counter()
-        try:
-            yield
-        finally:
-            last_s = time.perf_counter() - started
-            before = last_s if self._average_s is None else self._average_s
-            self._average_s = before + _LAST_RUN_WEIGHT * (last_s - before)
-            if self._batch and self._average_s > QUICK_MAX_S and not self._slow_logged:
-                self._slow_logged = True
-                logger.warning(
-                    "%s %s has taken %.2f s. While its average is above %s s, each of its calls "
-                    "has a local transaction of its own. Set batch=False if it is always slow.",
-                    call.action,
-                    call.operation,
-                    last_s,
-                    QUICK_MAX_S,
-                )
-
     def _run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
-        return self._run_many([one.request for one in calls], connection)
+        return self._run_many([(one.request, one.try_result) for one in calls], connection)
 
-    def _run_many(self, incoming: Sequence[IncomingCall], connection: Any) -> list[HandlerResult]:
+    def _run_many(
+        self, calls: Sequence[tuple[IncomingCall, bytes]], connection: Any
+    ) -> list[HandlerResult]:
         """Run the batch handler for the calls with a valid payload; refuse the others."""
-        decoded = [self._decode_or_refuse(one) for one in incoming]
+        decoded = [self._decode_or_refuse(*one) for one in calls]
         valid = [one for one in decoded if isinstance(one, Call)]
-        timeout_ms = max(one.fenced.timeout_ms for one in incoming)
+        timeout_ms = max(incoming.fenced.timeout_ms for incoming, _ in calls)
         results = iter(self._call_batch_handler(valid, connection, timeout_ms))
-        ahead_us = incoming[0].coordinator_ahead_us
+        ahead_us = calls[0][0].coordinator_ahead_us
         return [
             one if isinstance(one, Refuse) else _encode_item(one, next(results), ahead_us)
             for one in decoded
@@ -274,6 +302,7 @@ class BoundHandler:
             return ()
         with self._running.context(calls, timeout_ms):
             results = self._handler(calls, connection)
+        require_finished(results, f"the batch handler of {_name(calls[0])}")
         if results is None:
             return [None] * len(calls)
         if not isinstance(results, Sequence) or len(results) != len(calls):
@@ -284,13 +313,13 @@ class BoundHandler:
             )
         return results
 
-    def _decode_or_refuse(self, incoming: IncomingCall) -> Call[Any] | Refuse:
+    def _decode_or_refuse(self, incoming: IncomingCall, try_result: bytes) -> Call[Any] | Refuse:
         try:
-            return self._decode(incoming)
+            return self._decode(incoming, try_result)
         except Refuse as refusal:
             return refusal
 
-    def _decode(self, incoming: IncomingCall) -> Call[Any]:
+    def _decode(self, incoming: IncomingCall, try_result: bytes) -> Call[Any]:
         """Return the handler's argument. Raises Refuse for an invalid payload."""
         call = incoming.fenced
         try:
@@ -298,6 +327,8 @@ class BoundHandler:
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
+        if self._check_request is not None:
+            self._check_request(request)
         return Call(
             xid=call.xid,
             branch_id=call.branch_id,
@@ -309,6 +340,7 @@ class BoundHandler:
             decision=incoming.decision,
             trace_parent=incoming.trace_parent,
             metadata=incoming.metadata,
+            encoded_try_result=try_result and decode_result(try_result).result,
         )
 
 

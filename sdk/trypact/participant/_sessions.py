@@ -5,7 +5,7 @@
 
 The session uses the fence's connection, behind a savepoint. So an error of a flush rolls back the
 session's writes and not the fence's local transaction, and `session.commit()` only releases the
-savepoint.
+savepoint. Its `after_commit` listeners run after the fence's commit.
 """
 
 import inspect
@@ -89,6 +89,10 @@ def _with_sync_session(function: Callable[..., Any], session_type: Any) -> Calla
 
 
 def _with_async_session(function: Callable[..., Any], session_type: Any) -> Callable[..., Any]:
+    from trypact._local_transactions.asynchronous import with_checked_awaits
+
+    session_type = with_checked_awaits(session_type)
+
     async def run(*arguments: Any) -> Any:
         *others, connection = arguments
         session = _open_session(session_type, connection)
@@ -121,12 +125,12 @@ def _original_errors() -> Iterator[None]:
     MySQL removes all savepoints after a deadlock. The session then fails to roll back, and this
     error would hide the deadlock, after which the fence must retry.
     """
-    from trypact.fence.transaction_checks import savepoint_problem
+    from trypact._local_transactions.guard import savepoint_problem
 
     try:
         yield
     except Exception as error:
         original = error.__context__
-        if savepoint_problem(error) is None or not isinstance(original, Exception):
+        if not savepoint_problem(error) or not isinstance(original, Exception):
             raise
         raise original from None

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from trypact.call import Call
-from trypact.participant._handlers import is_batch_handler
+from trypact.fence.protocols import StatementFence
+from trypact.participant._handlers import is_batch_handler, is_statement
 
 
 def handler_name(handler: Any) -> str:
@@ -29,6 +30,13 @@ def require_handler(action: str, handler: Any, fence: Any, *, async_fence: bool)
         fence: the participant's fence.
         async_fence: whether the fence needs `async def` handlers.
     """
+    if is_statement(handler):
+        if not isinstance(fence, StatementFence):
+            raise TypeError(
+                f"{action}: {type(fence).__name__} cannot run a statement; allowed: a function, or "
+                "a fence in a SQL database"
+            )
+        return
     name, argument = handler_name(handler), "calls" if is_batch_handler(handler) else "call"
     form = "an `async def`" if async_fence else "a plain function"
     allowed = f"allowed: {form} of ({argument}, connection)"

@@ -12,6 +12,7 @@ import signal
 import socket
 import traceback
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
@@ -80,6 +81,10 @@ class ServedParticipant(CallHandler, Protocol):
     fence: Any
     # Minimum age of removable fence rows in seconds; None disables fence cleanup.
     fence_retention: float | None
+
+    def check_batches(self) -> None:
+        """Raise ParticipantError if the database does not allow its batches. Blocks."""
+        ...
 
     @property
     def actions(self) -> Mapping[str, tuple[Kind, ...]]:
@@ -162,7 +167,10 @@ class ParticipantServer:
         await self.stop()
 
     async def start(self) -> None:
-        """Listen, serve and register. Raises EndpointTaken."""
+        """Listen, serve and register. Raises EndpointTaken, and ParticipantError for batches."""
+        # A participant starts even if its database is down. Each batch repeats the check.
+        with suppress(FenceUnavailable):
+            await asyncio.to_thread(self._participant.check_batches)
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
         self._executor = HandlerExecutor(self._participant, self._participant.name, loop)

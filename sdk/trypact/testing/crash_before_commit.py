@@ -25,8 +25,8 @@ class CrashBeforeCommit:
     """
 
     # One call at a time, so that a crash affects no other call.
-    workers = concurrent_batches = batch_size = 1
-    allows_concurrent_batches = False
+    workers = batch_size = 1
+    batch_delay = 0.0
 
     def __init__(self, participant: Participant) -> None:
         self.is_async = participant.is_async
@@ -36,13 +36,8 @@ class CrashBeforeCommit:
         else:
             self._participant.fence = _CrashingFence(cast("Fence", participant.fence))
 
-    def may_be_batched(self, call: IncomingCall) -> bool:
-        """See CallHandler."""
-        return False
-
-    def expected_duration(self, call: IncomingCall) -> float:
-        """See CallHandler."""
-        return 0.0
+    def batch_key(self, call: IncomingCall) -> None:
+        """Give each call a local transaction of its own."""
 
     def answer(self, call: IncomingCall) -> Answer:
         """See CallHandler. Raises Killed."""
@@ -55,6 +50,10 @@ class CrashBeforeCommit:
     def answer_many(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
         """See CallHandler. Not called, because nothing is batched."""
         raise TypeError("calls that crash are not batched")
+
+    async def answer_many_async(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
+        """Not called either."""
+        return self.answer_many(calls)
 
     def report_overdue_handlers(self) -> None:
         """See CallHandler."""
@@ -70,9 +69,9 @@ class _CrashingFence:
     def run(self, call: FenceRequest, handler: Handler, /) -> Answer:
         """See Fence."""
 
-        def crashing(connection: Any) -> NoReturn:
+        def crashing(connection: Any, try_result: bytes) -> NoReturn:
             try:
-                handler(connection)
+                handler(connection, try_result)
             except Exception as error:
                 raise Killed from error
             raise Killed
@@ -89,9 +88,9 @@ class _AsyncCrashingFence:
     async def run(self, call: FenceRequest, handler: AsyncHandler, /) -> Answer:
         """See AsyncFence."""
 
-        async def crashing(connection: Any) -> NoReturn:
+        async def crashing(connection: Any, try_result: bytes) -> NoReturn:
             try:
-                await handler(connection)
+                await handler(connection, try_result)
             except Exception as error:
                 raise Killed from error
             raise Killed

@@ -21,7 +21,7 @@ from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import Refuse
 from trypact.fence import async_sqlite_engine, sqlite_engine
-from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, CallResult, HandlerResult
+from trypact.fence.protocols import BatchCall, CallResult, Handler, HandlerResult, Rerun
 
 from tests.conformance.fence.databases import (
     AsyncExternalStock,
@@ -58,7 +58,7 @@ DATABASES = (*LOCKING, "redis")
 # Also fences for external effects, which roll back nothing.
 ALL_FENCES = (*DATABASES, "external", "async external")
 # Other drivers and settings of the fences above; `make test-long` runs them.
-_VARIANTS = (*SQLITE[1:], "psycopg pool", "psycopg, async", "asyncmy", *DJANGO[1:])
+VARIANTS = (*SQLITE[1:], "psycopg pool", "psycopg, async", "asyncmy", *DJANGO[1:])
 
 
 def in_all_modes(stores: Sequence[str]) -> list[Any]:
@@ -67,7 +67,7 @@ def in_all_modes(stores: Sequence[str]) -> list[Any]:
         pytest.param(
             (store, mode),
             id=f"{store}, {mode}",
-            marks=[pytest.mark.long] if store in _VARIANTS else [],
+            marks=[pytest.mark.long] if store in VARIANTS else [],
         )
         for store in stores
         for mode in (MODES if store in BATCHING else MODES[:1])
@@ -87,6 +87,7 @@ class Shop:
         self.fence = store.fence
         self._calls = itertools.count(1)
         self.ran: list[Operation] = []
+        self.try_results: list[bytes] = []
         self._threads = ThreadPoolExecutor(4)
 
     def close(self) -> None:
@@ -128,16 +129,25 @@ class Shop:
                 **fields,
             }
         )
-        handler = handler or getattr(self, f"move_{operation}")
+        handler = self.for_fence(handler or getattr(self, f"move_{operation}"))
         if self.mode == INDIVIDUALLY:
             return self.fence.run(call, handler)
         return self._run_in_batch(BatchCall(call, handler))
 
+    def for_fence(self, handler: Callable[[Any], Any]) -> Handler:
+        """Return a handler that also records the result of the Try that the fence passes."""
+
+        def run(handle: Any, try_result: bytes) -> Any:
+            self.try_results.append(try_result)
+            return handler(handle)
+
+        return run
+
     def run_many(self, calls: Sequence[BatchCall]) -> list[CallResult]:
-        """Run a batch, then the RUN_INDIVIDUALLY calls one by one, as a participant does."""
+        """Run a batch, then its unanswered calls one by one."""
         results = self.fence.run_many(calls)
         return [
-            self._run_individually(one) if result is RUN_INDIVIDUALLY else result
+            self._run_individually(one) if isinstance(result, Rerun) else result
             for one, result in zip(calls, results, strict=True)
         ]
 
@@ -163,7 +173,7 @@ class Shop:
         assert after.reason == "a neighbour's no"
         if isinstance(result, Exception):
             raise result
-        assert result is not RUN_INDIVIDUALLY
+        assert not isinstance(result, Rerun)
         return result
 
     def start(self, *arguments: Any, **fields: Any) -> Any:
@@ -196,7 +206,7 @@ def refused_by(answer: object) -> str:
 
 def neighbour(xid: str, handler: Callable[[Connection], bytes]) -> BatchCall:
     call = FenceRequest(xid, "neighbour", "inventory.reserve", Kind.TCC, Operation.TRY)
-    return BatchCall(call, handler)
+    return BatchCall(call, lambda handle, try_result: handler(handle))
 
 
 def refuse(connection: Connection) -> bytes:
@@ -210,7 +220,7 @@ def run_each(calls: Sequence[BatchCall], connection: Connection) -> list[Handler
     for one in calls:
         try:
             with savepoint(connection):
-                what: bytes | PendingType = one.handler(connection)
+                what: bytes | PendingType = one.handler(connection, one.try_result)
             results.append(what)
         except Refuse as refusal:
             results.append(refusal)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 import psycopg
 import redis
 from psycopg import sql
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.client.outcome import DecisionStatus
@@ -114,8 +114,11 @@ def update(**by: int) -> str:
 
 
 def execute(handle: Any, statement: str) -> None:
-    """Run a statement in a handler's transaction, with SQLAlchemy or psycopg."""
-    handle.execute(statement if isinstance(handle, psycopg.Connection) else text(statement))
+    """Run a statement in a handler's transaction, with SQLAlchemy, psycopg or Django."""
+    if isinstance(handle, Connection):
+        handle.execute(text(statement))
+    else:
+        handle.cursor().execute(statement)
 
 
 def savepoint(handle: Any) -> AbstractContextManager[Any]:
@@ -201,14 +204,14 @@ class AsyncSqlAlchemyStock(SqlStock):
     def __init__(self, engine: AsyncEngine, observer: Engine) -> None:
         super().__init__(observer)
         self.engine = None
-        self._engine = engine
+        self.async_engine = engine
         self.asynchronous = AsyncSqlAlchemyFence(engine, now=self.clock)
         asyncio.run(self.asynchronous.create_tables())
         self.fence = self
 
     def run(self, call: FenceRequest, handler: Handler) -> Answer:
-        async def awaited(connection: AsyncConnection) -> bytes | PendingType:
-            return await connection.run_sync(handler)
+        async def awaited(connection: AsyncConnection, try_result: bytes) -> bytes | PendingType:
+            return await connection.run_sync(handler, try_result)
 
         return asyncio.run(self.asynchronous.run(call, awaited))
 
@@ -222,7 +225,7 @@ class AsyncSqlAlchemyStock(SqlStock):
 
     def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
         async def complete() -> None:
-            async with self._engine.begin() as connection:
+            async with self.async_engine.begin() as connection:
                 await connection.run_sync(change)
                 await self.asynchronous.complete(connection, "x", "b", operation, **answer)
 
@@ -238,7 +241,7 @@ class AsyncSqlAlchemyStock(SqlStock):
 
     def arrivals(self, count: int) -> threading.Event:
         reached, call = counted(count)
-        event.listen(self._engine.sync_engine, "checkout", call)
+        event.listen(self.async_engine.sync_engine, "checkout", call)
         return reached
 
 
@@ -360,7 +363,7 @@ class AsyncExternalStock(ExternalEffects, AsyncSqlAlchemyStock):
     """The stock of an `AsyncExternalFence`."""
 
     def run(self, call: FenceRequest, handler: Handler) -> Answer:
-        async def awaited(effect: Effect) -> bytes | PendingType:
-            return handler(effect)
+        async def awaited(effect: Effect, try_result: bytes) -> bytes | PendingType:
+            return handler(effect, try_result)
 
         return asyncio.run(AsyncExternalFence(self.asynchronous).run(call, awaited))

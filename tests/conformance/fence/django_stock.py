@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count as counter
 from typing import Any
 
@@ -47,6 +48,9 @@ def add_database(url: URL, alias: str = "") -> str:
     alias = alias or f"test{next(_aliases)}"
     databases = {"default": {}, alias: database_settings(url)}
     connections.databases[alias] = connections.configure_settings(databases)[alias]
+    # The fence may have made a connection object for the earlier settings of this alias.
+    with suppress(AttributeError):
+        del connections[alias]
     return alias
 
 

@@ -41,7 +41,8 @@ class AsyncShop:
 
     async def run(self, operation: str, handler: Handler | None = None) -> Answer:
         call = FenceRequest("x", "b", "inventory.reserve", Kind.TCC, Operation(operation))
-        return await self.fence.run(call, handler or getattr(self, operation))
+        handler = handler or getattr(self, operation)
+        return await self.fence.run(call, lambda connection, _: handler(connection))
 
     def start(self, operation: str, handler: Handler | None = None) -> "asyncio.Task[Answer]":
         return asyncio.create_task(self.run(operation, handler))
@@ -183,7 +184,7 @@ async def test_async_fence_driver_connection_shares_the_transaction(shop: AsyncS
     assert await shop.seen() == ("REFUSED", (10, 0, 0))
     call = FenceRequest("x", "other", "inventory.reserve", Kind.TCC, Operation.TRY)
     for _ in range(2):
-        assert await shop.fence.run(call, through_the_driver) == Ok(b"done")
+        assert await shop.fence.run(call, lambda c, _: through_the_driver(c)) == Ok(b"done")
     async with shop.engine.connect() as connection:
         assert tuple((await connection.execute(text(NUMBERS))).one()) == (8, 2, 0)
 
@@ -193,7 +194,7 @@ async def test_async_fence_detects_commit_by_handler(shop: AsyncShop) -> None:
         await connection.commit()
         return b""
 
-    with pytest.raises(ParticipantError, match="ended the fence's local transaction"):
+    with pytest.raises(ParticipantError, match="must not commit"):
         await shop.run("try", commit)
 
 
@@ -234,8 +235,8 @@ async def test_async_fence_retries_after_deadlock(shop: AsyncShop) -> None:
 
     async with asyncio.timeout(20):
         answers = await asyncio.gather(
-            shop.fence.run(call("1"), lambda connection: crossed(connection, "a", "b")),
-            shop.fence.run(call("2"), lambda connection: crossed(connection, "b", "a")),
+            shop.fence.run(call("1"), lambda connection, _: crossed(connection, "a", "b")),
+            shop.fence.run(call("2"), lambda connection, _: crossed(connection, "b", "a")),
         )
     assert answers == [Ok(), Ok()]
     assert len(runs) == 3

@@ -4,16 +4,18 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, Engine, event, text
-from trypact.call import PENDING, Ok, Pending, Refused
+from sqlalchemy import Connection, text
+from trypact._local_transactions.guard import SqlConnection
+from trypact.call import PENDING, FenceRequest, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse, RetryLater, TryTooLate
-from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, HandlerResult
+from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, HandlerResult, Rerun
 
 from tests.conformance.fence.conftest import (
     BATCHING,
     ENGINES,
     PSYCOPG,
+    SQLITE,
     Gate,
     Shop,
     neighbour,
@@ -48,17 +50,19 @@ def batch_call(
     return one._replace(call=one.call._replace(operation=Operation(operation), **fields))
 
 
-def statements(engine: Engine) -> list[str]:
-    """The first words of the statements executed from now on."""
-    seen: list[str] = []
+@pytest.fixture
+def seen(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The first words of the statements with which fences read and write their rows."""
+    words: list[str] = []
+    send = SqlConnection.send
 
-    @event.listens_for(engine, "before_cursor_execute")
-    def executed(connection: Any, cursor: Any, statement: str, *rest: Any) -> None:
-        word = statement.split()[0]
-        if word not in ("BEGIN", "ROLLBACK"):  # used to begin transactions on a plain SQLite engine
-            seen.append(word)
+    def recorded(connection: SqlConnection, text: str, *parameters: Any) -> Any:
+        if "trypact_fence" in text:
+            words.append(text.split()[0])
+        return send(connection, text, *parameters)
 
-    return seen
+    monkeypatch.setattr(SqlConnection, "send", recorded)
+    return words
 
 
 def statuses(shop: Shop) -> dict[str, str]:
@@ -67,17 +71,17 @@ def statuses(shop: Shop) -> dict[str, str]:
         return {row.xid: row.status for row in found}
 
 
-@every_engine
-def test_batch_uses_one_statement_for_each_step(shop: Shop) -> None:
+@every_fence
+def test_batch_uses_one_statement_for_each_step(shop: Shop, seen: list[str]) -> None:
     def nothing(connection: Connection) -> bytes:
         return b"r"
 
     xids = [str(number) for number in range(64)]
-    seen = statements(shop.engine)
+    seen.clear()
 
     first = shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids])
     # MariaDB's INSERT does not return the inserted keys, which takes a SELECT.
-    assert seen in (["INSERT", "UPDATE"], ["INSERT", "INSERT"], ["INSERT", "SELECT", "INSERT"])
+    assert seen in (["INSERT", "INSERT"], ["INSERT", "SELECT", "INSERT"])
     seen.clear()
     again = shop.fence.run_many([batch_call(shop, "confirm", xid, nothing) for xid in xids])
 
@@ -88,23 +92,23 @@ def test_batch_uses_one_statement_for_each_step(shop: Shop) -> None:
     assert shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids]) == first
 
 
-@every_engine
-def test_single_call_uses_minimal_number_of_statements(shop: Shop) -> None:
+@every_fence
+def test_single_call_uses_minimal_number_of_statements(shop: Shop, seen: list[str]) -> None:
     def no_result(connection: Connection) -> bytes:
         return b""
 
     def statements_of(operation: str, xid: str = "x") -> list[str]:
         seen.clear()
         shop.fence.run_many([batch_call(shop, operation, xid, no_result)])
-        return [word for word in seen if word not in ("SAVEPOINT", "RELEASE")]
+        return seen
 
-    seen = statements(shop.engine)
-
+    # MariaDB's UPDATE cannot return the result of the Try.
+    finish = [] if shop.fence.dialect == "mysql" else ["UPDATE"]
     assert statements_of("try") == ["INSERT"]
     assert statements_of("try") == ["INSERT", "SELECT"]
-    assert statements_of("confirm") == ["SELECT", "UPDATE"]
-    assert statements_of("confirm") == ["SELECT"]
-    assert statements_of("cancel", "y") == ["INSERT"]
+    assert statements_of("confirm") == (finish or ["SELECT", "UPDATE"])
+    assert statements_of("confirm") == [*finish, "SELECT"]
+    assert statements_of("cancel", "y") == [*finish, "INSERT"]
 
 
 @every_fence
@@ -179,9 +183,9 @@ def test_batch_with_cancel_before_its_try_has_no_effect(shop: Shop) -> None:
     assert (shop.ran, shop.stock) == ([], (10, 0, 0))
 
 
-@every_engine
+@every_fence
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
-def test_batch_runs_individually_when_handler_ends_transaction(shop: Shop, ending: str) -> None:
+def test_batch_fails_only_the_call_whose_handler_ends_transaction(shop: Shop, ending: str) -> None:
     def end(connection: Connection) -> bytes:
         shop.move_try(connection)
         getattr(connection, ending)()
@@ -189,11 +193,8 @@ def test_batch_runs_individually_when_handler_ends_transaction(shop: Shop, endin
 
     calls = [batch_call(shop, "try", xid, end if xid == "b" else None) for xid in ("a", "b", "c")]
 
-    # The fence's rows, inserted before the handlers run, are removed too.
-    assert shop.fence.run_many(calls) == [RUN_INDIVIDUALLY] * 3
-    assert (statuses(shop), shop.stock) == ({}, (10, 0, 0))
-    results = shop.run_many([calls[0], calls[2]])
-    assert [type(each) for each in results] == [Ok, Ok]
+    assert [type(each) for each in shop.run_many(calls)] == [Ok, ParticipantError, Ok]
+    assert (statuses(shop), shop.stock) == ({"a": "TRIED", "c": "TRIED"}, (6, 4, 0))
 
 
 ENDINGS = ["COMMIT", " commit", "END", "-- done\nCommit", "/* done */ COMMIT", "ROLLBACK", "BEGIN"]
@@ -229,10 +230,8 @@ def test_batch_rejects_statements_that_end_the_transaction(shop: Shop, ending: s
 @pytest.mark.parametrize("goes_on", [False, True])
 def test_batch_reverts_rows_when_handler_commits_through_driver(shop: Shop, goes_on: bool) -> None:
     def commit(connection: Any) -> bytes:
-        if isinstance(connection, Connection):
-            connection.connection.commit()
-        else:
-            connection.pgconn.exec_(b"COMMIT")
+        driver = getattr(getattr(connection, "connection", None), "driver_connection", connection)
+        driver.pgconn.exec_(b"COMMIT") if hasattr(driver, "pgconn") else driver.commit()
         if goes_on:
             execute(connection, "UPDATE stock SET sold = sold")
         return b""
@@ -342,7 +341,7 @@ def test_batch_handler_runs_once_for_calls_without_stored_answer(shop: Shop) -> 
 def test_concurrent_batches_with_same_branches_agree(shop: Shop, gate: Gate) -> None:
     xids = ["a", "b", "c", "d"]
     tries = [batch_call(shop, "try", xid) for xid in xids]
-    held = [tries[0]._replace(handler=gate.hold(shop.move_try)), *tries[1:]]
+    held = [batch_call(shop, "try", "a", gate.hold(shop.move_try)), *tries[1:]]
     cancels = [batch_call(shop, "cancel", xid) for xid in reversed(xids)]
 
     first = shop._threads.submit(shop.run_many, held)
@@ -359,15 +358,16 @@ def test_concurrent_batches_with_same_branches_agree(shop: Shop, gate: Gate) -> 
 
 
 @every_engine
-def test_batch_runs_individually_when_handler_leaves_savepoint_open(shop: Shop) -> None:
+def test_batch_commits_writes_of_handler_that_leaves_savepoint_open(shop: Shop) -> None:
     def leave(connection: Connection) -> bytes:
         connection.begin_nested()
-        return b""
+        return shop.move_try(connection)
 
-    calls = [batch_call(shop, "try", "a"), batch_call(shop, "try", "b", leave)]
+    handlers = {"b": leave, "c": refuse}
+    calls = [batch_call(shop, "try", xid, handlers.get(xid)) for xid in "abcd"]
 
-    assert shop.fence.run_many(calls) == [RUN_INDIVIDUALLY, RUN_INDIVIDUALLY]
-    assert statuses(shop) == {}
+    assert [type(each) for each in shop.fence.run_many(calls)] == [Ok, Ok, Refused, Ok]
+    assert shop.stock == (4, 6, 0)
 
 
 @every_fence
@@ -391,21 +391,6 @@ def test_batch_isolates_handler_that_commits_the_connection(shop: Shop) -> None:
 
 
 @with_stores(PSYCOPG)
-@pytest.mark.parametrize("ending", ["commit", "rollback"])
-def test_batch_rejects_handler_that_ends_psycopg_transaction(shop: Shop, ending: str) -> None:
-    def end(connection: Any) -> bytes:
-        shop.move_try(connection)
-        getattr(connection, ending)()
-        return b""
-
-    results = shop.fence.run_many([batch_call(shop, "try", "a"), batch_call(shop, "try", "b", end)])
-
-    assert isinstance(results[0], Ok)
-    assert isinstance(results[1], ParticipantError)
-    assert (statuses(shop), shop.stock) == ({"a": "TRIED"}, (8, 2, 0))
-
-
-@with_stores(PSYCOPG)
 def test_batch_handler_may_use_psycopg_savepoints(shop: Shop) -> None:
     def protect(connection: Any) -> bytes:
         with connection.transaction(force_rollback=True):
@@ -419,3 +404,51 @@ def test_batch_handler_may_use_psycopg_savepoints(shop: Shop) -> None:
 
     assert [type(each) for each in results] == [Ok, Ok]
     assert shop.stock == (6, 4, 0)
+
+
+# ---------------------------------------------------------------- two instances
+
+
+def sell(*skus: str) -> Any:
+    def handler(connection: Any) -> bytes:
+        for sku in skus:
+            execute(connection, f"UPDATE stock SET sold = sold + 1 WHERE sku = '{sku}'")
+        return b""
+
+    return handler
+
+
+@with_stores([name for name in BATCHING if name not in SQLITE])
+@pytest.mark.parametrize("run_batch", [None, run_each], ids=["plain", "batch handler"])
+def test_batch_that_holds_rows_commits_instead_of_waiting_for_a_lock(
+    shop: Shop, run_batch: Any
+) -> None:
+    waits: list[FenceRequest] = []
+    calls = [
+        batch_call(shop, "try", "holds a", sell("a")),
+        batch_call(shop, "try", "needs b", sell("b"), on_lock_wait=waits.append)._replace(
+            run_batch=run_batch
+        ),
+        batch_call(shop, "try", "behind", sell("a")),
+    ]
+    # The batch of another instance, which has locked the same rows in the other order.
+    with shop.store.observer.begin() as other:
+        sell("b")(other)
+        assert shop.fence.run_many(calls) == [Ok(), Rerun.IN_NEXT_BATCH, Rerun.IN_NEXT_BATCH]
+        sell("a")(other)
+
+    assert [call.xid for call in waits] == ["needs b"]
+    assert statuses(shop) == {"holds a": "TRIED"}
+    assert shop.run_many(calls[1:]) == [Ok(), Ok()]
+    assert shop.stock == (10, 0, 3)
+
+
+@with_stores(["mariadb"])
+def test_batch_restores_lock_wait_timeout_of_its_connection(shop: Shop) -> None:
+    def timeout(connection: Connection) -> bytes:
+        return b"%d" % connection.execute(text("SELECT @@innodb_lock_wait_timeout")).scalar_one()
+
+    shop.engine.dispose()
+    first, second = shop.fence.run_many([batch_call(shop, "try", xid, timeout) for xid in "ab"])
+
+    assert (first, second, shop.run("try", timeout)) == (Ok(b"4"), Ok(b"0"), Ok(b"4"))

@@ -242,7 +242,7 @@ def test_cleanup_removes_rows_of_external_fence(tmp_path: Path) -> None:
     fence = ExternalFence(SqlAlchemyFence(engine, now=clock))
     fence.local.create_tables()
     for operation in (Operation.TRY, Operation.CONFIRM):
-        fence.run(FenceRequest("x", "b", "bank.pay", Kind.TCC, operation), lambda effect: b"")
+        fence.run(FenceRequest("x", "b", "bank.pay", Kind.TCC, operation), lambda *_: b"")
     clock.us += HOUR_US
 
     cleaner = FenceCleaner(Decisions({"x": CLOSED}), fence, older_than=3600)

@@ -18,14 +18,11 @@ from trypact.fence import (
     SqlAlchemyFence,
     fence_table,
     sqlite_engine,
-    sqlstate,
-    transaction_checks,
 )
-from trypact.fence import psycopg as psycopg_fence
-from trypact.fence.protocols import RUN_INDIVIDUALLY
+from trypact.fence.protocols import RUN_INDIVIDUALLY, Rerun
 from trypact.protocol.limits import RESULT_BYTES_MAX
 
-from tests.conformance.fence.conftest import INDIVIDUALLY, Gate, Shop, neighbour
+from tests.conformance.fence.conftest import IN_BATCH_HANDLER, INDIVIDUALLY, Gate, Shop, neighbour
 from tests.conformance.fence.databases import PsycopgStock, SqlAlchemyStock, execute
 
 # ---------------------------------------------------------------- PostgreSQL
@@ -190,9 +187,7 @@ def test_postgres_batch_that_waits_for_itself_runs_individually(
     monkeypatch: pytest.MonkeyPatch,
     driver: str,
 ) -> None:
-    limits = sqlstate.LIMIT_BATCH_WAITS.replace("3000", "50")
-    for module in (transaction_checks, psycopg_fence):
-        monkeypatch.setattr(module, "LIMIT_BATCH_WAITS", limits)
+    monkeypatch.setattr("trypact.fence.rows.BATCH_IDLE_TIMEOUT_MS", 50)
     shop = Shop(
         SqlAlchemyStock(postgres_engine())
         if driver == "sqlalchemy"
@@ -213,9 +208,7 @@ def test_psycopg_fence_rejects_completion_in_autocommit_mode(
 ) -> None:
     fence = PsycopgFence(lambda: psycopg.connect(postgres_address))
     fence.create_tables()
-    fence.run(
-        FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY), lambda connection: PENDING
-    )
+    fence.run(FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY), lambda *_: PENDING)
     with psycopg.connect(postgres_address, autocommit=True) as connection:
         with pytest.raises(InvalidRequest, match="begin one first"):
             fence.complete(connection, "x", "b", "try")
@@ -262,6 +255,8 @@ def test_mariadb_fence_retries_after_deadlock(mariadb: Engine) -> None:
 
 
 @pytest.mark.parametrize("operation", ["try", "confirm"])
+# A plain handler that is not the first of its batch does not wait for locks.
+@pytest.mark.parametrize("mode", [INDIVIDUALLY, IN_BATCH_HANDLER])
 def test_mariadb_fence_detects_deadlock_hidden_by_handler(
     mariadb: Engine, mode: str, operation: str
 ) -> None:
@@ -296,7 +291,7 @@ def test_mariadb_fence_detects_deadlock_hidden_by_handler(
 
     xid = "y" if operation == "try" else "x"
     if mode == INDIVIDUALLY:
-        with pytest.raises(ParticipantError, match="ended the fence's local transaction"):
+        with pytest.raises(ParticipantError, match="ended its local transaction"):
             shop.run(operation, hide, xid=xid)
         assert shop.stock == before
     assert isinstance(shop.run(operation, hide, xid=xid), Ok)
@@ -304,15 +299,15 @@ def test_mariadb_fence_detects_deadlock_hidden_by_handler(
     shop.close()
 
 
-def test_mariadb_fence_detects_implicit_commit(mariadb: Engine) -> None:
+def test_mariadb_fence_detects_implicit_commit_through_driver(mariadb: Engine) -> None:
     shop = Shop(SqlAlchemyStock(mariadb))
     shop.run("try")
 
     def commit(connection: Connection) -> bytes:
-        connection.execute(text("CREATE TABLE shelves (number INTEGER)"))
+        connection.connection.cursor().execute("CREATE TABLE shelves (number INTEGER)")
         return b""
 
-    with pytest.raises(ParticipantError, match="ended the fence's local transaction"):
+    with pytest.raises(ParticipantError, match="ended its local transaction"):
         shop.run("confirm", commit)
     shop.close()
 
@@ -346,8 +341,8 @@ def test_mariadb_batch_returns_call_that_waits_for_its_own_batch(mariadb: Engine
     handler = _count_through_own_connection(mariadb)
     calls = [neighbour(xid, handler) for xid in "ab"]
 
-    assert shop.fence.run_many(calls) == [Ok(), RUN_INDIVIDUALLY]
-    assert shop.fence.run(calls[1].call, handler) == Ok()
+    assert shop.fence.run_many(calls) == [Ok(), Rerun.IN_NEXT_BATCH]
+    assert shop.fence.run(calls[1].call, calls[1].handler) == Ok()
     assert shop.stock[0] == 8
     shop.close()
 

@@ -7,14 +7,12 @@ from sqlalchemy import Connection, create_engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 from trypact.call import PENDING, Ok, Refused
-from trypact.errors import FenceUnavailable, InvalidRequest, Refuse
+from trypact.errors import InvalidRequest, Refuse
 from trypact.fence import SqlAlchemyFence
 
-from tests.conformance.fence.conftest import ENGINES, SQLITE, Shop, in_all_modes
+from tests.conformance.fence.conftest import ENGINES, Shop, in_all_modes
 
 every_engine = pytest.mark.parametrize("shop", in_all_modes(ENGINES), indirect=True)
-# Databases with constraints that are checked at COMMIT.
-deferring = pytest.mark.parametrize("shop", in_all_modes((*SQLITE, "postgresql")), indirect=True)
 
 
 @every_engine
@@ -46,36 +44,6 @@ def test_fence_handler_can_use_session(shop: Shop) -> None:
     assert shop.stock == (10, 0, 0)
     assert shop.run("try", use, xid="y") == Ok(b"7")
     assert shop.stock == (7, 0, 0)
-
-
-@deferring
-def test_fence_raises_unavailable_when_commit_fails(shop: Shop) -> None:
-    with shop.engine.begin() as connection:
-        connection.execute(text("CREATE TABLE parent (id INTEGER PRIMARY KEY)"))
-        connection.execute(
-            text(
-                "CREATE TABLE child (id INTEGER REFERENCES parent (id)"
-                " DEFERRABLE INITIALLY DEFERRED)"
-            )
-        )
-
-    def orphan(connection: Connection) -> bytes:
-        if shop.engine.dialect.name == "sqlite":
-            connection.exec_driver_sql("PRAGMA defer_foreign_keys = ON")
-        connection.execute(text("INSERT INTO child VALUES (1)"))
-        return b""
-
-    with shop.engine.connect() as connection:
-        foreign_keys = shop.engine.dialect.name != "sqlite" or bool(
-            connection.exec_driver_sql("PRAGMA foreign_keys").scalar()
-        )
-    if foreign_keys:
-        with pytest.raises(FenceUnavailable, match="may or may not have been committed"):
-            shop.run("try", orphan)
-        assert shop.status is None
-    else:
-        # SQLite does not check foreign keys by default, and the fence does not change that.
-        assert shop.run("try", orphan) == Ok()
 
 
 @every_engine

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import redis
 from sqlalchemy import NullPool
-from trypact._result_encoding import encode_result
 from trypact.call import PENDING, FenceRequest, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import Refuse, TryTooLate
@@ -42,6 +41,7 @@ class Bank:
         self.fence = ExternalFence(store.fence)
         self.states: list[tuple[Operation, EffectState]] = []
         self.effects: list[Effect] = []
+        self.try_results: list[bytes] = []
 
     def run(
         self,
@@ -52,7 +52,8 @@ class Bank:
     ) -> Any:
         operation_ = Operation(operation)
 
-        def handler(effect: Effect) -> Any:
+        def handler(effect: Effect, try_result: bytes) -> Any:
+            self.try_results.append(try_result)
             self.states.append((operation_, effect.state))
             self.effects.append(effect)
             return does(effect)
@@ -83,7 +84,7 @@ def test_external_fence_runs_each_operation_once_with_previous_result(bank: Bank
 
     assert (tries, confirms) == ([Ok(b"payment 7")] * 2, [Ok()] * 2)
     assert bank.states == [(TRY, EffectState.NOTHING), (CONFIRM, EffectState.DONE)]
-    assert bank.effects[1].result == b"payment 7"
+    assert bank.try_results[1] == b"payment 7"
 
 
 def test_external_fence_key_is_unique_to_operation_and_stable(bank: Bank) -> None:
@@ -132,7 +133,7 @@ def test_external_fence_reports_unknown_state_to_overtaken_attempt(
     call = FenceRequest("x", "b", "bank.pay", Kind.TCC, TRY)
     states: list[EffectState] = []
 
-    def pay(effect: Effect) -> bytes:
+    def pay(effect: Effect, try_result: bytes) -> bytes:
         states.append(effect.state)
         return b"found"
 
@@ -158,7 +159,7 @@ def test_external_fence_passes_try_result_to_cancel(bank: Bank) -> None:
     bank.run("cancel")
 
     assert bank.states[-1] == (CANCEL, EffectState.DONE)
-    assert bank.effects[-1].result == b"payment 7"
+    assert bank.try_results[-1] == b"payment 7"
 
 
 def test_external_fence_skips_cancel_without_intent(bank: Bank) -> None:
@@ -204,7 +205,7 @@ def test_external_fence_passes_try_result_to_retried_confirm(bank: Bank) -> None
     bank.run("confirm")
 
     assert bank.states[1:] == [(CONFIRM, EffectState.DONE), (CONFIRM, EffectState.UNKNOWN)]
-    assert bank.effects[-1].result == b"payment 7"
+    assert bank.try_results[-1] == b"payment 7"
 
 
 def test_external_fence_rejects_late_retry_of_unknown_try(bank: Bank) -> None:
@@ -262,12 +263,12 @@ def test_external_fence_keeps_unknown_state_after_refused_cancel(bank: Bank) -> 
     assert bank.states[1:] == [(CANCEL, EffectState.UNKNOWN), (CANCEL, EffectState.UNKNOWN)]
 
 
-def test_external_fence_passes_result_without_expiry(bank: Bank) -> None:
-    bank.run("try", lambda effect: encode_result(b"payment 7", expires_at_us=1))
+def test_external_fence_passes_result_of_try_to_each_attempt(bank: Bank) -> None:
+    bank.run("try", lambda effect: b"payment 7")
     bank.crash("confirm")
     bank.run("confirm")
 
-    assert [effect.result for effect in bank.effects[1:]] == [b"payment 7"] * 2
+    assert bank.try_results[1:] == [b"payment 7"] * 2
 
 
 def test_external_fence_retries_refused_delivery_only(bank: Bank) -> None:
@@ -286,7 +287,7 @@ async def test_async_external_fence_reports_same_states(tmp_path: Path) -> None:
     fence = AsyncExternalFence(inner)
     states: list[EffectState] = []
 
-    async def pay(effect: Effect) -> bytes:
+    async def pay(effect: Effect, try_result: bytes) -> bytes:
         states.append(effect.state)
         await asyncio.sleep(0)
         if effect.state is EffectState.NOTHING:

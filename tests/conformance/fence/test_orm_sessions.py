@@ -82,7 +82,9 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
         engine = create_engine(url.set(drivername="postgresql+psycopg"))
     else:
         url = make_url(request.getfixturevalue("mariadb_url"))
-        engine = create_engine(url.set(drivername="mysql+pymysql"))
+        engine = create_engine(
+            url.set(drivername="mysql+pymysql"), isolation_level="READ COMMITTED"
+        )
     Base.metadata.create_all(engine)
     yield engine
     engine.dispose()
@@ -98,7 +100,7 @@ def hall(engine: Engine) -> Participant:
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
     hall = Participant("hall", fence=fence)
-    hall.tcc("book")(Book)
+    hall.tcc("book", batch=True)(Book)
     return hall
 
 

@@ -12,12 +12,11 @@ from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.ext.asyncio import create_async_engine
+from trypact._database.errors import ErrorClass, classify
 from trypact.call import FenceRequest, Ok, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, SqlAlchemyFence
-from trypact.fence.local import ErrorClass
-from trypact.fence.sqlstate import classify_sqlstate
 
 from tests.servers.pgbouncer import PgBouncer
 from tests.servers.postgres import PostgresServer
@@ -80,7 +79,7 @@ def test_fence_writes_each_effect_once_behind_a_pooler(
         answers = []
         for operation in (Operation.TRY, Operation.CONFIRM):
 
-            def handler(handle: Any, operation: Operation = operation) -> bytes:
+            def handler(handle: Any, _: bytes, operation: Operation = operation) -> bytes:
                 write(handle, str(number), str(operation))
                 return b""
 
@@ -110,7 +109,7 @@ async def test_async_fence_writes_each_effect_once_behind_a_pooler(
         answers: list[object] = []
         for operation in (Operation.TRY, Operation.CONFIRM):
 
-            async def handler(handle: Any, operation: Operation = operation) -> bytes:
+            async def handler(handle: Any, _: bytes, operation: Operation = operation) -> bytes:
                 values = {"xid": str(number), "operation": str(operation)}
                 await handle.execute(text(f"{INSERT} (:xid, :operation)"), values)
                 return b""
@@ -153,14 +152,14 @@ def test_fence_does_not_depend_on_the_database_defaults(
     fence, _ = make_fence(postgres_url, request)
     fence.create_tables()
 
-    def refuse(handle: Any) -> bytes:
+    def refuse(*_: Any) -> bytes:
         raise Refuse("caf\u00e9 \\ '")
 
     for _ in range(2):
         for operation in (Operation.TRY, Operation.CONFIRM):
             call = FenceRequest("paid", "b", "bank.move", Kind.TCC, operation)
             expected = Ok(b"\xff\x00\\") if operation is Operation.TRY else Ok()
-            assert fence.run(call, lambda handle: b"\xff\x00\\") == expected
+            assert fence.run(call, lambda *_: b"\xff\x00\\") == expected
         refused = FenceRequest("refused", "b", "bank.move", Kind.TCC, Operation.TRY)
         assert fence.run(refused, refuse) == Refused("caf\u00e9 \\ '")
 
@@ -168,7 +167,7 @@ def test_fence_does_not_depend_on_the_database_defaults(
 @pytest.mark.parametrize("state", ["26000", "42P05"])
 def test_errors_of_prepared_statements_are_not_transient(state: str) -> None:
     # A retry could run another client's statement.
-    assert classify_sqlstate(state) is ErrorClass.NONE
+    assert classify(psycopg.errors.lookup(state)(), operational=False) is ErrorClass.NONE
 
 
 def test_psycopg_fence_rejects_connections_that_return_bytes(postgres_url: str) -> None:

@@ -54,6 +54,14 @@ def test_fence_returns_first_result_to_try_after_confirm(shop: Shop) -> None:
     assert shop.stock == (8, 0, 2)
 
 
+@pytest.mark.parametrize("operation", ["confirm", "cancel"])
+def test_fence_passes_result_of_try_to_confirm_and_cancel(shop: Shop, operation: str) -> None:
+    shop.run("try")
+    shop.run(operation)
+
+    assert shop.try_results == [b"", b"result of run 1"]
+
+
 def test_fence_accepts_cancel_without_try_and_skips_handler(shop: Shop) -> None:
     assert [shop.run("cancel") for _ in range(2)] == [Ok(), Ok()]
     assert shop.ran == []

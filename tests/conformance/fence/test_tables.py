@@ -74,7 +74,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
 CALL = FenceRequest("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
 
 
-def must_not_run(connection: Any) -> bytes:
+def must_not_run(*_: Any) -> bytes:
     raise AssertionError("the handler ran twice")
 
 
@@ -157,7 +157,7 @@ def test_fence_table_upgrade_keeps_rows(
 ) -> None:
     earlier = SqlAlchemyFence(engine)
     earlier.create_tables()
-    assert earlier.run(CALL, lambda connection: b"first") == Ok(b"first")
+    assert earlier.run(CALL, lambda *_: b"first") == Ok(b"first")
     later = SqlAlchemyFence(engine, table=later_table(MetaData()))
     for _ in range(2):
         later.create_tables()
@@ -165,7 +165,7 @@ def test_fence_table_upgrade_keeps_rows(
     assert later.run(CALL, must_not_run) == Ok(b"first")
     # Instances of the earlier version still work, individually and in batches.
     others = [CALL._replace(xid=xid) for xid in ("y", "z")]
-    calls = [BatchCall(call, lambda connection: b"earlier") for call in others]
+    calls = [BatchCall(call, lambda *_: b"earlier") for call in others]
     assert earlier.run_many(calls) == [Ok(b"earlier")] * 2
     assert earlier.run(CALL, must_not_run) == Ok(b"first")
     assert [later.run(call, must_not_run) for call in others] == [Ok(b"earlier")] * 2
@@ -180,8 +180,8 @@ def test_psycopg_fence_table_upgrade_keeps_rows(
 ) -> None:
     fence = PsycopgFence(lambda: psycopg.connect(postgres_url))
     fence.create_tables()
-    assert fence.run(CALL, lambda connection: b"first") == Ok(b"first")
-    monkeypatch.setitem(psycopg_fence._COLUMNS, "shard", "VARCHAR(16) NOT NULL DEFAULT 'none'")
+    assert fence.run(CALL, lambda *_: b"first") == Ok(b"first")
+    monkeypatch.setattr(psycopg_fence, "fence_table", lambda metadata, name: later_table(metadata))
     later = PsycopgFence(lambda: psycopg.connect(postgres_url))
     for _ in range(2):
         later.create_tables()

@@ -187,7 +187,7 @@ async def test_hanging_handler_occupies_one_worker_however_often_it_is_called(
     participant = trypact.Participant("inventory", fence=fence, workers=2)
     inside, release = threading.Event(), threading.Event()
 
-    @participant.tcc("reserve", batch=False)
+    @participant.tcc("reserve")
     class Reserve:
         def try_(self, call: trypact.Call[Any], connection: Connection) -> None:
             if call.xid == "hangs":

@@ -103,7 +103,7 @@ async def test_participant_reports_orphaned_reservations(
     world.settings |= {"heartbeat_interval_ms": 50}
     await world.start()
     old = SqlAlchemyFence(world.bank.engine, now=lambda: now_us() - DAYS_US)
-    old.run(FenceRequest("lost", "b", "bank.freeze", Kind.TCC, Operation.TRY), lambda _: b"")
+    old.run(FenceRequest("lost", "b", "bank.freeze", Kind.TCC, Operation.TRY), lambda *_: b"")
     async with (
         asyncio.timeout(20),
         world.bank.participant.serve(coordinator=world.endpoint) as server,

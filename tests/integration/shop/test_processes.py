@@ -109,7 +109,7 @@ def test_failpoint_affects_only_its_operation(tmp_path: Path) -> None:
     fence.create_tables()
     armed = Failpoint(fence, "inventory.reserve:confirm")
     call = FenceRequest("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
-    assert armed.run(call, lambda connection: b"1") == fence.run(call, lambda connection: b"2")
+    assert armed.run(call, lambda *_: b"1") == fence.run(call, lambda *_: b"2")
 
 
 def test_child_start_failure_includes_the_log(tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ class StatelessAsyncFence:
     """An async fence that stores nothing."""
 
     async def run(self, call: FenceRequest, handler: AsyncHandler, /) -> Answer:
-        result = await handler(None)
+        result = await handler(None, b"")
         assert isinstance(result, bytes)
         return Ok(result)
 
@@ -158,11 +158,9 @@ async def test_async_handler_runs_with_async_fence(
     assert await async_shop.answer_async(incoming(kind=Kind.SAGA)) == Ok(b'"a"')
     assert seen == [("x", "b", "shop.reserve", "try")]
     assert context.current() is None
-    assert not async_shop.may_be_batched(incoming(kind=Kind.SAGA))
+    assert async_shop.batch_key(incoming(kind=Kind.SAGA)) is None
     with pytest.raises(TypeError, match="StatelessAsyncFence is async; use `answer_async`"):
         async_shop.answer(incoming(kind=Kind.SAGA))
-    with pytest.raises(TypeError, match="answers one call at a time"):
-        async_shop.answer_many([incoming(kind=Kind.SAGA)])
 
 
 async def test_answer_async_rejects_sync_fence(shop: trypact.Participant) -> None:

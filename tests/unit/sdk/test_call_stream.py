@@ -11,6 +11,8 @@ from trypact.participant import _call_stream
 from trypact.participant._call_stream import CallError, CallStreamHandler, Reply
 from trypact.v1 import participant_pb2, transaction_pb2
 
+from tests.unit.sdk.conftest import StoppedClock
+
 Item = participant_pb2.CallStreamRequest.Item
 OK = transaction_pb2.Answer(ok=transaction_pb2.Answer.Ok(result=b"r"))
 
@@ -47,6 +49,37 @@ async def test_call_stream_replies_to_each_call() -> None:
 
     assert replies["no"].error == "UNAVAILABLE: not now"
     assert replies["late"].answer == replies["x"].answer == OK
+
+
+async def test_call_stream_sends_answers_together_but_does_not_wait_for_a_slow_call(
+    clock: StoppedClock,
+) -> None:
+    replies: asyncio.Queue[Reply] = asyncio.Queue()
+
+    async def requests() -> AsyncIterator[participant_pb2.CallStreamRequest]:
+        calls = [participant_pb2.BranchCall(xid=xid) for xid in ("slow", "a", "b")]
+        items = [Item(operation=transaction_pb2.OPERATION_TRY, call=call) for call in calls]
+        yield participant_pb2.CallStreamRequest(items=items)
+
+    async def advance() -> None:
+        clock.now_s += _call_stream.ANSWER_INTERVAL_S
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+    stream = CallStreamHandler(lambda call, _, __, reply, ___: replies.put_nowait(reply))
+    responses = aiter(stream.serve(requests()))
+    first = asyncio.ensure_future(anext(responses))
+    slow, a, b = [await replies.get() for _ in range(3)]
+    a(OK)
+    await asyncio.sleep(0)
+    b(OK)
+    await advance()
+    await advance()
+
+    assert first.done()
+    assert [item.xid for item in first.result().items] == ["a", "b"]
+    slow(OK)
+    assert [item.xid async for response in responses for item in response.items] == ["slow"]
 
 
 async def test_call_stream_reports_missing_operation() -> None:

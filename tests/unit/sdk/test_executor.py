@@ -9,7 +9,7 @@ import pytest
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import RetryLater
-from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
+from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult, Rerun
 from trypact.participant import _executor
 from trypact.participant._executor import HandlerExecutor
 
@@ -31,13 +31,9 @@ class FakeParticipant:
     def __init__(self) -> None:
         self.is_async = False
         self.workers = 3
-        self.concurrent_batches = 1
         self.batch_size = 4
-        self.allows_concurrent_batches = True
+        self.batch_delay = 0.0
         self.ran: list[list[str]] = []
-        # The expected duration of handlers, by the first letter of the xid; above 0.1 s they may
-        # not be batched.
-        self.expected_s: dict[str, float] = {}
         # How often overdue handlers were reported.
         self.checks = 0
         # Calls named `hold...` set `inside` and wait for `release`.
@@ -46,12 +42,9 @@ class FakeParticipant:
         # Set once as many async handlers run as there are workers.
         self.full = asyncio.Event()
 
-    def may_be_batched(self, call: IncomingCall) -> bool:
-        quick = self.expected_duration(call) <= 0.1
-        return quick and not self.is_async and not call.fenced.xid.startswith("single")
-
-    def expected_duration(self, call: IncomingCall) -> float:
-        return self.expected_s.get(call.fenced.xid[0], 0.0)
+    def batch_key(self, call: IncomingCall) -> str | None:
+        xid = call.fenced.xid
+        return None if xid.startswith("single") else "other" if xid.startswith("other") else "usual"
 
     def answer(self, call: IncomingCall) -> Answer:
         self._run([call])
@@ -73,10 +66,18 @@ class FakeParticipant:
         if any(one.fenced.xid.startswith("exit") for one in calls):
             raise SystemExit
         return [
-            RUN_INDIVIDUALLY if one.fenced.xid.startswith("reject") else Ok(b"in a batch")
-            for one in calls
+            self._result(one.fenced.xid, position)
+            for position, one in enumerate(calls)
             if not one.fenced.xid.startswith("missing")
         ]
+
+    def _result(self, xid: str, position: int) -> CallResult:
+        if xid.startswith("locked") and position:
+            return Rerun.IN_NEXT_BATCH
+        return RUN_INDIVIDUALLY if xid.startswith("reject") else Ok(b"in a batch")
+
+    async def answer_many_async(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
+        return self.answer_many(calls)
 
     def report_overdue_handlers(self) -> None:
         self.checks += 1
@@ -114,9 +115,17 @@ async def submit(participant: FakeParticipant) -> AsyncIterator[Submit]:
     await executors[0].close()
 
 
+@pytest.fixture(autouse=True)
+def no_slow_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the next batch waiting on a busy machine too."""
+    monkeypatch.setattr(_executor, "BATCH_WAIT_MAX_S", 60.0)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
 async def test_executor_batches_calls_that_arrive_together(
-    participant: FakeParticipant, submit: Submit
+    participant: FakeParticipant, submit: Submit, is_async: bool
 ) -> None:
+    participant.is_async = is_async
     answers = await asyncio.gather(*map(submit, "abc"))
 
     assert answers == [Ok(b"in a batch")] * 3
@@ -145,45 +154,21 @@ async def test_executor_runs_unbatched_calls_beside_a_batch(
     assert not batch.done()
 
 
-async def test_executor_limits_expected_duration_of_a_batch(
+async def test_executor_keeps_calls_with_different_keys_apart(
     participant: FakeParticipant, submit: Submit
 ) -> None:
-    participant.workers = 1
-    participant.expected_s = {"a": 0.04, "b": 0.09}
-    await asyncio.gather(*map(submit, ("a1", "a2", "a3", "b1", "b2")))
+    await asyncio.gather(*map(submit, ("a", "other 1", "b", "other 2")))
 
-    assert participant.ran == [["a1", "a2"], ["a3"], ["b1"], ["b2"]]
+    assert sorted(participant.ran) == [["a", "b"], ["other 1", "other 2"]]
 
 
-async def test_executor_batches_queued_calls_once_their_handler_is_known_as_quick(
+async def test_executor_starts_next_batch_with_calls_that_met_a_lock(
     participant: FakeParticipant, submit: Submit
 ) -> None:
-    participant.workers = 1
-    participant.expected_s = {"h": 1.0, "a": 1.0}
-    first = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
-    others = [submit(xid) for xid in ("a1", "a2", "a3")]
-    await asyncio.sleep(0)
-    participant.expected_s = {}
-    participant.release.set()
-    await asyncio.gather(first, *others)
+    answers = await asyncio.gather(*map(submit, ("a", "b", "c", "locked", "d")))
 
-    assert participant.ran == [["hold"], ["a1", "a2", "a3"]]
-
-
-async def test_executor_runs_queued_calls_individually_when_their_handler_becomes_slow(
-    participant: FakeParticipant, submit: Submit
-) -> None:
-    participant.workers = 2
-    first = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
-    others = [submit(xid) for xid in ("a1", "b1", "a2", "b2")]
-    await asyncio.sleep(0)
-    participant.expected_s = {"a": 1.0}
-    participant.release.set()
-    await asyncio.gather(first, *others)
-
-    assert sorted(participant.ran) == [["a1"], ["a2"], ["b1", "b2"], ["hold"]]
+    assert answers == [Ok(b"in a batch")] * 5
+    assert participant.ran == [["a", "b", "c", "locked"], ["locked", "d"]]
 
 
 async def test_executor_runs_rejected_batch_calls_individually(
@@ -208,21 +193,6 @@ async def test_executor_starts_next_batch_after_a_slow_one_times_out(
     assert await slow == Ok(b"in a batch")
 
 
-async def test_executor_waits_for_slow_batch_with_single_writer(
-    participant: FakeParticipant, submit: Submit, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_executor, "BATCH_WAIT_MAX_S", 0.0)
-    participant.allows_concurrent_batches = False
-    slow = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
-    behind = submit("a")
-    await submit("single")
-
-    assert not behind.done()
-    participant.release.set()
-    assert [await slow, await behind] == [Ok(b"in a batch")] * 2
-
-
 async def test_executor_alternates_batches_and_single_calls(
     participant: FakeParticipant, submit: Submit
 ) -> None:
@@ -234,17 +204,6 @@ async def test_executor_alternates_batches_and_single_calls(
     await asyncio.gather(first, *others)
 
     assert participant.ran == [["hold"], ["single 1"], ["a", "b", "c", "d"], ["single 2"], ["e"]]
-
-
-async def test_executor_runs_configured_number_of_batches(
-    participant: FakeParticipant, submit: Submit
-) -> None:
-    participant.concurrent_batches = 2
-    slow = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
-
-    assert await submit("a") == Ok(b"in a batch")
-    assert not slow.done()
 
 
 async def test_executor_runs_calls_individually_after_batch_exception(
@@ -289,6 +248,7 @@ async def run_batch(
     participant: FakeParticipant, submit: Submit, clock: StoppedClock, xids: str, took_s: float
 ) -> None:
     """Run a batch with the given duration, and remove it from the record."""
+    participant.batch_delay = 0.05
     answers = [submit("hold"), *map(submit, xids)]
     await asyncio.to_thread(participant.inside.wait, 10)
     clock.now_s += took_s
@@ -314,7 +274,6 @@ async def test_executor_accumulates_calls_for_duration_of_previous_batch(
     waited_s: float,
     ran: list[list[str]],
 ) -> None:
-    participant.allows_concurrent_batches = False
     await run_batch(participant, submit, clock, "a", took_s)
     first = submit("b")
     await asyncio.sleep(0)
@@ -327,6 +286,19 @@ async def test_executor_accumulates_calls_for_duration_of_previous_batch(
     await asyncio.gather(first, second)
 
     assert participant.ran == ran
+
+
+async def test_executor_does_not_accumulate_calls_by_default(
+    participant: FakeParticipant, submit: Submit, clock: StoppedClock
+) -> None:
+    answers = [submit("hold"), submit("a")]
+    await asyncio.to_thread(participant.inside.wait, 10)
+    clock.now_s += 0.1
+    participant.release.set()
+    await asyncio.gather(*answers)
+
+    # The clock stands still, so a delay would never end.
+    assert await submit("b") == Ok(b"in a batch")
 
 
 async def test_executor_starts_full_batch_without_accumulation(
@@ -349,6 +321,7 @@ async def test_executor_starts_single_call_during_accumulation(
 async def test_executor_does_not_delay_calls_after_batch_of_one_transaction(
     participant: FakeParticipant, submit: Submit, clock: StoppedClock
 ) -> None:
+    participant.batch_delay = 0.05
     answers = [submit("hold", Operation.TRY, 0, branch) for branch in ("order", "stock")]
     await asyncio.to_thread(participant.inside.wait, 10)
     clock.now_s += 0.1
@@ -361,14 +334,14 @@ async def test_executor_does_not_delay_calls_after_batch_of_one_transaction(
     clock.now_s += 1.0
     await asyncio.gather(first, second)
 
-    # The last two batches run on different threads, in any order.
-    assert sorted(participant.ran) == [["a"], ["b"], ["hold", "hold"]]
+    assert participant.ran == [["hold", "hold"], ["a"], ["b"]]
 
 
 async def test_executor_close_cancels_accumulation(
     participant: FakeParticipant, clock: StoppedClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()
+    participant.batch_delay = 0.05
     executor = HandlerExecutor(participant, "inventory", loop)
     answers = [loop.create_future() for _ in range(2)]
     for xid, answer in zip(["hold", "a"], answers, strict=True):
@@ -504,7 +477,7 @@ async def test_executor_close_waits_for_async_handlers(
     loop = asyncio.get_running_loop()
     executor = HandlerExecutor(participant, "inventory", loop)
     result: asyncio.Future[Answer | BaseException] = loop.create_future()
-    executor.submit(call("a"), result.set_result)
+    executor.submit(call("single"), result.set_result)
     await participant.full.wait()
     closing = asyncio.create_task(executor.close(60.0))
     for _ in range(10):

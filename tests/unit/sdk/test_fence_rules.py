@@ -105,14 +105,14 @@ def test_handler_result_updates_row_only_if_it_differs(
 ) -> None:
     kept = result if operation in rules.WITH_RESULT else b""
 
-    outcome = outcome_of_handler(call(operation), result, inserted=inserted)
+    outcome = outcome_of_handler(call(operation), result, is_done=inserted)
 
     assert outcome == CallOutcome(Ok(kept), update)
 
 
 def test_handler_refusal_is_stored_for_try_and_rolled_back_for_others() -> None:
     refused = {
-        operation: outcome_of_handler(call(operation), Refuse("no"), inserted=True)
+        operation: outcome_of_handler(call(operation), Refuse("no"), is_done=True)
         for operation in Operation
     }
 
@@ -123,15 +123,15 @@ def test_handler_refusal_is_stored_for_try_and_rolled_back_for_others() -> None:
 def test_handler_exception_is_rolled_back() -> None:
     error = ValueError()
 
-    outcome = outcome_of_handler(call(TRY), error, inserted=True)
+    outcome = outcome_of_handler(call(TRY), error, is_done=True)
 
     assert outcome == CallOutcome(error, rolled_back=True)
 
 
 def test_done_and_pending_status_belong_to_their_operation() -> None:
     for operation in Operation:
-        done = outcome_of_handler(call(operation), b"", inserted=False)
-        pending = outcome_of_handler(call(operation), PENDING, inserted=False)
+        done = outcome_of_handler(call(operation), b"", is_done=False)
+        pending = outcome_of_handler(call(operation), PENDING, is_done=False)
         assert done.update is not None
         assert pending.update is not None
         assert RESOLUTIONS[operation, done.update.status] is rules.Resolution.DONE

@@ -8,11 +8,10 @@ from typing import Any, ClassVar
 
 import pytest
 import trypact
-from sqlalchemy import create_engine
 from trypact import Participant, errors
 from trypact.call import FenceRequest, IncomingCall, Ok, Pending, Refused
 from trypact.enums import Decision, Kind, Operation
-from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
 from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.participant.registration import registration_request
 
@@ -332,64 +331,36 @@ def test_batch_handler_with_missing_result_raises(
         participant.answer(incoming(payload=b"7"))
 
 
-def test_batching_can_be_disabled_by_action_or_participant(
-    fence: SqlAlchemyFence,
-) -> None:
-    class Plain:
-        """A fence without `run_many`."""
-
-        run = fence.run
-
-    plain: Any = Plain()
-    shop = {
-        "may": trypact.Participant("shop", fence=fence),
-        "one": trypact.Participant("shop", fence=fence, batch_size=1),
-        "plain": trypact.Participant("shop", fence=plain),
-        "no": trypact.Participant("shop", fence=fence),
-    }
-    fence.create_tables()
-    for what, participant in shop.items():
-        participant.tcc("reserve", batch=what != "no")(Handlers)
-
-        participant.answer(incoming(xid=what))  # its handler is known as quick then
-
-    assert [what for what in shop if shop[what].may_be_batched(incoming())] == ["may"]
-    assert not shop["may"].may_be_batched(incoming(Operation.DELIVER))
-    with pytest.raises(TypeError, match="Plain answers one call at a time"):
-        shop["plain"].answer_many([incoming()])
-
-
-def test_handler_is_batched_only_while_it_is_quick(
-    fence: SqlAlchemyFence, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    durations_s = [0.1, 0.2, 3.0, *[0.0] * 13]
-    clock_s = 0.0
-
-    class Reserve(Handlers):
-        def try_(self, call: Any, connection: Any) -> Any:
-            nonlocal clock_s
-            clock_s += durations_s.pop(0)
-
-        @trypact.batch_handler
-        def confirm(self, calls: Any, connection: Any) -> Any: ...
-
-    monkeypatch.setattr("trypact.participant._handlers.time.perf_counter", lambda: clock_s)
-    fence.create_tables()
+def test_calls_share_a_transaction_only_if_their_action_opts_in(fence: SqlAlchemyFence) -> None:
     shop = trypact.Participant("shop", fence=fence)
-    shop.tcc("reserve")(Reserve)
-    batched = []
-    while durations_s:
-        batched.append(shop.may_be_batched(incoming()))
-        shop.answer(incoming(xid=str(len(durations_s))))
+    for verb in ("plain", "first", "second"):
+        shop.tcc(verb, batch=verb != "plain")(Handlers)
+    shop.tcc("many")(BatchHandlers)
 
-    # Unknown, quick, then slow until the average of 0.84 s has fallen below 0.1 s.
-    assert batched == [False, True, False, *[False] * 8, *[True] * 5]
-    (record,) = caplog.records
-    assert record.getMessage() == (
-        "shop.reserve try has taken 0.20 s. While its average is above 0.1 s, each of its calls "
-        "has a local transaction of its own. Set batch=False if it is always slow."
-    )
-    assert shop.may_be_batched(incoming(Operation.CONFIRM))
+    def key(verb: str, operation: Operation = Operation.TRY) -> object:
+        call = incoming(operation)
+        return shop.batch_key(call._replace(fenced=call.fenced._replace(action=f"shop.{verb}")))
+
+    assert key("plain") is key("many", Operation.CANCEL) is key("unknown") is None
+    assert key("first") == key("second", Operation.CONFIRM)
+    # Without batch=True, a batch handler shares a transaction only with its own calls.
+    assert len({None, key("first"), key("many"), key("many", Operation.CONFIRM)}) == 4
+    shop.batch_size = 1
+    assert key("first") is key("many") is None
+
+
+def test_participant_rejects_batch_for_fence_without_batches(fence: SqlAlchemyFence) -> None:
+    shop = trypact.Participant("shop", fence=ExternalFence(fence))
+
+    with pytest.raises(TypeError, match="ExternalFence runs one call at a time; allowed: an act"):
+        shop.tcc("reserve", batch=True)
+
+
+@pytest.mark.parametrize("delay", [-0.001, 1.001, "1"])
+def test_participant_rejects_batch_delay_out_of_range(fence: SqlAlchemyFence, delay: Any) -> None:
+    assert trypact.Participant("shop", fence=fence, batch_delay=1).batch_delay == 1
+    with pytest.raises(ValueError, match="allowed: 0 to 1 second"):
+        trypact.Participant("shop", fence=fence, batch_delay=delay)
 
 
 def test_batch_handler_rejects_wrong_signature(fence: SqlAlchemyFence) -> None:
@@ -401,14 +372,7 @@ def test_batch_handler_rejects_wrong_signature(fence: SqlAlchemyFence) -> None:
         trypact.batch_handler(max)
 
 
-def test_sqlite_fence_allows_no_concurrent_batches(fence: SqlAlchemyFence) -> None:
-    other = SqlAlchemyFence(create_engine("postgresql+psycopg://nowhere.invalid/shop"))
-
-    assert not trypact.Participant("shop", fence=fence).allows_concurrent_batches
-    assert trypact.Participant("shop", fence=other).allows_concurrent_batches
-
-
-@pytest.mark.parametrize("number", ["workers", "concurrent_batches", "batch_size"])
+@pytest.mark.parametrize("number", ["workers", "batch_size"])
 def test_participant_rejects_numbers_below_one(fence: SqlAlchemyFence, number: str) -> None:
     arguments: Any = {number: 0}
     with pytest.raises(ValueError, match=f"{number}: 0; allowed: a whole number, at least 1"):

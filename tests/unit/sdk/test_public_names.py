@@ -14,7 +14,7 @@ NAMES = [
     "RequestRefused", "Reserved", "RetryLater", "State", "SyncClient", "SyncJoinedTransaction",
     "SyncTransaction", "Transaction", "TransactionCancelled", "TransactionFailed",
     "TrypactError", "WaitUntil", "batch_handler", "context", "errors", "fence", "interceptors",
-    "joins", "message", "new_xid", "notice", "saga", "tcc",
+    "joins", "message", "new_xid", "notice", "saga", "statement", "tcc",
 ]  # fmt: skip
 # Optional libraries, and those of the coordinator and of tests.
 NOT_IMPORTED = {

@@ -6,8 +6,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from trypact.call import Call
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from trypact.call import Call, FenceRequest
 from trypact.enums import Kind, Operation
+from trypact.otel import HandlerSpans
 from trypact.participant import _handlers
 from trypact.participant._handlers import RunningHandlers
 
@@ -77,3 +80,25 @@ def test_log_of_overdue_handler_shows_its_stack(caplog: pytest.LogCaptureFixture
     thread.join()
 
     assert "leave.wait()" in caplog.text
+
+
+def test_lock_waits_are_counted_and_logged_once_a_minute(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    reader = InMemoryMetricReader()
+    running = RunningHandlers(HandlerSpans(meter_provider=MeterProvider([reader])))
+
+    for xid, clock_s in (("a", 0.0), ("b", 1.0), ("c", 59.9), ("d", 60.0)):
+        monkeypatch.setattr(_handlers.time, "perf_counter", lambda clock_s=clock_s: clock_s)
+        running.report_lock_wait(FenceRequest(xid, "b", "bank.take", Kind.TCC, Operation.TRY))
+
+    line = (
+        "bank.take try of {} did not get a lock that another local transaction holds, and runs "
+        "again"
+    )
+    assert caplog.messages == [
+        line.format("a"),
+        line.format("d") + " (2 more such waits since the last message)",
+    ]
+    (metric,) = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    assert (metric.name, metric.data.data_points[0].value) == ("trypact.handlers.lock_waits", 4)

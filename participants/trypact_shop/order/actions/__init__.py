@@ -12,6 +12,7 @@ of one shop, and a refund changes the orders of its items.
 from trypact import Participant
 from trypact.fence import Fence
 
+from trypact_shop.batch_handlers import BATCH_DELAY_S
 from trypact_shop.order.actions.create import Create
 from trypact_shop.order.actions.payment_order import CancelOrder, Pay
 from trypact_shop.order.actions.refund import Refund
@@ -36,16 +37,16 @@ NAME = "order"
 
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
-    order = Participant(NAME, fence=fence)
-    order.tcc("create", request=CreateRequest)(Create)
-    order.tcc("pay", request=PayRequest)(Pay)
-    order.tcc("cancel", request=EndRequest)(CancelOrder)
+    order = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
+    order.tcc("create", request=CreateRequest, batch=True)(Create)
+    order.tcc("pay", request=PayRequest, batch=True)(Pay)
+    order.tcc("cancel", request=EndRequest, batch=True)(CancelOrder)
     order.tcc("reprice", request=RepriceRequest)(Reprice)
     order.tcc("refund", request=RefundRequest)(Refund)
     order.tcc("ship", request=ShipRequest)(Ship)
     order.tcc("receive", request=ReceiveRequest)(Receive)
     order.tcc("settle", request=SettleRequest)(Settle)
-    order.message("expire", request=ExpireRequest)(expire)
+    order.message("expire", request=ExpireRequest, batch=True)(expire)
     order.message("receive_due", request=ReceiveRequest)(receive_due)
     order.message("settle_due", request=ReceiveRequest)(settle_due)
     order.message("return_due", request=ReturnDueRequest)(return_due)

@@ -1,0 +1,130 @@
+"""Compiles a SQLAlchemy statement once, so that it can run on a driver's cursor.
+
+That costs less than half of `Connection.execute`, and works on the connections of psycopg and
+Django too.
+"""
+
+from collections.abc import Mapping, Sequence
+from datetime import date, time
+from decimal import Decimal
+from functools import cache, lru_cache
+from importlib import import_module
+from typing import Any
+from uuid import UUID
+
+from sqlalchemy import Dialect, Table
+
+from trypact._database.queries import Result
+
+# A `schema_translate_map` of SQLAlchemy, as pairs.
+Schemas = tuple[tuple[str | None, str | None], ...]
+Parameters = Mapping[str, Any] | Sequence[Any]
+
+
+class Compiled:
+    """The SQL text of a statement in one dialect, with the conversions of its types.
+
+    Args:
+        statement: a statement of SQLAlchemy Core, or `text()`.
+        dialect: the dialect.
+        schemas: renames the schemas of tables.
+        columns: the columns of an INSERT or UPDATE without `values()`; by default all.
+    """
+
+    def __init__(
+        self, statement: Any, dialect: Dialect, schemas: Schemas, columns: tuple[str, ...] | None
+    ) -> None:
+        self._dialect = dialect
+        self._compiled = compiled = statement.compile(
+            dialect=dialect,
+            column_keys=None if columns is None else list(columns),
+            schema_translate_map=dict(schemas) or None,
+            render_schema_translate=bool(schemas),
+        )
+        self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
+        self._processors = {
+            name: process
+            for parameter, name in compiled.bind_names.items()
+            if (process := parameter.type.dialect_impl(dialect).bind_processor(dialect))
+        }
+        # Defaults of columns that Python computes.
+        self._defaults = {column.key: column.default for column in compiled.insert_prefetch} | {
+            column.key: column.onupdate for column in compiled.update_prefetch
+        }
+        returned = statement.exported_columns if statement.is_dml else ()
+        self._returned_types = [column.type.dialect_impl(dialect) for column in returned]
+
+    def bind(self, values: Mapping[str, Any]) -> tuple[str, Parameters]:
+        """Return the text and the parameters for the driver."""
+        compiled = self._compiled
+        if self._defaults:
+            values = {**_evaluated(self._defaults), **values}
+        if self._expands:
+            # A list becomes one parameter for each of its values.
+            text, named, processors, order, _ = compiled.construct_expanded_state(values, False)
+            processors = {**self._processors, **processors}
+        else:
+            text, order, processors = compiled.string, compiled.positiontup, self._processors
+            named = compiled.construct_params(values, escape_names=False)
+        for name in processors.keys() & named.keys():
+            named[name] = processors[name](named[name])
+        if self._dialect.name == "sqlite":
+            # Its driver rejects these types in parameters that declare none.
+            named = {k: str(v) if isinstance(v, Decimal | UUID) else v for k, v in named.items()}
+        if compiled.positional:
+            return text, [named[name] for name in order]
+        if escaped := compiled.escaped_bind_names:
+            named = {escaped.get(name, name): value for name, value in named.items()}
+        return text, named
+
+    def converted(self, result: Result) -> Result:
+        """Return a result whose rows have the Python types of the statement's RETURNING clause."""
+        if not (self._returned_types and result.rows):
+            return result
+        processors = [
+            type_.result_processor(self._dialect, column[1]) or (lambda value: value)
+            for type_, column in zip(self._returned_types, result.columns, strict=True)
+        ]
+        # Django has the driver of SQLite convert dates and times already.
+        converted = (date, time) if self._dialect.name == "sqlite" else ()
+        rows = [
+            tuple(
+                value if isinstance(value, converted) else process(value)
+                for process, value in zip(processors, row, strict=True)
+            )
+            for row in result.rows
+        ]
+        return result._replace(rows=rows)
+
+
+@lru_cache(maxsize=1024)
+def compiled(
+    statement: Any, dialect: Dialect, schemas: Schemas = (), columns: tuple[str, ...] | None = None
+) -> Compiled:
+    """Return a `Compiled`, from a cache."""
+    return Compiled(statement, dialect, schemas, columns)
+
+
+def table_name(table: Table, dialect: Dialect, schemas: Schemas) -> str:
+    """Return the quoted name of a table, with its schema."""
+    quoting = dialect.identifier_preparer
+    schema = dict(schemas).get(table.schema, table.schema)
+    name = quoting.quote(table.name)
+    return f"{quoting.quote_schema(schema)}.{name}" if schema else name
+
+
+@cache
+def dialect_named(name: str, driver: str) -> Dialect:
+    """Return a dialect for connections that SQLAlchemy has not opened, with named parameters."""
+    module = import_module(f"sqlalchemy.dialects.{name}.{driver}")
+    # The types of PostgreSQL, such as JSON, need the adapters of psycopg.
+    dbapi = module.dialect.import_dbapi() if driver == "psycopg" else None
+    dialect: Dialect = module.dialect(paramstyle="pyformat", dbapi=dbapi)
+    return dialect
+
+
+def _evaluated(defaults: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        name: default.arg(None) if default.is_callable else default.arg
+        for name, default in defaults.items()
+    }

@@ -1,0 +1,76 @@
+"""The meaning of database errors, for all drivers and the libraries that wrap them."""
+
+from enum import Enum
+
+AUTOCOMMIT = "is in autocommit mode, and these rows must share the transaction of your own rows"
+BEGIN_FIRST = f"connection: {AUTOCOMMIT}; begin one first"
+
+# PostgreSQL: serialization_failure, deadlock_detected.
+# MySQL: deadlock (on Galera also between nodes, detected at COMMIT), and a row that has changed
+# since the snapshot. Not a lock wait timeout: by then the coordinator's call has usually timed out.
+_RETRYABLE = frozenset({"40001", "40P01", 1213, 1020})
+# PostgreSQL's classes: connection exception, insufficient resources, lock not available, operator
+# intervention.
+_UNAVAILABLE_CLASSES = frozenset({"08", "53", "55", "57"})
+# MySQL: too many connections, Galera not ready, shutdown, network, lock wait timeout, read only,
+# interrupted, killed; 2000 to 2999 are the client library's errors.
+_UNAVAILABLE_NUMBERS = frozenset(
+    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1290, 1317, 1927, *range(2000, 3000)}
+)
+# Lock timeouts and deadlocks.
+_LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
+
+
+class ErrorClass(Enum):
+    """The meaning of an error for the local transaction that raised it."""
+
+    # The database works: it has rejected a statement, or the error is not the database's.
+    NONE = "none"
+    # The database aborted the transaction in favour of a concurrent one. A retry may succeed.
+    RETRYABLE = "retryable"
+    # The database is unreachable, or the outcome of the transaction is unknown.
+    UNAVAILABLE = "unavailable"
+
+
+def classify(error: Exception, *, operational: bool) -> ErrorClass:
+    """Return the meaning of a driver's error.
+
+    Args:
+        error: of a driver, or one that wraps it.
+        operational: whether the error means unavailability if its code has no meaning.
+    """
+    code = error_code(error)
+    if code in _RETRYABLE:
+        return ErrorClass.RETRYABLE
+    if isinstance(code, int):
+        unavailable = code in _UNAVAILABLE_NUMBERS
+    else:
+        unavailable = operational or code[:2] in _UNAVAILABLE_CLASSES
+    return ErrorClass.UNAVAILABLE if unavailable else ErrorClass.NONE
+
+
+def is_lock_wait(error: Exception) -> bool:
+    """Whether an error has ended a wait for a lock: a timeout or a deadlock."""
+    return error_code(error) in _LOCK_WAITS
+
+
+def error_code(error: Exception) -> str | int:
+    """Return MySQL's error number, PostgreSQL's SQLSTATE or SQLite's error name; else ""."""
+    # SQLAlchemy keeps the driver's error in `orig`, Django in `__cause__`.
+    original = getattr(error, "orig", None) or error.__cause__ or error
+    if original.args and isinstance(number := original.args[0], int) and number:
+        return number
+    names = ("sqlstate", "pgcode", "sqlite_errorname")
+    return next(filter(None, (getattr(original, name, None) for name in names)), "")
+
+
+def driver_message(error: Exception) -> str:
+    """Return the first line of a driver's error, without the statement and its parameters."""
+    original = getattr(error, "orig", None) or error
+    text = str(original).strip().splitlines()
+    return f"{type(original).__name__}: {text[0] if text else ''}"
+
+
+def not_a_connection(given: object, allowed: str) -> TypeError:
+    """Return the error for a handle of the wrong type."""
+    return TypeError(f"a {type(given).__name__} is not an open connection; allowed: {allowed}")

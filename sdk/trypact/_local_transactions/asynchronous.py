@@ -1,0 +1,72 @@
+"""Runs `async def` handlers in the guard, which is sync code in a greenlet of SQLAlchemy.
+
+Waiting in the greenlet awaits on the event loop. This needs neither threads nor a second
+implementation of the guard.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from functools import cache, wraps
+from inspect import CORO_CLOSED, CORO_CREATED, getcoroutinestate, getmembers, iscoroutinefunction
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.util import await_only
+
+from trypact._local_transactions.results import NEVER_AWAITED
+from trypact.errors import ParticipantError
+
+ResultT = TypeVar("ResultT")
+
+# The coroutines that the running handler has received from its connection or session.
+_created: ContextVar[list[Any]] = ContextVar("trypact_coroutines")
+
+
+def in_greenlet(
+    engine: AsyncEngine, handler: Callable[[AsyncConnection], Awaitable[ResultT]], subject: str
+) -> Callable[[Connection], ResultT]:
+    """Return a sync handler that awaits an async one.
+
+    It raises ParticipantError if the handler has called a method of its connection or session
+    without `await`, because that statement would be missing from the commit.
+    """
+
+    async def run(connection: Connection) -> ResultT:
+        created: list[Any] = []
+        token = _created.set(created)
+        try:
+            result = await handler(with_checked_awaits(AsyncConnection)(engine, connection))
+        finally:
+            _created.reset(token)
+        unfinished = [each for each in created if getcoroutinestate(each) != CORO_CLOSED]
+        for each in unfinished:
+            if getcoroutinestate(each) == CORO_CREATED:
+                each.close()
+        if unfinished:
+            name = unfinished[0].cr_code.co_qualname
+            raise ParticipantError(f"{subject} made a call of {name} {NEVER_AWAITED}")
+        return result
+
+    return lambda connection: await_only(run(connection))
+
+
+@cache
+def with_checked_awaits(cls: type[Any]) -> type[Any]:
+    """Return a subclass of a connection or session whose coroutines `in_greenlet` checks."""
+    methods = {
+        name: _recording(method)
+        for name, method in getmembers(cls, iscoroutinefunction)
+        if not name.startswith("_")
+    }
+    return type(cls.__name__, (cls,), methods)
+
+
+def _recording(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(*arguments: Any, **options: Any) -> Any:
+        coroutine = method(*arguments, **options)
+        _created.get([]).append(coroutine)
+        return coroutine
+
+    return call

@@ -1,0 +1,167 @@
+"""Local transactions of Django: `transaction.atomic()` on the calling thread's connection."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any
+
+from django.db import (
+    DatabaseError,
+    InterfaceError,
+    OperationalError,
+    close_old_connections,
+    connections,
+    transaction,
+)
+from sqlalchemy import Table
+
+from trypact._database.django import create_table, dialect_of, is_django_connection
+from trypact._database.errors import BEGIN_FIRST, ErrorClass, classify, not_a_connection
+from trypact._local_transactions.guard import (
+    SqlDatabase,
+    SqlTransaction,
+    log_failed_hook,
+)
+from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact._local_transactions.sql_text import is_write
+from trypact.errors import InvalidRequest, ParticipantError
+
+
+class DjangoDatabase(SqlDatabase):
+    """The database with an alias of `DATABASES`. Raises ValueError for Oracle."""
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+        self.dialect = dialect_of(connections[using])
+
+    @contextmanager
+    def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
+        opened = DjangoTransaction(self._idle_connection())
+        opened.begin()
+        try:
+            yield opened
+        finally:
+            opened.close()
+
+    @contextmanager
+    def autocommit(self) -> Iterator[SqlTransaction]:
+        connection = self._idle_connection()
+        # Also opens the connection.
+        if not connection.get_autocommit():
+            raise ParticipantError(f"the database {self._using!r} has AUTOCOMMIT = False")
+        yield DjangoTransaction(connection)
+
+    def _idle_connection(self) -> Any:
+        connection = connections[self._using]
+        if connection.in_atomic_block:
+            raise ParticipantError("the fence was called inside an open transaction.atomic() block")
+        # The participant's threads live long; Django closes expired connections only per request.
+        close_old_connections()
+        return connection
+
+    def join(self, handle: Any) -> SqlTransaction:
+        if not is_django_connection(handle):
+            raise not_a_connection(handle, "a Django connection, such as django.db.connection")
+        if not handle.in_atomic_block:
+            raise InvalidRequest(BEGIN_FIRST)
+        return DjangoTransaction(handle)
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return _classify(error)
+
+    def create_table(self, table: Table) -> None:
+        connection = connections[self._using]
+        try:
+            create_table(connection, table)
+        except DatabaseError:
+            # Another instance may have created the table at the same time.
+            create_table(connection, table)
+
+
+class DjangoTransaction(SqlTransaction):
+    """An `atomic()` block: that of `begin`, or the caller's."""
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection, dialect_of(connection))
+        # The open block of `begin`.
+        self._atomic: Any = None
+        self._committed = False
+        # The number of `on_commit` callbacks before the last handler.
+        self._callbacks = 0
+
+    def begin(self) -> None:
+        """Enter an `atomic()` block."""
+        atomic = transaction.atomic(using=self.handle.alias)
+        atomic.__enter__()
+        self._atomic = atomic
+        # The first callback distinguishes the errors of the others from those of the COMMIT.
+        self.handle.on_commit(self._mark_committed)
+
+    def _mark_committed(self) -> None:
+        self._committed = True
+
+    @property
+    def psycopg(self) -> Any:
+        return self.handle.connection if self.dialect.driver == "psycopg" else None
+
+    def library_errors(self, text: str) -> AbstractContextManager[None]:
+        errors: AbstractContextManager[None] = self.handle.wrap_database_errors
+        return errors
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return _classify(error)
+
+    def _cursor(self) -> Any:
+        return self.handle.cursor()
+
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        self._callbacks = len(self.handle.run_on_commit)
+        with ExitStack() as stack:
+            for connection in connections.all():
+                stack.enter_context(connection.execute_wrapper(self._check))
+            yield
+
+    def _check(
+        self, execute: Callable[..., Any], text: Any, parameters: Any, many: bool, context: Any
+    ) -> Any:
+        """Check a handler's statement on any of this thread's connections, and run it."""
+        alias, own = context["connection"].alias, self.handle.alias
+        if alias == own:
+            self.check_statement(str(text))
+        elif is_write(str(text)):
+            self.reject(
+                f"writes to the database {alias!r}, outside of its local transaction in {own!r}; "
+                f"allowed: DjangoFence(using={alias!r}), or writes to {own!r} only"
+            )
+        return execute(text, parameters, many, context)
+
+    def _problem(self) -> str:
+        if self.handle.closed_in_transaction:
+            return ENDED_TRANSACTION
+        # The ORM sets this after an error, and `atomic()` would then roll back without one.
+        return HID_DATABASE_ERROR if self.handle.needs_rollback else ""
+
+    def _reset_library(self) -> None:
+        del self.handle.run_on_commit[self._callbacks :]
+        self.handle.needs_rollback = self.handle.closed_in_transaction
+
+    def _commit(self) -> None:
+        atomic, self._atomic = self._atomic, None
+        try:
+            atomic.__exit__(None, None, None)
+        except Exception:
+            if not self._committed:
+                raise
+            log_failed_hook(self._subject)
+
+    def _close(self) -> None:
+        atomic, self._atomic = self._atomic, None
+        if atomic is not None:
+            self.handle.needs_rollback = True
+            atomic.__exit__(None, None, None)
+
+
+def _classify(error: Exception) -> ErrorClass:
+    if not isinstance(error, DatabaseError | InterfaceError):
+        return ErrorClass.NONE
+    return classify(error, operational=isinstance(error, OperationalError | InterfaceError))

@@ -1,0 +1,341 @@
+"""Runs a handler in a local transaction, and commits only if the transaction is still intact.
+
+Drivers report a successful COMMIT even if the database has already rolled the transaction back, and
+they begin a new transaction without notice. The guard therefore does two things:
+
+* It rejects a handler's attempts to commit, where the library lets it see them.
+* It checks that the transaction is neither aborted nor replaced. psycopg shows this without a round
+  trip. With other drivers the handler runs behind a savepoint, whose release fails otherwise.
+"""
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NoReturn, TypeVar
+
+from sqlalchemy import Dialect, Table
+
+from trypact._database.compiled import Parameters, Schemas, compiled
+from trypact._database.errors import ErrorClass, driver_message, error_code
+from trypact._database.queries import Result, result_of
+from trypact._local_transactions.results import (
+    ENDED_TRANSACTION,
+    HID_DATABASE_ERROR,
+    require_finished,
+)
+from trypact._local_transactions.sql_text import find_transaction_end
+from trypact.errors import FenceUnavailable, ParticipantError
+
+logger = logging.getLogger("trypact.fence")
+
+ResultT = TypeVar("ResultT")
+
+MYSQL = ("mysql", "mariadb")
+MAYBE_COMMITTED = "the local transaction may or may not have been committed"
+
+_SAVEPOINT = "SAVEPOINT trypact"
+# The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.
+_NO_SAVEPOINT = (1305, "3B001", "25P01")
+_IN_FAILED_TRANSACTION = "25P02"
+# libpq's transaction states: no open transaction, and one that can be committed.
+_IDLE, _IN_TRANSACTION = 0, 2
+
+
+class SqlConnection(ABC):
+    """An open connection of any library, which runs statements on the driver's cursor.
+
+    Args:
+        handle: the library's connection, which handlers receive.
+        dialect: compiles the statements.
+        schemas: renames the schemas of tables.
+    """
+
+    def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
+        self.handle = handle
+        self.dialect = dialect
+        self.schemas = schemas
+
+    def execute(self, statement: Any, values: Mapping[str, Any]) -> Result:
+        """Run a statement of SQLAlchemy. Raises the library's errors."""
+        text = compiled(statement, self.dialect, self.schemas)
+        return text.converted(self.send(*text.bind(values)))
+
+    def send(self, text: str, parameters: Parameters | None = None) -> Result:
+        """Run an SQL text with parameters in the driver's style. Raises the library's errors."""
+        with self.library_errors(text):
+            cursor = self._cursor()
+            try:
+                cursor.execute(text) if parameters is None else cursor.execute(text, parameters)
+                return result_of(cursor)
+            finally:
+                cursor.close()
+
+    @property
+    @abstractmethod
+    def psycopg(self) -> Any:
+        """The driver's connection if the driver is psycopg 3, sync or async; else None."""
+
+    @abstractmethod
+    def library_errors(self, text: str) -> AbstractContextManager[None]:
+        """Convert the driver's errors of a statement to those that the library's users expect."""
+
+    @abstractmethod
+    def classify_error(self, error: Exception) -> ErrorClass:
+        """Return the meaning of an error for the open transaction."""
+
+    @abstractmethod
+    def _cursor(self) -> Any:
+        """Return a cursor whose rows are tuples."""
+
+
+class SqlTransaction(SqlConnection):
+    """An open local transaction in which handlers run."""
+
+    def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
+        super().__init__(handle, dialect, schemas)
+        # Statements that are sent before the next one.
+        self._deferred: list[str] = []
+        self._has_savepoint = False
+        # Whether the driver is a sync psycopg, whose transaction status the guard can watch.
+        self._has_status = dialect.driver == "psycopg" and not dialect.is_async
+        # The running handler, for error messages, and the first thing that it was denied.
+        self._subject = ""
+        self._violation: ParticipantError | None = None
+        # Called with whether the handler's writes were committed.
+        self._hooks: list[Callable[[bool], object]] = []
+        self._hooks_before_handler = 0
+
+    # ------------------------------------------------------------ statements
+
+    def defer(self, text: str) -> None:
+        """Run a statement without a result later; psycopg sends all these in one round trip."""
+        self._deferred.append(text)
+
+    def send(self, text: str, parameters: Parameters | None = None) -> Result:
+        """Run the deferred statements and an SQL text. Raises the library's errors."""
+        if self._deferred:
+            self._send_deferred()
+        return super().send(text, parameters)
+
+    def _send_deferred(self) -> None:
+        script, self._deferred = self._deferred, []
+        if not self._has_status:
+            for text in script:
+                super().send(text)
+        elif script:
+            text = "; ".join(script)
+            with self.library_errors(text):
+                self.psycopg.execute(text, prepare=False)
+
+    # ------------------------------------------------------------ handlers
+
+    def run(
+        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
+    ) -> ResultT:
+        """Run a handler with the connection, and check that the transaction is intact afterwards.
+
+        Args:
+            handler: writes on the connection.
+            subject: names the handler in error messages.
+            undoable: whether `undo` has to succeed, which costs a round trip with psycopg.
+
+        Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
+        transaction, has hidden an error that aborted it, or has returned a result that was never
+        awaited.
+        """
+        if self._has_savepoint:
+            self._deferred.insert(0, f"RELEASE {_SAVEPOINT}")
+        self._has_savepoint = undoable or not self._has_status
+        if self._has_savepoint:
+            self.defer(_SAVEPOINT)
+        self._send_deferred()
+        self._subject, self._violation = subject, None
+        self._hooks_before_handler = len(self._hooks)
+        with self._watched(), self._watched_driver():
+            result = handler(self.handle)
+        require_finished(result, subject)
+        if self._violation is not None:
+            # The handler has caught it, and believes that it may continue.
+            raise self._violation
+        problem = self._problem() or self._driver_problem()
+        if not problem and not self._has_status:
+            problem = self._end_savepoint(f"RELEASE {_SAVEPOINT}")
+            self._has_savepoint = bool(problem)
+        if problem:
+            raise ParticipantError(f"{subject} {problem}")
+        return result
+
+    def undo(self) -> bool:
+        """Roll back the writes of a handler that has raised an exception.
+
+        Returns False if only the whole transaction can be rolled back.
+        """
+        self._run_hooks(self._hooks_before_handler, committed=False)
+        self._reset_library()
+        if not self._has_savepoint or self._problem():
+            return False
+        return not self._end_savepoint(f"ROLLBACK TO {_SAVEPOINT}")
+
+    def after_transaction(self, hook: Callable[[bool], object]) -> None:
+        """Call `hook` later, with whether the running handler's writes were committed."""
+        self._hooks.append(hook)
+
+    def reject(self, what: str) -> NoReturn:
+        """Raise ParticipantError in the running handler, and again when the handler returns."""
+        self._violation = ParticipantError(f"{self._subject} {what}")
+        raise self._violation
+
+    def reject_end(self, how: str) -> NoReturn:
+        """Reject a handler's attempt to end the transaction."""
+        self.reject(f"must not {how}; trypact ends the local transaction")
+
+    def check_statement(self, text: str) -> None:
+        """Reject a handler's statement if it would end the transaction."""
+        if words := find_transaction_end(text, implicit_commits=self.dialect.name in MYSQL):
+            self.reject_end(words)
+
+    def _watched_driver(self) -> AbstractContextManager[None]:
+        if not self._has_status:
+            return nullcontext()
+        from trypact._local_transactions.psycopg import watched
+
+        return watched(self.psycopg, self)
+
+    def _driver_problem(self) -> str:
+        if not self._has_status:
+            return ""
+        status = self.psycopg.pgconn.transaction_status
+        if status == _IN_TRANSACTION:
+            return ""
+        return ENDED_TRANSACTION if status == _IDLE else HID_DATABASE_ERROR
+
+    def _end_savepoint(self, text: str) -> str:
+        """Release the savepoint, or roll back to it; return why that failed, or ""."""
+        try:
+            self.send(text)
+        except Exception as error:
+            if problem := savepoint_problem(error):
+                return problem
+            raise
+        return ""
+
+    # ------------------------------------------------------------ the end
+
+    def commit(self) -> None:
+        """Commit, and run the hooks.
+
+        Raises the library's error if the database has rejected the commit, for example because of a
+        deferred constraint, and FenceUnavailable if the outcome is unknown.
+        """
+        if self._deferred:
+            self._send_deferred()
+        try:
+            self._commit()
+        except Exception as error:
+            if self.classify_error(error) is ErrorClass.UNAVAILABLE:
+                raise FenceUnavailable(f"{MAYBE_COMMITTED}: {driver_message(error)}") from error
+            raise
+        self._run_hooks(0, committed=True)
+
+    def close(self) -> None:
+        """Roll back unless the transaction was committed."""
+        try:
+            self._close()
+        finally:
+            self._run_hooks(0, committed=False)
+
+    def _run_hooks(self, first: int, *, committed: bool) -> None:
+        hooks, self._hooks = self._hooks[first:], self._hooks[:first]
+        for hook in hooks:
+            try:
+                hook(committed)
+            except Exception:
+                log_failed_hook(self._subject)
+
+    # ------------------------------------------------------------ for each library
+
+    @abstractmethod
+    def _watched(self) -> AbstractContextManager[None]:
+        """Pass a handler's statements to `check_statement`, and its commits to `reject_end`."""
+
+    @abstractmethod
+    def _problem(self) -> str:
+        """Return why the library regards the transaction as lost; "" if it does not."""
+
+    def _reset_library(self) -> None:
+        """Restore the state that the library had before the last handler."""
+
+    @abstractmethod
+    def _commit(self) -> None: ...
+
+    @abstractmethod
+    def _close(self) -> None: ...
+
+
+class SqlDatabase(ABC):
+    """A SQL database, reached through one library."""
+
+    dialect: Dialect
+    schemas: Schemas = ()
+
+    @abstractmethod
+    def begin(self, *, read_only: bool = False) -> AbstractContextManager[SqlTransaction]:
+        """Begin a local transaction. Leaving the context without a commit rolls it back.
+
+        On SQLite the transaction takes the write lock at once, unless it is `read_only`.
+        """
+
+    @abstractmethod
+    def autocommit(self) -> AbstractContextManager[SqlConnection]:
+        """Provide a connection that commits each statement by itself."""
+
+    @abstractmethod
+    def join(self, handle: Any) -> SqlTransaction:
+        """Return the caller's open transaction, which the caller commits.
+
+        Raises TypeError for another type of handle, and InvalidRequest if it has no transaction.
+        """
+
+    @abstractmethod
+    def classify_error(self, error: Exception) -> ErrorClass:
+        """Return the meaning of an error for the transaction that raised it."""
+
+    @abstractmethod
+    def create_table(self, table: Table) -> None:
+        """Create a table, or add its missing columns. Raises WrongTable."""
+
+    @property
+    def has_begin_hooks(self) -> bool:
+        """Whether the application runs code at the start of each transaction."""
+        return False
+
+
+def savepoint_problem(error: Exception) -> str:
+    """Return why a savepoint could not be ended; "" for an error with another cause."""
+    code = error_code(error)
+    if code == _IN_FAILED_TRANSACTION:
+        return HID_DATABASE_ERROR
+    # SQLite has no code for this error.
+    return ENDED_TRANSACTION if code in _NO_SAVEPOINT or "no such savepoint" in str(error) else ""
+
+
+def log_failed_hook(subject: str) -> None:
+    """Log the current exception of a commit hook, which cannot undo the commit."""
+    logger.exception("a commit hook of %s failed; the local transaction is committed", subject)
+
+
+def send_together(
+    connection: SqlConnection, statements: Sequence[tuple[str, Parameters | None]]
+) -> list[Result]:
+    """Run statements on a connection in autocommit mode; with psycopg, in one round trip.
+
+    With psycopg they also share one implicit transaction.
+    """
+    driver = connection.psycopg
+    if driver is None or len(statements) == 1:
+        return [connection.send(*statement) for statement in statements]
+    from trypact._local_transactions.psycopg import run_pipeline
+
+    with connection.library_errors(statements[0][0]):
+        return run_pipeline(driver, statements)

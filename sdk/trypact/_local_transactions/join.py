@@ -1,0 +1,29 @@
+"""Finds the library of a connection that a handler has received."""
+
+from typing import Any
+
+from sqlalchemy import Connection
+
+from trypact._database.django import is_django_connection
+from trypact._database.errors import not_a_connection
+from trypact._database.loaded_types import is_loaded_type, is_orm_session
+from trypact._local_transactions.guard import SqlTransaction
+from trypact._local_transactions.sqlalchemy import SqlAlchemyTransaction
+
+
+def transaction_of(handle: Any) -> SqlTransaction:
+    """Return the open transaction of a connection or an ORM session. Raises TypeError."""
+    if is_orm_session(handle):
+        handle.flush()
+        handle = handle.connection()
+    if isinstance(handle, Connection):
+        return SqlAlchemyTransaction(handle)
+    if is_django_connection(handle):
+        from trypact._local_transactions.django import DjangoTransaction
+
+        return DjangoTransaction(handle)
+    if is_loaded_type(handle, "psycopg", "Connection"):
+        from trypact._local_transactions.psycopg import PsycopgTransaction
+
+        return PsycopgTransaction(handle)
+    raise not_a_connection(handle, "a connection of SQLAlchemy, Django or psycopg")

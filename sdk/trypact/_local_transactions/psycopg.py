@@ -1,0 +1,225 @@
+"""Local transactions of psycopg 3."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
+from typing import Any, Self
+
+import psycopg
+from psycopg import AsyncConnection, Connection, sql
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+from sqlalchemy import Table
+from sqlalchemy.schema import CreateColumn, CreateTable
+from sqlalchemy.util import await_only
+
+from trypact._database.compiled import Parameters, dialect_named
+from trypact._database.errors import BEGIN_FIRST, ErrorClass, classify, not_a_connection
+from trypact._database.poolers import disable_prepared_statements
+from trypact._database.queries import Result, result_of
+from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
+from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact.errors import InvalidRequest, ParticipantError, WrongTable
+
+# Returns a context manager that provides a connection.
+Connect = Callable[[], AbstractContextManager["Connection[Any]"]]
+
+# PostgreSQL's errors for concurrent creation of one table, depending on the timing.
+_CREATED_CONCURRENTLY = (
+    psycopg.errors.UniqueViolation,
+    psycopg.errors.DuplicateTable,
+    psycopg.errors.DuplicateObject,
+)
+_SQL_ASCII = (
+    "the connection's client_encoding is SQL_ASCII, so psycopg returns texts as bytes; allowed: "
+    "UTF8, for example with `psycopg.connect(url, client_encoding='UTF8')`"
+)
+
+
+class PsycopgDatabase(SqlDatabase):
+    """The database of the connections that a function provides."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self.dialect = dialect_named("postgresql", "psycopg")
+
+    @contextmanager
+    def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
+        with self._idle_connection() as connection:
+            transaction = PsycopgTransaction(connection)
+            if connection.autocommit:
+                transaction.defer("BEGIN")
+            try:
+                disable_prepared_statements(connection)
+                yield transaction
+            finally:
+                transaction.close()
+
+    @contextmanager
+    def autocommit(self) -> Iterator[SqlTransaction]:
+        with self._idle_connection() as connection:
+            before, connection.autocommit = connection.autocommit, True
+            try:
+                disable_prepared_statements(connection)
+                yield PsycopgTransaction(connection)
+            finally:
+                if not connection.closed:
+                    connection.rollback()
+                    connection.autocommit = before
+
+    @contextmanager
+    def _idle_connection(self) -> Iterator["Connection[Any]"]:
+        with self._connect() as connection:
+            if connection.info.transaction_status is not TransactionStatus.IDLE:
+                raise ParticipantError("the fence got a connection with an open transaction")
+            if connection.info.encoding == "ascii":
+                raise ParticipantError(_SQL_ASCII)
+            yield connection
+
+    def join(self, handle: Any) -> SqlTransaction:
+        if not isinstance(handle, Connection):
+            raise not_a_connection(handle, "a psycopg.Connection")
+        if handle.autocommit and handle.info.transaction_status is TransactionStatus.IDLE:
+            raise InvalidRequest(BEGIN_FIRST)
+        return PsycopgTransaction(handle)
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return _classify(error)
+
+    def create_table(self, table: Table) -> None:
+        try:
+            self._create_table(table)
+        except _CREATED_CONCURRENTLY:
+            # Another instance has just created the table.
+            self._create_table(table)
+
+    def _create_table(self, table: Table) -> None:
+        dialect = self.dialect
+        name = dialect.identifier_preparer.format_table(table)
+        with self.begin() as transaction:
+            transaction.send(str(CreateTable(table, if_not_exists=True).compile(dialect=dialect)))
+            found = transaction.send(f"SELECT * FROM {name} LIMIT 0")  # noqa: S608
+            present = {column.name for column in found.columns}
+            for column in (each for each in table.columns if each.name not in present):
+                if not column.nullable and column.server_default is None:
+                    raise WrongTable(table.name, column.name)
+                definition = CreateColumn(column).compile(dialect=dialect)
+                transaction.send(f"ALTER TABLE {name} ADD COLUMN IF NOT EXISTS {definition}")
+            transaction.commit()
+
+
+class PsycopgTransaction(SqlTransaction):
+    """The open transaction of a connection."""
+
+    def __init__(self, connection: "Connection[Any]") -> None:
+        super().__init__(connection, dialect_named("postgresql", "psycopg"))
+
+    @property
+    def psycopg(self) -> Any:
+        return self.handle
+
+    def library_errors(self, text: str) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return _classify(error)
+
+    def _cursor(self) -> Any:
+        # The connection's own cursors may have other placeholders.
+        return psycopg.Cursor(self.handle, row_factory=tuple_row)
+
+    def _watched(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _problem(self) -> str:
+        return HID_DATABASE_ERROR if self.handle.closed else ""
+
+    def _commit(self) -> None:
+        self.handle.commit()
+
+    def _close(self) -> None:
+        if not self.handle.closed:
+            self.handle.rollback()
+
+
+@contextmanager
+def watched(connection: "Connection[Any]", transaction: SqlTransaction) -> Iterator[None]:
+    """Show a handler's commits and statements to the guard, through whichever library they come."""
+    cursor_factory: Any = connection.cursor_factory
+    # Attributes of the object hide the methods of its class.
+    attributes = vars(connection)
+    attributes.update(commit=lambda: transaction.reject_end("commit"), trypact=transaction)
+    connection.cursor_factory = _checked(cursor_factory)
+    try:
+        yield
+    finally:
+        connection.cursor_factory = cursor_factory
+        del attributes["commit"], attributes["trypact"]
+
+
+class _CheckedCursor(psycopg.Cursor[Any]):
+    """Rejects statements that would end a handler's transaction, or begin another one."""
+
+    def execute(self, query: Any, *arguments: Any, **options: Any) -> Self:
+        self._check(query)
+        return super().execute(query, *arguments, **options)
+
+    def executemany(self, query: Any, *arguments: Any, **options: Any) -> None:
+        self._check(query)
+        super().executemany(query, *arguments, **options)
+
+    def copy(self, statement: Any, *arguments: Any, **options: Any) -> Any:
+        self._check(statement)
+        return super().copy(statement, *arguments, **options)
+
+    def _check(self, query: Any) -> None:
+        connection = self.connection
+        if (transaction := vars(connection).get("trypact")) is None:
+            return
+        if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+            transaction.reject(ENDED_TRANSACTION)
+        if isinstance(query, sql.Composable):
+            query = query.as_string(connection)
+        transaction.check_statement(
+            query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+        )
+
+
+@cache
+def _checked(cursor_factory: Any) -> type[psycopg.Cursor[Any]]:
+    """Return a subclass of a connection's cursors with the check."""
+    return type("CheckedCursor", (_CheckedCursor, cursor_factory), {})
+
+
+def _classify(error: Exception) -> ErrorClass:
+    if not isinstance(error, psycopg.Error):
+        return ErrorClass.NONE
+    # The client library's own errors, for example a lost connection, have no SQLSTATE.
+    lost = isinstance(error, psycopg.OperationalError) and not error.sqlstate
+    return classify(error, operational=lost)
+
+
+def run_pipeline(
+    connection: Any, statements: Sequence[tuple[str, Parameters | None]]
+) -> list[Result]:
+    """Send all statements before waiting for a result. An async connection needs a greenlet."""
+    if isinstance(connection, AsyncConnection):
+        return await_only(_run_pipeline_async(connection, statements))
+    with connection.pipeline():
+        cursors = [
+            psycopg.Cursor(connection, row_factory=tuple_row).execute(*each) for each in statements
+        ]
+    return list(map(result_of, cursors))
+
+
+async def _run_pipeline_async(
+    connection: "AsyncConnection[Any]", statements: Sequence[tuple[str, Parameters | None]]
+) -> list[Result]:
+    async with connection.pipeline():
+        cursors = [await connection.execute(*each) for each in statements]
+    return [
+        Result(await each.fetchall(), each.rowcount, each.description)
+        if each.description
+        else Result([], each.rowcount)
+        for each in cursors
+    ]

@@ -1,0 +1,248 @@
+"""Local transactions of SQLAlchemy, in sync code or in a greenlet of its asyncio extension."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+from sqlalchemy import Connection, Engine, Table, event
+from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+
+from trypact._database.compiled import Schemas
+from trypact._database.errors import (
+    AUTOCOMMIT,
+    BEGIN_FIRST,
+    ErrorClass,
+    classify,
+    driver_message,
+    not_a_connection,
+)
+from trypact._database.poolers import watch_engine
+from trypact._database.schema import create_table, lacking
+from trypact._database.transactions import is_autocommit
+from trypact._local_transactions.guard import (
+    MYSQL,
+    SqlDatabase,
+    SqlTransaction,
+)
+from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact._local_transactions.session_events import defer_commit_events
+from trypact.errors import FenceUnavailable, InvalidRequest
+
+# Keys in the `info` of a pooled connection to SQLite: settings that need no further check.
+DURABLE = "trypact.durable"
+IMMEDIATE = "trypact.immediate"
+# Execution option of a connection that only reads and needs no write lock.
+READ_ONLY = "trypact_reads"
+# Key in the `info` of a connection on which a handler runs: its transaction.
+_WATCHED = "trypact.watched"
+
+
+class SqlAlchemyDatabase(SqlDatabase):
+    """The database of an engine.
+
+    Raises ValueError for an unsupported database, and for an engine in autocommit mode.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        if engine.dialect.name not in ("sqlite", "postgresql", *MYSQL):
+            raise ValueError(
+                f"{engine.dialect.name}: unsupported database; allowed: SQLite, PostgreSQL, MySQL, "
+                "MariaDB"
+            )
+        if is_autocommit(engine):
+            raise ValueError(f"engine: {AUTOCOMMIT}; allowed: one without AUTOCOMMIT")
+        watch_engine(engine)
+        if engine.dialect.driver != "psycopg" or engine.dialect.is_async:
+            # The guard watches a sync psycopg itself, and listeners slow down every statement.
+            event.listen(engine, "commit", _reject_commit)
+            event.listen(engine, "before_cursor_execute", _check_statement)
+        self.engine = engine
+        self.dialect = engine.dialect
+        self.schemas = _schemas(engine)
+
+    @contextmanager
+    def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
+        with self._connect() as connection:
+            if read_only:
+                connection.execution_options(**{READ_ONLY: True})
+            connection.begin()
+            if self.dialect.name == "sqlite" and not read_only:
+                _begin_immediate(connection)
+            transaction = SqlAlchemyTransaction(connection)
+            try:
+                yield transaction
+            finally:
+                transaction.close()
+
+    @contextmanager
+    def autocommit(self) -> Iterator[SqlTransaction]:
+        with self._connect() as connection:
+            yield SqlAlchemyTransaction(connection.execution_options(isolation_level="AUTOCOMMIT"))
+
+    def _connect(self) -> Connection:
+        try:
+            return self.engine.connect()
+        except OSError as error:
+            # Some drivers do not wrap it.
+            raise FenceUnavailable(driver_message(error)) from error
+
+    def join(self, handle: Any) -> SqlTransaction:
+        if not isinstance(handle, Connection):
+            raise not_a_connection(handle, "a Connection, or session.connection() of a Session")
+        if is_autocommit(handle):
+            raise InvalidRequest(BEGIN_FIRST)
+        if not handle.in_transaction():
+            # As `execute` would. Otherwise the caller's `commit()` would do nothing.
+            handle.begin()
+        return SqlAlchemyTransaction(handle)
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return _classify(error)
+
+    def create_table(self, table: Table) -> None:
+        try:
+            with self.engine.begin() as connection:
+                create_table(connection, table)
+        except DBAPIError:
+            # Another instance may create the table concurrently.
+            with self.engine.connect() as connection:
+                if lacking(connection, table):
+                    raise
+
+    @property
+    def has_begin_hooks(self) -> bool:
+        return bool(self.engine.dispatch.begin)
+
+
+class SqlAlchemyTransaction(SqlTransaction):
+    """The open transaction of a connection."""
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection, connection.dialect, _schemas(connection))
+        self._root: Any = connection.get_transaction()
+        self._committed = False
+
+    @property
+    def psycopg(self) -> Any:
+        is_psycopg = self.dialect.driver == "psycopg"
+        return self.handle.connection.driver_connection if is_psycopg else None
+
+    @contextmanager
+    def library_errors(self, text: str) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            # Also replaces the pool's connections after a disconnect, which no public method does.
+            self.handle._handle_dbapi_exception(error, text, None, None, None)  # noqa: SLF001
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return _classify(error)
+
+    def _cursor(self) -> Any:
+        return self.handle.connection.cursor()
+
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        if "sqlalchemy.orm" in sys.modules:
+            _watch_sessions()
+        info = self.handle.info
+        info[_WATCHED] = self
+        try:
+            yield
+        finally:
+            info.pop(_WATCHED, None)
+
+    def _problem(self) -> str:
+        if not self._root.is_active:
+            return ENDED_TRANSACTION
+        return HID_DATABASE_ERROR if self.handle.invalidated else ""
+
+    def _commit(self) -> None:
+        self._root.commit()
+        self._committed = True
+
+    def _close(self) -> None:
+        if not (self._committed or self._root.is_active or self.handle.closed):
+            # After a rejected commit, SQLAlchemy would return the connection without a rollback.
+            self.handle.invalidate()
+
+
+def _schemas(connection: Connection | Engine) -> Schemas:
+    renamed = connection.get_execution_options().get("schema_translate_map")
+    return tuple(renamed.items()) if renamed else ()
+
+
+def _classify(error: Exception) -> ErrorClass:
+    if isinstance(error, PoolTimeoutError):
+        return ErrorClass.UNAVAILABLE
+    if not isinstance(error, DBAPIError):
+        return ErrorClass.NONE
+    error_class = classify(error, operational=isinstance(error, OperationalError))
+    lost = error.connection_invalidated or isinstance(error, InterfaceError)
+    return ErrorClass.UNAVAILABLE if lost and error_class is ErrorClass.NONE else error_class
+
+
+# ---------------------------------------------------------------- while a handler runs
+
+
+def _transaction_of(connection: Any) -> SqlTransaction | None:
+    """Return the transaction whose handler runs on a connection."""
+    if not isinstance(connection, Connection) or connection.closed or connection.invalidated:
+        return None
+    transaction: SqlTransaction | None = connection.info.get(_WATCHED)
+    return transaction
+
+
+def _reject_commit(connection: Connection) -> None:
+    if transaction := _transaction_of(connection):
+        transaction.reject_end("commit")
+
+
+def _check_statement(connection: Connection, cursor: Any, text: str, *_: Any) -> None:
+    if transaction := _transaction_of(connection):
+        transaction.check_statement(text)
+
+
+@cache
+def _watch_sessions() -> None:
+    """Defer the commit events of every ORM session that is bound to a handler's connection."""
+    from sqlalchemy.orm import Session
+
+    @event.listens_for(Session, "after_transaction_create")
+    def begun(session: Session, _: object) -> None:
+        if transaction := _transaction_of(session.bind):
+            defer_commit_events(session, transaction)
+
+
+# ---------------------------------------------------------------- SQLite
+
+
+def _begin_immediate(connection: Connection) -> None:
+    """Take the write lock and make commits durable, even if `sqlite_engine` did not make it."""
+    if connection.info.get(IMMEDIATE):
+        return
+    raw: Any = connection.connection.driver_connection
+    if not connection.info.get(DURABLE):
+        _require_full_sync(connection.connection.dbapi_connection, raw.in_transaction)
+        connection.info[DURABLE] = True
+    if raw.in_transaction:
+        # The engine has the event hook of SQLAlchemy's documentation, which began a deferred
+        # transaction. It has no writes yet and can be restarted.
+        connection.exec_driver_sql("ROLLBACK")
+    connection.exec_driver_sql("BEGIN IMMEDIATE")
+
+
+def _require_full_sync(connection: Any, in_transaction: bool) -> None:
+    cursor = connection.cursor()
+    try:
+        cursor.execute("PRAGMA synchronous")
+        (level,) = cursor.fetchone()
+        if level < 2:
+            if in_transaction:
+                connection.rollback()
+            cursor.execute("PRAGMA synchronous = FULL")
+    finally:
+        cursor.close()

@@ -1,0 +1,213 @@
+"""Reads and writes fence rows, on every SQL database and through every library."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+from sqlalchemy import Table
+
+from trypact._database.errors import ErrorClass
+from trypact._local_transactions.guard import MYSQL, SqlDatabase, SqlTransaction
+from trypact.call import FenceRequest
+from trypact.errors import ParticipantError
+from trypact.fence.bulk_statements import BulkStatements, bulk_statements, row_of
+from trypact.fence.rules import DONE_STATUS, FenceRow, Key, Row, RowFilter, Status
+from trypact.fence.table import Statements, key_values
+
+ResultT = TypeVar("ResultT")
+
+# A batch waits this long for a lock, because its other calls wait too.
+BATCH_LOCK_TIMEOUT_MS = 100
+# The limit once a batch holds business rows. The batches of two instances lock rows in any order,
+# so a wait may be a deadlock, which PostgreSQL detects only after a second.
+YIELD_AFTER_MS = 5
+# A handler that also writes through a connection of its own can wait for a row that its batch has
+# locked. PostgreSQL cannot detect this deadlock, because the batch's session is only idle.
+BATCH_IDLE_TIMEOUT_MS = 3_000
+
+_SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = {:d}"
+# MySQL's setting has no transaction scope, and only MariaDB accepts 0.
+_MYSQL_YIELD = (
+    "SET @trypact_lock_wait = @@innodb_lock_wait_timeout,"
+    " innodb_lock_wait_timeout = IF(INSTR(VERSION(), 'MariaDB'), 0, 1)"
+)
+_MYSQL_WAIT_AGAIN = "SET innodb_lock_wait_timeout = @trypact_lock_wait"
+_MYSQL_ISOLATION = "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
+
+
+class FenceTable:
+    """The fence's table in a SQL database; implements `BatchDatabase`."""
+
+    def __init__(self, database: SqlDatabase, table: Table) -> None:
+        self.database = database
+        self.table = table
+        self._dialect = database.dialect.name
+        self.sql = Statements(table, self._dialect)
+        self.bulk = bulk_statements(table, database)
+
+    @contextmanager
+    def begin(self, lock_timeout_ms: int = 0) -> Iterator["SqlRows"]:
+        with self.database.begin() as transaction:
+            yield SqlRows(transaction, self.sql, self.bulk, lock_timeout_ms)
+
+    @contextmanager
+    def begin_batch(self) -> Iterator["SqlRows"]:
+        with self.begin() as rows:
+            if self._dialect == "postgresql":
+                rows.transaction.defer(_SET_LOCK_TIMEOUT.format(BATCH_LOCK_TIMEOUT_MS))
+                idle = f"SET LOCAL idle_in_transaction_session_timeout = {BATCH_IDLE_TIMEOUT_MS}"
+                rows.transaction.defer(idle)
+            try:
+                yield rows
+            finally:
+                # This fails only if the connection is lost, and its settings with it.
+                with suppress(Exception):
+                    rows.wait_for_locks_again()
+
+    def join(self, handle: Any) -> "SqlRows":
+        return SqlRows(self.database.join(handle), self.sql, self.bulk)
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        return self.database.classify_error(error)
+
+    def isolation_level(self) -> str:
+        if self._dialect == "sqlite":
+            return ""
+        text = _MYSQL_ISOLATION if self._dialect in MYSQL else "SHOW transaction_isolation"
+        with self.database.begin(read_only=True) as transaction:
+            return str(transaction.send(text).rows[0][-1]).upper().replace("-", " ")
+
+    def revert_rows(
+        self, inserted_at: int, deleted: Sequence[Key], updated: Sequence[FenceRow]
+    ) -> None:
+        own = {"inserted_at": inserted_at}
+        with self.database.begin() as transaction:
+            for key in deleted:
+                transaction.execute(self.sql.delete_own, {**key_values(*key), **own})
+            for row in updated:
+                key_and_own = {**key_values(row.xid, row.branch_id), **own}
+                transaction.execute(self.sql.update_own, {**row._asdict(), **key_and_own})
+            transaction.commit()
+
+    def expired_xids(self, after: str, before_us: int, limit: int) -> list[str]:
+        values = {"after": after, "before_us": before_us, "limit": limit}
+        # Read-only, since the scan can be long and SQLite's write lock would block all handlers.
+        with self.database.begin(read_only=True) as transaction:
+            return [xid for (xid,) in transaction.execute(self.sql.select_expired, values).rows]
+
+    def reserved_xids(self, xids: Sequence[str]) -> list[str]:
+        with self.database.begin(read_only=True) as transaction:
+            found = transaction.execute(self.sql.select_reserved, {"xids": list(xids)})
+            return [xid for (xid,) in found.rows]
+
+    def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
+        kinds, statuses = list(map(str, removable.kinds)), list(map(str, removable.statuses))
+        values = {"xids": list(xids), "kinds": kinds, "statuses": statuses, "before_us": before_us}
+        with self.database.begin() as transaction:
+            deleted = transaction.execute(self.sql.delete_removable, values).changed
+            transaction.commit()
+        return deleted
+
+
+class SqlRows:
+    """The fence's rows in an open transaction; implements `BatchTransaction`."""
+
+    def __init__(
+        self,
+        transaction: SqlTransaction,
+        sql: Statements,
+        bulk: BulkStatements,
+        lock_timeout_ms: int = 0,
+    ) -> None:
+        self.transaction = transaction
+        # On PostgreSQL, `insert` and `finish_tried` set it for the whole transaction.
+        self._lock_timeout = str(lock_timeout_ms) if lock_timeout_ms else None
+        self._sql = sql
+        self._bulk = bulk
+        self._is_mysql = transaction.dialect.name in MYSQL
+        self._yields = False
+
+    def run(
+        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
+    ) -> ResultT:
+        return self.transaction.run(handler, subject, undoable=undoable)
+
+    def undo(self) -> bool:
+        return self.transaction.undo()
+
+    def commit(self) -> None:
+        self.transaction.commit()
+
+    # ------------------------------------------------------------ one row
+
+    def insert(self, row: FenceRow) -> bool:
+        values = {**row._asdict(), "lock_timeout": self._lock_timeout}
+        # MySQL counts an existing row that ON DUPLICATE KEY has updated as two.
+        return self.transaction.execute(self._sql.insert, values).changed == 1
+
+    def finish_tried(self, call: FenceRequest, now: int) -> bytes | None:
+        if self._is_mysql:
+            # Its UPDATE returns no rows, and would lock the gap of a missing one.
+            return None
+        values = {
+            **key_values(call.xid, call.branch_id),
+            "key_action": call.action,
+            "key_kind": str(call.kind),
+            "status": str(DONE_STATUS[call.operation]),
+            "updated_at": now,
+            "lock_timeout": self._lock_timeout,
+        }
+        found = self.transaction.execute(self._sql.finish_tried, values).rows
+        return bytes(found[0][0]) if found else None
+
+    def read(self, key: Key) -> Row | None:
+        found = self.transaction.execute(self._sql.select, key_values(*key)).rows
+        return row_of(*found[0]) if found else None
+
+    def lock(self, key: Key, now: int) -> None:
+        self.transaction.execute(self._sql.lock, {**key_values(*key), "updated_at": now})
+
+    def write(
+        self, key: Key, status: Status, now: int, result: bytes = b"", reason: str = ""
+    ) -> None:
+        values: dict[str, Any] = {**key_values(*key), "status": str(status), "updated_at": now}
+        if reason:
+            # Only a refused Try has a reason, and it has no earlier result to keep.
+            statement = self._sql.update_refused
+        else:
+            statement = self._sql.update_with_result if result else self._sql.update
+        values.update(result=result, reason=reason)
+        if not self.transaction.execute(statement, values).changed:
+            raise ParticipantError(
+                "the fence row is not visible after the handler; if the handler changes the "
+                "search_path, give the fence's table a schema"
+            )
+
+    def remove(self, key: Key) -> None:
+        self.transaction.execute(self._sql.delete, key_values(*key))
+
+    # ------------------------------------------------------------ batches
+
+    def insert_many(self, rows: Sequence[FenceRow]) -> set[Key]:
+        return self._bulk.insert(self.transaction, rows)
+
+    def read_many(self, keys: Sequence[Key]) -> dict[Key, Row]:
+        return self._bulk.read(self.transaction, keys)
+
+    def write_many(self, rows: Sequence[FenceRow]) -> None:
+        self.transaction.send(*self._bulk.write(rows))
+
+    def remove_many(self, keys: Sequence[Key]) -> None:
+        self._bulk.remove(self.transaction, keys)
+
+    def yield_to_locks(self) -> None:
+        if self._is_mysql:
+            self.transaction.send(_MYSQL_YIELD)
+            self._yields = True
+        elif self.transaction.dialect.name == "postgresql":
+            self.transaction.defer(_SET_LOCK_TIMEOUT.format(YIELD_AFTER_MS))
+
+    def wait_for_locks_again(self) -> None:
+        """Restore MySQL's setting after `yield_to_locks`."""
+        if self._yields:
+            self.transaction.send(_MYSQL_WAIT_AGAIN)

@@ -1,0 +1,332 @@
+"""Everything that runs a user's handler and commits, with handlers that damage the transaction.
+
+The list is each operation of each SQL fence, a batch, a completer, and the inbox consumer. None of
+them may report a success for writes that are not in the database.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from django.db import connections
+from django.db import transaction as django_transaction
+from sqlalchemy import Connection, event, text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+from trypact import Call, Participant
+from trypact.call import PENDING, FenceRequest, IncomingCall, Ok, Refused
+from trypact.enums import Decision, Kind, Operation
+from trypact.errors import ParticipantError, Refuse
+from trypact.inbox import Consumer, Inbox
+from trypact.outbox import Message
+
+from tests.conformance.fence.conftest import (
+    ASYNC,
+    BATCHING,
+    DJANGO,
+    ENGINES,
+    IN_BATCH,
+    INDIVIDUALLY,
+    LOCKING,
+    VARIANTS,
+    Shop,
+    open_store,
+)
+from tests.conformance.fence.databases import execute, update
+from tests.conformance.fence.django_stock import add_database
+from tests.conformance.outbox.test_inbox_on_databases import Delivery
+
+UNCHANGED, SOLD = (10, 0, 0), (10, 0, 1)
+ALCHEMY = (*ENGINES, *ASYNC)
+POSTGRES = ("postgresql", "psycopg", "psycopg pool", "asyncpg", "psycopg, async", DJANGO[1])
+# The stores of each component.
+COMPONENTS = {
+    "try": LOCKING,
+    "confirm": LOCKING,
+    "batch": BATCHING,
+    "completer": LOCKING,
+    "inbox": ALCHEMY,
+}
+
+
+class NotAcknowledged(Exception):
+    """The consumer has not acknowledged its message; the text is the recorded error."""
+
+
+FAILURES = (ParticipantError, NotAcknowledged)
+
+
+class Runner:
+    """One component on one store."""
+
+    def __init__(self, shop: Shop, store: str, component: str) -> None:
+        self.shop, self.store, self.component = shop, store, component
+        if component == "confirm":
+            shop.run("try", lambda handle: b"")
+        if component == "completer":
+            shop.run("try", lambda handle: PENDING)
+
+    def run(self, handler: Callable[[Any], Any]) -> Any:
+        """Run a handler that first sells a piece. Raises unless the component reports success."""
+
+        def selling(handle: Any) -> Any:
+            self.shop.store.change(handle, sold=1)
+            return handler(handle) or b""
+
+        if self.component == "completer":
+            return self.shop.fence.run_and_complete("x", "b", Operation.TRY, selling)
+        if self.component != "inbox":
+            return self.shop.run("confirm" if self.component == "confirm" else "try", selling)
+        if self.store not in ASYNC:
+            return self.consume(lambda message, connection: selling(connection))
+
+        async def awaited(message: Message, connection: Any) -> Any:
+            return await connection.run_sync(selling)
+
+        return self.consume(awaited)
+
+    def consume(self, handler: Any) -> None:
+        store: Any = self.shop.store
+        inbox, delivery = Inbox("shop"), Delivery()
+        with store.observer.begin() as connection:
+            inbox.create_tables(connection)
+        engine = store.engine or store.async_engine
+        asyncio.run(Consumer(engine, inbox, handler).handle(delivery))
+        if not delivery.acked:
+            with store.observer.begin() as connection:
+                raise NotAcknowledged(inbox.entries(connection)[0].last_error)
+
+    def assert_recovers(self) -> None:
+        """Check that nothing was committed, and that the next attempt takes effect once."""
+        assert self.shop.stock == UNCHANGED
+        self.run(lambda handle: None)
+        assert self.shop.stock == SOLD
+
+
+def on(stores: tuple[str, ...], *components: str) -> pytest.MarkDecorator:
+    """Run a test with each of these components, by default all, on each of these stores."""
+    cases = [
+        pytest.param(
+            (store, component),
+            id=f"{component}, {store}",
+            marks=[pytest.mark.long] if store in VARIANTS else [],
+        )
+        for component in components or COMPONENTS
+        for store in COMPONENTS[component]
+        if store in stores
+    ]
+    return pytest.mark.parametrize("runner", cases, indirect=True)
+
+
+@pytest.fixture
+def runner(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Runner]:
+    store, component = request.param
+    mode = IN_BATCH if component == "batch" else INDIVIDUALLY
+    shop = Shop(open_store(store, request, tmp_path), mode)
+    yield Runner(shop, store, component)
+    shop.close()
+
+
+def driver_of(handle: Any) -> Any:
+    """The driver's connection below a handler's connection."""
+    return handle if isinstance(handle, psycopg.Connection) else handle.connection
+
+
+# ---------------------------------------------------------------- the end of the transaction
+
+
+@on(POSTGRES)
+def test_guard_detects_hidden_database_error(runner: Runner) -> None:
+    def hide(handle: Any) -> None:
+        with contextlib.suppress(Exception):
+            execute(handle, "INSERT INTO stock VALUES ('b', 0, 0, 0)")
+
+    with pytest.raises(FAILURES, match="hid a database error"):
+        runner.run(hide)
+    runner.assert_recovers()
+
+
+@on(LOCKING)
+def test_guard_rejects_commit_even_if_handler_catches_the_error(runner: Runner) -> None:
+    def commit(handle: Any) -> None:
+        with contextlib.suppress(Exception):
+            execute(handle, "COMMIT")
+
+    with pytest.raises(FAILURES, match="must not COMMIT"):
+        runner.run(commit)
+    runner.assert_recovers()
+
+
+@on(LOCKING)
+def test_guard_detects_transaction_that_replaces_its_own(runner: Runner) -> None:
+    def begin_again(handle: Any) -> None:
+        driver = driver_of(handle)
+        driver.rollback()
+        # Most drivers now begin another transaction. Some commit each statement instead.
+        driver.cursor().execute(update(sold=0))
+
+    with pytest.raises(FAILURES, match="ended its local transaction"):
+        runner.run(begin_again)
+    runner.assert_recovers()
+
+
+@on((*POSTGRES, "sqlite", "aiosqlite", DJANGO[0]))
+def test_guard_reports_constraint_that_fails_at_commit_as_known_failure(runner: Runner) -> None:
+    with runner.shop.store.observer.begin() as connection:
+        deferred = "REFERENCES stock (sku) DEFERRABLE INITIALLY DEFERRED"
+        connection.execute(text(f"CREATE TABLE hold (sku VARCHAR(8) {deferred})"))
+
+    with pytest.raises(Exception, match=r"(?i)foreign key") as raised:
+        runner.run(lambda handle: execute(handle, "INSERT INTO hold VALUES ('none')"))
+    assert not isinstance(raised.value, ParticipantError)
+    assert "may or may not" not in str(raised.value)
+    runner.assert_recovers()
+
+
+@on(ALCHEMY, "try", "batch", "completer")
+def test_guard_stores_refusal_after_session_has_rolled_back(runner: Runner) -> None:
+    def refuse(connection: Connection) -> None:
+        with Session(connection) as session:
+            session.execute(text(update(sold=1)))
+            session.rollback()
+        raise Refuse("no")
+
+    assert runner.run(refuse) == Refused("no")
+    assert (runner.shop.status, runner.shop.stock) == ("REFUSED", UNCHANGED)
+
+
+# ---------------------------------------------------------------- missing `await`
+
+
+@on(("sqlite", "aiosqlite", "psycopg", DJANGO[0]), "try", "completer", "inbox")
+@pytest.mark.parametrize("result", ["coroutine", "generator"])
+def test_guard_detects_result_whose_work_has_not_run(runner: Runner, result: str) -> None:
+    async def coroutine(handle: Any) -> None: ...
+
+    def generator(handle: Any) -> Iterator[None]:
+        yield
+
+    with pytest.raises(FAILURES, match=f"returned a {result}"):
+        runner.run(coroutine if result == "coroutine" else generator)
+    runner.assert_recovers()
+
+
+@on(("aiosqlite",), "try", "completer", "inbox")
+def test_guard_detects_statement_that_was_never_awaited(runner: Runner) -> None:
+    async def forget(*arguments: Any) -> bytes:
+        (connection,) = (each for each in arguments if hasattr(each, "run_sync"))
+        await connection.execute(text(update(sold=1)))
+        connection.execute(text(update(sellable=-1)))
+        return b""
+
+    fence = runner.shop.fence.asynchronous
+    call = FenceRequest("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
+    attempts = {
+        "try": lambda: asyncio.run(fence.run(call, forget)),
+        "completer": lambda: asyncio.run(fence.run_and_complete("x", "b", "try", forget)),
+        "inbox": lambda: runner.consume(forget),
+    }
+
+    with pytest.raises(FAILURES, match=r"AsyncConnection\.execute that was never awaited"):
+        attempts[runner.component]()
+    runner.assert_recovers()
+
+
+@on(("aiosqlite",), "try")
+def test_guard_detects_call_of_session_that_was_never_awaited(runner: Runner) -> None:
+    shop = Participant("shop", fence=runner.shop.fence.asynchronous)
+
+    @shop.message("sell")
+    async def sell(call: Call[Any], session: AsyncSession) -> None:
+        session.execute(text(update(sold=1)))
+
+    fenced = FenceRequest("m", "b", "shop.sell", Kind.MESSAGE, Operation.DELIVER)
+    with pytest.raises(ParticipantError, match=r"AsyncSession\.execute that was never awaited"):
+        asyncio.run(shop.answer_async(IncomingCall(fenced, b"", 1, Decision.CONFIRM, "")))
+    assert runner.shop.status is None
+
+
+# ---------------------------------------------------------------- commit hooks
+
+
+def after_commit(handle: Any, hook: Callable[[], object]) -> None:
+    """Register a hook as an application does with its library."""
+    if not isinstance(handle, Connection):
+        django_transaction.on_commit(hook, using=handle.alias)
+        return
+    with Session(handle) as session:
+        session.execute(text(update(sold=0)))
+        event.listen(session, "after_commit", lambda session: hook())
+        session.commit()
+
+
+@on((*ALCHEMY, *DJANGO))
+def test_guard_runs_commit_hook_after_the_commit(runner: Runner) -> None:
+    seen = []
+
+    runner.run(lambda handle: after_commit(handle, lambda: seen.append(runner.shop.stock)))
+
+    assert seen == [SOLD]
+
+
+@on((*ALCHEMY, *DJANGO), "try", "batch", "completer")
+def test_guard_drops_commit_hook_of_refused_call(runner: Runner) -> None:
+    seen = []
+
+    def refuse(handle: Any) -> None:
+        after_commit(handle, lambda: seen.append("committed"))
+        raise Refuse("no")
+
+    assert runner.run(refuse) == Refused("no")
+    assert (seen, runner.shop.stock) == ([], UNCHANGED)
+
+
+@on(("sqlite", "aiosqlite", DJANGO[0]))
+def test_guard_reports_success_when_commit_hook_fails(
+    runner: Runner, caplog: pytest.LogCaptureFixture
+) -> None:
+    runner.run(lambda handle: after_commit(handle, lambda: 1 / 0))
+
+    assert runner.shop.stock == SOLD
+    assert "the local transaction is committed" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
+
+
+# ---------------------------------------------------------------- Django
+
+
+@on(DJANGO)
+def test_guard_detects_block_that_django_would_roll_back(runner: Runner) -> None:
+    def hide(handle: Any) -> None:
+        # As `Model.save()` does around its statements.
+        with (
+            contextlib.suppress(Exception),
+            django_transaction.mark_for_rollback_on_error(handle.alias),
+        ):
+            execute(handle, "INSERT INTO stock VALUES ('b', 0, 0, 0)")
+
+    with pytest.raises(ParticipantError, match="hid a database error"):
+        runner.run(hide)
+    runner.assert_recovers()
+
+
+@on(DJANGO[:1])
+def test_guard_rejects_write_to_another_database_of_django(runner: Runner, tmp_path: Path) -> None:
+    url = runner.shop.store.observer.url.set(database=str(tmp_path / "other.db"))
+    other = connections[add_database(url)]
+    execute(other, "CREATE TABLE log (line TEXT)")
+
+    def read(handle: Any) -> None:
+        execute(other, "SELECT count(*) FROM log")
+
+    with pytest.raises(ParticipantError, match=rf"DjangoFence\(using='{other.alias}'\)"):
+        runner.run(lambda handle: execute(other, "INSERT INTO log VALUES ('sold')"))
+    assert runner.shop.stock == UNCHANGED
+    assert isinstance(runner.run(read), Ok)
+    assert other.cursor().execute("SELECT * FROM log").fetchall() == []
+    other.close()
+    del connections.databases[other.alias]
