@@ -1,7 +1,7 @@
 """Measure throughput, latency and recovery on this machine: `make bench`.
 
-Each case uses the real client, a coordinator process and a durable journal. A minimal baseline
-coordinator runs beside it. Compare figures within one run only: they vary by machine and by day.
+Each case uses the real client, a coordinator process and a durable journal. Compare figures
+within one run only: they vary by machine and by day.
 """
 
 import argparse
@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.table import Table as PrintedTable
@@ -26,17 +27,18 @@ from tests.bench.results import BenchmarkResults, Table
 from tests.bench.shop import shop
 from tests.bench.slowdown import slowdown
 from tests.bench.soak import soak
-from tests.bench.special_cases import isolation, local_transactions_case, overload
+from tests.bench.special_cases import isolation, overload
+from tests.bench.transfer import tables as transfer_tables
+from tests.bench.transfer.case import transfer
 from tests.repo_rules.repository import ROOT
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
+    "transfer": transfer,
     "tcc": cases.tcc,
-    "baseline": cases.baseline,
     "rollback": cases.rollback,
     "interactive": cases.interactive,
     "saga": cases.saga,
     "shop": shop,
-    "local": local_transactions_case,
     "overload": overload,
     "isolation": isolation,
     "slowdown": slowdown,
@@ -46,8 +48,6 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "recovery": recovery,
     "soak": soak,
 }
-# Loads of these cases alternate, so that changes in machine speed affect both.
-INTERLEAVED = ("tcc", "baseline")
 BUSY_NOTE = (
     "Other processes were running: rates are low and vary between loads. Only CPU and records per "
     "transaction are reliable."
@@ -62,7 +62,7 @@ QUICK_PLAN = Plan(
     slowdown_seconds=5.0,
     in_flight=(100,),
 )
-QUICK_CASES = ("tcc", "baseline", "rollback", "slowdown", "recovery", "soak")
+QUICK_CASES = ("tcc", "rollback", "slowdown", "recovery", "soak")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -83,7 +83,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--out", type=Path, help="page to write, with the figures and plots in the same folder; "
-        f"default if all cases run: {PAGE.relative_to(ROOT)}"
+        f"default for all cases, and for transfer alone: {PAGE.relative_to(ROOT)}"
     )  # fmt: skip
     parser.add_argument(
         "--draw",
@@ -102,10 +102,7 @@ def plan_for(options: argparse.Namespace) -> Plan:
 def steps_for(options: argparse.Namespace) -> list[Step]:
     plan = plan_for(options)
     names = options.cases or (QUICK_CASES if options.quick else tuple(CASES))
-    steps = {name: list(CASES[name](plan)) for name in names}
-    interleaved = [step for name in INTERLEAVED for step in steps.pop(name, [])]
-    interleaved.sort(key=lambda step: step.clients)
-    return [*interleaved, *(step for rest in steps.values() for step in rest)]
+    return [step for name in names for step in CASES[name](plan)]
 
 
 def run(steps: list[Step], console: Console) -> BenchmarkResults:
@@ -132,19 +129,31 @@ def run(steps: list[Step], console: Console) -> BenchmarkResults:
                 console.print_exception()
                 results.failed.append(f"{step.name}: {type(error).__name__}")
             progress.advance(bar, step.seconds)
+    if results.transfers:
+        results.transfers_run = f"{results.date}: {results.machine}. {results.note}".rstrip()
     return results
+
+
+def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:
+    """Return the saved results of a page, with the transfers of a new run."""
+    saved = page.with_suffix(".json")
+    earlier = results_file.load(saved) if saved.exists() else results
+    return replace(earlier, transfers=results.transfers, transfers_run=results.transfers_run)
 
 
 def write(results: BenchmarkResults, page: Path) -> None:
     page.parent.mkdir(parents=True, exist_ok=True)
     results_file.save(results, page.with_suffix(".json"))
     page.write_text(report.page(results, plots.draw(results, page.parent)))
+    if page == PAGE:
+        for path in (ROOT / name for name in transfer_tables.PAGES):
+            path.write_text(transfer_tables.with_figures(path.read_text(), results))
 
 
 def rich_table(table: Table) -> PrintedTable:
     shown = PrintedTable(title=table.title, title_justify="left")
-    for column, right in zip(table.columns, report.numeric_columns(table), strict=True):
-        shown.add_column(column, justify="right" if right else "left", no_wrap=True)
+    for column, right in zip(table.columns, table.numeric_columns, strict=True):
+        shown.add_column(column, justify="right" if right else "left", no_wrap=not right)
     for row in table.rows:
         shown.add_row(*row)
     return shown
@@ -153,8 +162,9 @@ def rich_table(table: Table) -> PrintedTable:
 def main() -> int:
     options = parse_arguments()
     console = Console(stderr=True)
-    everything = not (options.quick or options.cases)
-    page: Path | None = options.out or (PAGE if everything or options.draw else None)
+    only_transfer = options.cases == ("transfer",)
+    is_published = not options.quick and (only_transfer or not options.cases)
+    page: Path | None = options.out or (PAGE if is_published or options.draw else None)
     if options.draw and page is not None:
         results = results_file.load(page.with_suffix(".json"))
     else:
@@ -162,8 +172,8 @@ def main() -> int:
     terminal = Console(width=None if sys.stdout.isatty() else 160)
     for table in report.tables(results):
         terminal.print(rich_table(table))
-    if page is not None:
-        write(results, page)
+    if page is not None and not (only_transfer and results.failed):
+        write(with_other_cases(results, page) if only_transfer else results, page)
         console.print(f"written to {page}", style="dim")
     return 1 if results.failed else 0
 

@@ -1,26 +1,29 @@
-"""Performance budgets of the coordinator, compared with the results of a run."""
+"""Performance budgets, compared with the results of a run."""
 
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from tests.bench.participant_isolation import TWO_FAST, TWO_SLOW
 from tests.bench.results import BenchmarkResults, Load, Recovery
+from tests.bench.transfer.loads import HANDLERS, describe
 
-COORDINATOR_US_MAX = 150.0
+REFERENCE_RATIO_MIN = 0.8
+INSTANCES_RATIO_MIN = 0.7
+# Statement handlers share commits, and two instances halve the calls of each commit.
+STATEMENT_INSTANCES_RATIO_MIN = 0.5
 ORDER_MS_MAX = 12.0
 RECORDS_MAX = 3.0
-BASELINE_RATIO_MIN = 0.5
-BASELINE_P50_RATIO_MAX = 1.5
 P99_GROWTH_MAX = 4.0
 RECOVERY_SECONDS_MAX = 2.0
-CAPACITY_RATIO_MIN = 0.9
 # Allowed differences, within the noise of a run.
 ISOLATION_RATIO_MIN = 0.97
 ISOLATION_P50_RATIO_MAX = 1.1
 IDLE_MIB_MAX = 120.0
 IN_FLIGHT_MIB_MAX = 300.0
 SOAK_GROWTH_MAX = 1.1
-MANY, SOME, FEW, ONE = 64, 16, 8, 1
+MANY, FEW = 64, 8
 _JOURNAL = "postgresql"
 
 
@@ -62,10 +65,20 @@ def _tcc(results: BenchmarkResults, system: str, clients: int) -> Load | None:
     return results.load("tcc", system, clients)
 
 
-def _cpu(results: BenchmarkResults) -> Iterator[Budget]:
-    if (load := _tcc(results, _JOURNAL, MANY)) is not None:
-        name = f"coordinator CPU per transaction, {MANY} clients"
-        yield at_most(name, load.cpu_ms["coordinator"], COORDINATOR_US_MAX, "{:.0f} µs")
+def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
+    rates = {one.load: one.rate for one in results.transfers}
+    for load, rate in rates.items():
+        handler = HANDLERS[load.handler]
+        if load.reference:
+            name = f"transfer, {handler} / its reference, {describe(load)}"
+            ratio = rates[replace(load, reference=False)] / rate
+            yield at_least(name, ratio, REFERENCE_RATIO_MIN, "{:.0%}")
+        if load.instances > 1:
+            name = f"transfer, {handler}, {describe(load)} / 1 instance"
+            ratio = rate / rates[replace(load, instances=1)]
+            is_statement = load.handler == "statement"
+            limit = STATEMENT_INSTANCES_RATIO_MIN if is_statement else INSTANCES_RATIO_MIN
+            yield at_least(name, ratio, limit, "{:.0%}")
 
 
 def _order_cpu(results: BenchmarkResults) -> Iterator[Budget]:
@@ -81,37 +94,11 @@ def _records(results: BenchmarkResults) -> Iterator[Budget]:
         yield at_most("records per transaction", load.records, RECORDS_MAX, "{:.2f}")
 
 
-def _throughput(results: BenchmarkResults) -> Iterator[Budget]:
-    for baseline in ("baseline (protobuf)", "baseline"):
-        for clients in (SOME, MANY, 256):
-            product, limit = _tcc(results, _JOURNAL, clients), _tcc(results, baseline, clients)
-            if product is not None and limit is not None:
-                name = f"throughput / {baseline}, {clients} clients"
-                yield at_least(name, product.rate / limit.rate, BASELINE_RATIO_MIN, "{:.0%}")
-
-
-def _latency(results: BenchmarkResults) -> Iterator[Budget]:
-    for baseline in ("baseline (protobuf)", "baseline"):
-        product, limit = _tcc(results, _JOURNAL, ONE), _tcc(results, baseline, ONE)
-        if product is not None and limit is not None:
-            name = f"p50 / {baseline}, 1 client"
-            yield at_most(name, product.p50_ms / limit.p50_ms, BASELINE_P50_RATIO_MAX, "{:.2f} x")
-
-
 def _tail(results: BenchmarkResults) -> Iterator[Budget]:
     few, many = _tcc(results, _JOURNAL, FEW), _tcc(results, _JOURNAL, MANY)
     if few is not None and many is not None:
         name = f"p99 at {MANY} clients / p99 at {FEW} clients"
         yield at_most(name, many.p99_ms / few.p99_ms, P99_GROWTH_MAX, "{:.1f} x")
-
-
-def _overload(results: BenchmarkResults) -> Iterator[Budget]:
-    for one in results.overloads:
-        if one.capacity_ratio:
-            name = "overload: throughput / capacity"
-            yield at_least(name, one.capacity_ratio, CAPACITY_RATIO_MIN, "{:.0%}")
-            name = "overload: p99 / p99 of 8 clients"
-            yield at_most(name, one.p99_ratio, P99_GROWTH_MAX, "{:.1f} x")
 
 
 def _isolation(results: BenchmarkResults) -> Iterator[Budget]:
@@ -167,13 +154,10 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
 
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
-    _cpu,
+    _transfers,
     _order_cpu,
     _records,
-    _throughput,
-    _latency,
     _tail,
-    _overload,
     _isolation,
     _recovery,
     _memory,

@@ -6,6 +6,7 @@ measured time after the warm-up. The process prints its progress, and then a `Lo
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import signal
 import sys
@@ -14,10 +15,9 @@ from collections.abc import AsyncIterator, Iterator
 import grpc.aio
 import msgspec
 import trypact
+from trypact_coordinator.bootstrap import run
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
-from tests.bench.baseline.client import BaselineClient
-from tests.bench.baseline.stream import run
 from tests.bench.closed_loop_client import (
     PARTICIPANTS,
     TRANSACTIONS,
@@ -41,7 +41,7 @@ class LoadSpec(msgspec.Struct, frozen=True):
     clients: int
     warm_up_seconds: float
     seconds: float
-    # A name in TRANSACTIONS; for the baseline, a name in ENCODINGS.
+    # A name in TRANSACTIONS.
     shape: str = ""
     # The number of intervals to report separately.
     intervals: int = 0
@@ -99,15 +99,6 @@ async def interactive(order: LoadSpec) -> AsyncIterator[Execute]:
 
 
 @contextlib.asynccontextmanager
-async def baseline(order: LoadSpec) -> AsyncIterator[Execute]:
-    """Yield a function that runs one transaction of the baseline."""
-    branches = [(name, f"{name}.run", b"") for name in PARTICIPANTS]
-    xids = new_xids()
-    async with BaselineClient(order.address, order.shape) as client:
-        yield lambda: client.execute(next(xids), branches)
-
-
-@contextlib.asynccontextmanager
 async def shop(order: LoadSpec) -> AsyncIterator[Execute]:
     """Yield a function that submits one order to the sample application."""
     numbers = itertools.count()
@@ -128,7 +119,7 @@ async def shop(order: LoadSpec) -> AsyncIterator[Execute]:
         yield execute
 
 
-KINDS = {"one shot": one_shot, "interactive": interactive, "baseline": baseline, "shop": shop}
+KINDS = {"one shot": one_shot, "interactive": interactive, "shop": shop}
 
 
 async def main(order: LoadSpec) -> None:
@@ -179,4 +170,7 @@ def send_line(what: str) -> None:
 
 
 if __name__ == "__main__":
+    # Rare collections, as in the coordinator, so that their pauses are not measured as latency.
+    gc.freeze()
+    gc.set_threshold(20_000, 20, 100)
     run(main(msgspec.json.decode(sys.argv[1], type=LoadSpec)))

@@ -54,7 +54,9 @@ def quantile(ordered: Sequence[float], share: float) -> float:
     return ordered[min(int(len(ordered) * share), len(ordered) - 1)] if ordered else 0.0
 
 
-def register(coordinator: str, endpoint: str, participants: Sequence[str] = PARTICIPANTS) -> None:
+def register(
+    coordinator: str, endpoint: str, participants: Sequence[str] = PARTICIPANTS, verb: str = "run"
+) -> None:
     """Register participants with a coordinator."""
     kinds = [transaction_pb2.BRANCH_KIND_TCC, transaction_pb2.BRANCH_KIND_SAGA]
     with grpc.insecure_channel(coordinator) as channel:
@@ -64,7 +66,7 @@ def register(coordinator: str, endpoint: str, participants: Sequence[str] = PART
                 participant=name,
                 instance="noop",
                 endpoint=endpoint,
-                actions=[registry_pb2.Action(verb="run", kinds=kinds)],
+                actions=[registry_pb2.Action(verb=verb, kinds=kinds)],
             )
             registry.Register(request, timeout=10, wait_for_ready=True)
 

@@ -45,5 +45,3 @@ class Step:
     seconds: float
     # Adds to the results and returns a summary line.
     run: Callable[[Processes, BenchmarkResults], str]
-    # The number of clients; 0 if the step is not a closed-loop load.
-    clients: int = 0

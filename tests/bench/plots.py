@@ -9,25 +9,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullLocator
 
-from tests.bench.report import PROCESSES
-from tests.bench.results import BenchmarkResults, Load, Sample
+from tests.bench.results import PROCESSES, BenchmarkResults, Load, Sample
 
 # Colour-blind safe palette (Okabe and Ito, 2008).
 LINE_STYLES: dict[str, dict[str, Any]] = {
     "postgresql": {"color": "#0072B2", "marker": "o", "label": "trypact on PostgreSQL"},
     "sqlite": {"color": "#009E73", "marker": "s", "label": "trypact on SQLite"},
-    "baseline (protobuf)": {
-        "color": "#D55E00",
-        "marker": "^",
-        "linestyle": "--",
-        "label": "baseline with protobuf (PostgreSQL)",
-    },
-    "baseline": {
-        "color": "#7F7F7F",
-        "marker": "v",
-        "linestyle": ":",
-        "label": "baseline (PostgreSQL)",
-    },
 }
 PROCESS_COLOURS = dict(zip(PROCESSES, ("#0072B2", "#56B4E9", "#E69F00", "#999999"), strict=True))
 RC_PARAMS: Any = {

@@ -4,10 +4,10 @@ from collections.abc import Iterator, Sequence
 
 from tests.bench.budgets import budgets
 from tests.bench.participant_isolation import ARRIVALS, CLIENTS, RATE, SLOW_PARTICIPANTS
-from tests.bench.results import BenchmarkResults, Load, Soak, Table
+from tests.bench.results import PROCESSES, BenchmarkResults, Load, Soak, Table
 from tests.bench.slowdown import OTHER_RATE, OWN_RATE
+from tests.bench.transfer import tables as transfer_tables
 
-PROCESSES = ("coordinator", "client", "participant", "database")
 COLUMNS = [
     "system",
     "clients",
@@ -40,33 +40,29 @@ Written by `make bench` on {date}. {machine}.
 The client, one coordinator process, the participants and the database run on this machine. Unless
 stated otherwise, the load is a closed loop: each client waits until its transaction is settled
 before it starts the next one. Journals are durable: SQLite with `synchronous=FULL`, PostgreSQL with
-`fsync` on. CPU is in milliseconds per 1,000 transactions. *client* is the sum of all clients.
-SQLite runs inside the coordinator process. *bytes* is the size of PostgreSQL's WAL or of the writes
-to SQLite's files.
-
-The **baseline** exchanges the same messages and writes the same records with minimal Python code,
-without validation, state machine, recovery or error handling. It shows the limit of CPython and the
-database on this machine. By default it uses MessagePack and PostgreSQL; *protobuf* uses the
-messages of the public wire contract, and *sqlite* uses SQLite.
+`fsync` on. In the tables of loads, CPU is in milliseconds per 1,000 transactions. *client* is the
+sum of all clients. SQLite runs inside the coordinator process. *bytes* is the size of PostgreSQL's
+WAL or of the writes to SQLite's files.
 
 Figures vary by machine and by day. Compare only within one run.
 
-{plots}
-
 {tables}
+
+## Plots
+
+{plots}
 """
 
 
 def tables(results: BenchmarkResults) -> Iterator[Table]:
     """Return all results of a run as tables."""
+    if results.transfers:
+        yield transfer_tables.rates(results.transfers, results.transfers_run)
+        yield transfer_tables.costs(results.transfers)
     if checked := budgets(results):
         rows = [[one.name, one.budget, one.measured, one.verdict] for one in checked]
         description = "On PostgreSQL unless stated otherwise."
         yield Table("Budgets", description, ["figure", "budget", "measured", ""], rows)
-    if rows := _compare_with_baseline(results):
-        columns = ["clients", "sqlite", "postgresql", "baseline (protobuf)", "baseline"]
-        columns += ["postgresql / protobuf", "postgresql / baseline"]
-        yield Table("Throughput and baseline", "Transactions per second.", columns, rows)
     for case in dict.fromkeys(load.case for load in results.loads):
         loads = [load for load in results.loads if load.case == case]
         yield Table(
@@ -94,7 +90,7 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
 def page(results: BenchmarkResults, plots: Sequence[str]) -> str:
     """Return the page; `plots` are file names in the same folder."""
     sections = [
-        f"## {table.title}\n\n{table.description}\n\n{markdown(table)}" for table in tables(results)
+        f"## {table.title}\n\n{table.description}\n\n{table.markdown}" for table in tables(results)
     ]
     return PAGE.format(
         date=results.date,
@@ -103,20 +99,6 @@ def page(results: BenchmarkResults, plots: Sequence[str]) -> str:
         plots="\n\n".join(f"![{name.removesuffix('.svg')}]({name})" for name in plots),
         tables="\n\n".join(sections),
     )
-
-
-def markdown(table: Table) -> str:
-    """Return a table as Markdown."""
-    sides = ["---:" if right else "---" for right in numeric_columns(table)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in [table.columns, sides, *table.rows])
-
-
-def numeric_columns(table: Table) -> list[bool]:
-    """Return for each column whether all its cells begin with a digit or a minus sign."""
-    return [
-        all(row[number][:1] in "0123456789-" for row in table.rows)
-        for number in range(len(table.columns))
-    ]
 
 
 def _load_row(load: Load) -> list[str]:
@@ -134,40 +116,13 @@ def _load_row(load: Load) -> list[str]:
     ]
 
 
-def _compare_with_baseline(results: BenchmarkResults) -> list[list[str]]:
-    systems = ("sqlite", "postgresql", "baseline (protobuf)", "baseline")
-    rows = []
-    for clients in sorted({load.clients for load in results.loads if load.case == "tcc"}):
-        loads = {system: results.load("tcc", system, clients) for system in systems}
-        ours = loads["postgresql"]
-        if ours is None or loads["baseline"] is None:
-            continue
-        row = [str(clients), *(f"{load.rate:,.0f}" if load else "-" for load in loads.values())]
-        for baseline in ("baseline (protobuf)", "baseline"):
-            limit = loads[baseline]
-            row.append(f"{ours.rate / limit.rate:.0%}" if limit else "-")
-        rows.append(row)
-    return rows
-
-
 def _overload_table(results: BenchmarkResults) -> Table:
     return Table(
         "Overload",
         "An open-loop client sends transactions at increasing rates. The highest throughput is the "
-        "capacity. Then three loads alternate for several rounds: 8 closed-loop clients, the rate "
-        "that reached the capacity, and twice the capacity. The table shows the round with the "
-        "median p99; the ratios are medians over all rounds. Latency covers admitted transactions "
+        "capacity, and the last load has twice that rate. Latency covers admitted transactions "
         "and starts at the scheduled time.",
-        [
-            "journal",
-            "load",
-            "tx/s",
-            "p50 ms",
-            "p99 ms",
-            "rejected/s",
-            "throughput / capacity",
-            "p99 / p99 of 8 clients",
-        ],
+        ["journal", "load", "tx/s", "p50 ms", "p99 ms", "rejected/s"],
         [
             [
                 one.journal,
@@ -176,8 +131,6 @@ def _overload_table(results: BenchmarkResults) -> Table:
                 f"{one.p50_ms:.1f}",
                 f"{one.p99_ms:.1f}",
                 f"{one.rejected_per_second:,.0f}",
-                f"{one.capacity_ratio:.0%}" if one.capacity_ratio else "-",
-                f"{one.p99_ratio:.1f} x" if one.capacity_ratio else "-",
             ]
             for one in results.overloads
         ],

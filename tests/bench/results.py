@@ -7,12 +7,41 @@ from pathlib import Path
 
 import msgspec
 
+PROCESSES = ("coordinator", "client", "participant", "database")
+
+
+class TransferLoad(msgspec.Struct, frozen=True):
+    """A load of the transfer case."""
+
+    handler: str
+    clients: int
+    # The number of accounts that receive money.
+    receivers: int
+    # Of each bank.
+    instances: int = 1
+    # Whether each round trip to the database of a bank takes 1 ms longer.
+    distant: bool = False
+    # Whether the banks are those without the SDK.
+    reference: bool = False
+
+
+class Transfer(msgspec.Struct, frozen=True):
+    """The result of a load of the transfer case."""
+
+    load: TransferLoad
+    # Transfers per second.
+    rate: float
+    p50_ms: float
+    p99_ms: float
+    # Process -> milliseconds of CPU per transfer.
+    cpu_ms: dict[str, float]
+
 
 class Load(msgspec.Struct, frozen=True):
     """The result of a closed-loop load: each client runs one transaction at a time."""
 
     case: str
-    # "sqlite", "postgresql" or a baseline.
+    # "sqlite" or "postgresql".
     system: str
     clients: int
     # Transactions per second.
@@ -72,9 +101,6 @@ class Overload(msgspec.Struct, frozen=True):
     p50_ms: float
     p99_ms: float
     rejected_per_second: float
-    # Throughput relative to the capacity, and p99 relative to that of 8 clients; 0 if not compared.
-    capacity_ratio: float = 0.0
-    p99_ratio: float = 0.0
 
     @property
     def load(self) -> str:
@@ -122,6 +148,20 @@ class Table(msgspec.Struct, frozen=True):
     columns: list[str]
     rows: list[list[str]]
 
+    @property
+    def numeric_columns(self) -> list[bool]:
+        """For each column, whether all its cells begin with a digit or a minus sign."""
+        return [
+            all(row[number][:1] in "0123456789-" for row in self.rows)
+            for number in range(len(self.columns))
+        ]
+
+    @property
+    def markdown(self) -> str:
+        """The columns and rows as Markdown."""
+        sides = ["---:" if right else "---" for right in self.numeric_columns]
+        return "\n".join(f"| {' | '.join(line)} |" for line in [self.columns, sides, *self.rows])
+
 
 class BenchmarkResults(msgspec.Struct):
     """All results of a run."""
@@ -130,6 +170,9 @@ class BenchmarkResults(msgspec.Struct):
     machine: str
     # A warning about the conditions of the run, or "".
     note: str = ""
+    transfers: list[Transfer] = []
+    # The date, machine and note of the transfers, which can be measured again on their own.
+    transfers_run: str = ""
     loads: list[Load] = []
     recoveries: list[Recovery] = []
     soaks: list[Soak] = []

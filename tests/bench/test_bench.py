@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import msgspec
+import psycopg
 import pytest
 from trypact.client.branches import write_branch
 from trypact.v1 import initiator_pb2, transaction_pb2
@@ -20,6 +21,7 @@ from tests.bench import (
     turns,
 )
 from tests.bench import processes as processes_module
+from tests.bench.__main__ import PAGE, with_other_cases
 from tests.bench.budgets import at_least, at_most
 from tests.bench.closed_loop_client import TRANSACTIONS
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
@@ -30,7 +32,12 @@ from tests.bench.results import BenchmarkResults
 from tests.bench.shop import shop
 from tests.bench.slowdown import slowdown
 from tests.bench.soak import soak
-from tests.bench.special_cases import local_transactions_case, overload
+from tests.bench.special_cases import overload
+from tests.bench.transfer import accounts
+from tests.bench.transfer import case as transfer_case
+from tests.bench.transfer import tables as transfer_tables
+from tests.bench.transfer.loads import HANDLERS, loads_of
+from tests.repo_rules.repository import ROOT
 
 TINY = Plan(
     clients=(4,),
@@ -79,20 +86,47 @@ def test_load_counts_journal_records_and_commits(
 
 
 @pytest.mark.long
-def test_baseline_writes_three_records_in_at_most_three_commits(
-    processes: Processes, collected: BenchmarkResults
+@pytest.mark.parametrize("handler", HANDLERS)
+def test_transfer_measures_and_audits_every_load(
+    processes: Processes, collected: BenchmarkResults, handler: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for step in cases.baseline(TINY):
-        step.run(processes, collected)
+    monkeypatch.setattr(processes_module, "WAL_SEGMENTS", 1)
+    monkeypatch.setattr(transfer_case, "ROUNDS", 1)
+    steps = dict(zip(HANDLERS, transfer_case.transfer(replace(TINY, seconds=0.0)), strict=True))
 
-    assert [load.system for load in collected.loads] == list(cases.BASELINES)
-    for load in collected.loads:
-        assert load.records is not None
-        # The last lazy writes may still be pending.
-        assert 2.5 < load.records <= 3
-        assert load.commits is not None
-        assert load.commits <= 3
-        assert load.rate > 0
+    steps[handler].run(processes, collected)
+
+    assert [one.load for one in collected.transfers] == loads_of(handler)
+    assert all(one.rate > 0 and one.cpu_ms["participant"] > 0 for one in collected.transfers)
+
+
+def test_transfer_audit_detects_misplaced_and_held_money(postgres_url: str) -> None:
+    accounts.create_tables(postgres_url)
+    with psycopg.connect(postgres_url, autocommit=True) as connection:
+        connection.execute("UPDATE account SET free = free + 5 WHERE id = 1")
+        accounts.audit(postgres_url, {1: 5})
+        with pytest.raises(AssertionError, match="audit failed"):
+            accounts.audit(postgres_url, {2: 5})
+        connection.execute("UPDATE account SET held = 5 WHERE id = 2")
+        with pytest.raises(AssertionError, match="audit failed"):
+            accounts.audit(postgres_url, {1: 5})
+
+
+def test_transfer_run_keeps_the_saved_results_of_other_cases(tmp_path: Path) -> None:
+    results.save(EXAMPLE, tmp_path / "latest.json")
+    new = {"transfers": EXAMPLE.transfers[:1], "transfers_run": "2026-02-02: another machine."}
+
+    merged = with_other_cases(BenchmarkResults("2026-02-02", "", **new), tmp_path / "latest.md")
+
+    assert merged == msgspec.structs.replace(EXAMPLE, **new)
+
+
+@pytest.mark.parametrize("name", transfer_tables.PAGES)
+def test_pages_show_the_saved_transfer_results(name: str) -> None:
+    page = (ROOT / name).read_text()
+
+    assert page == transfer_tables.with_figures(page, results.load(PAGE.with_suffix(".json")))
+    assert "| plain | 90 | 90 | 90 | 90 | 54 |" in transfer_tables.with_figures(page, EXAMPLE)
 
 
 @pytest.mark.long
@@ -170,29 +204,17 @@ def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkRe
 
 
 @pytest.mark.long
-def test_local_transactions_report_every_variant(
+def test_overload_ends_with_twice_the_capacity(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
-    for step in local_transactions_case(replace(TINY, seconds=0.02)):
-        step.run(processes, collected)
-
-    (table,) = collected.tables
-    assert {row[0] for row in table.rows} == {"sqlite", "postgresql"}
-    assert {len(row) for row in table.rows} == {len(table.columns)}
-
-
-@pytest.mark.long
-def test_overload_reports_throughput_relative_to_capacity(
-    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tests.bench.overload.ROUNDS", 1)
-    monkeypatch.setattr("tests.bench.overload.ROUND_SECONDS_MIN", 0.0)
     # No transaction ends within this time, so each load must extend it.
     for step in overload(replace(TINY, seconds=0.0001)):
         step.run(processes, collected)
 
-    assert [one.rate > 0 for one in collected.overloads] == [True] * 9
-    assert collected.overloads[-1].capacity_ratio > 0
+    assert [one.rate > 0 for one in collected.overloads] == [True] * 8
+    assert collected.overloads[-1].arrivals == 2 * max(
+        one.rate for one in collected.overloads[1:-1]
+    )
 
 
 def test_recovery_splits_transactions_over_clients() -> None:
@@ -251,8 +273,10 @@ def test_report_is_reproducible_from_saved_results(tmp_path: Path) -> None:
     assert first == {name: (tmp_path / name).read_bytes() for name in names}
     page = report.page(again, names)
     assert all(f"]({name})" in page for name in names)
-    assert "| at least 50% | 50% | met |" in page
-    assert "overload: throughput / capacity | at least 90% | 95% | met |" in page
+    assert page.index("\n## ") == page.index("\n## Transfer\n")
+    assert "plain / its reference, 16 clients | at least 80% | 90% | met |" in page
+    assert "2 instances / 1 instance | at least 70% | 60% | missed by 14% |" in page
+    assert "2 instances / 1 instance | at least 50% | 60% | met |" in page
     assert "| ten times slower for 30 s | 499 | 5.0 | 11.0 | 0 | 7.5 |" in page
     assert "two fast participants | at least 97% | 90% | missed by 7% |" in page
 
@@ -268,24 +292,22 @@ def _load(system: str, clients: int, rate: float) -> results.Load:
     return results.Load("tcc", system, clients, rate, 2.0, 4.0, 8.0, cpu, 0.5, 3.0, 900.0)
 
 
+def _transfer(load: results.TransferLoad) -> results.Transfer:
+    rate = 100.0 if load.reference else 54.0 if load.instances > 1 else 90.0
+    return results.Transfer(load, rate, 2.0, 4.0, dict.fromkeys(results.PROCESSES, 1.0))
+
+
 EXAMPLE = BenchmarkResults(
     "2026-01-01",
     "a machine with 2 cores",
-    loads=[
-        _load(system, clients, clients * rate)
-        for system, rate in (
-            ("postgresql", 50.0),
-            ("baseline", 100.0),
-            ("baseline (protobuf)", 80.0),
-        )
-        for clients in (1, 8, 64)
-    ],
+    transfers=[_transfer(load) for handler in HANDLERS for load in loads_of(handler)],
+    loads=[_load("postgresql", clients, clients * 50.0) for clients in (1, 8, 64)],
     recoveries=[results.Recovery("sqlite", 100, 0.25, 0.5, 50.0, 60.0, 55.0)],
     soaks=[results.Soak("postgresql", 16, 2.0, [results.Sample(1.0, 100.0, 2.0, 4.0, 60.0)] * 2)],
     overloads=[
         results.Overload("postgresql", 8, 0.0, 1700.0, 4.0, 6.0, 0.0),
         results.Overload("postgresql", 0, 4000.0, 3900.0, 19.0, 30.0, 100.0),
-        results.Overload("postgresql", 0, 7800.0, 3705.0, 20.0, 31.0, 4100.0, 0.95, 5.0),
+        results.Overload("postgresql", 0, 7800.0, 3705.0, 20.0, 31.0, 4100.0),
     ],
     isolation=[
         results.Isolation(

@@ -1,0 +1,73 @@
+"""A bank on the SDK, with all defaults.
+
+python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR
+"""
+
+import logging
+import sys
+from typing import Any
+
+import trypact
+from sqlalchemy import Connection, text
+from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
+from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, postgresql_engine
+
+from tests.bench.transfer.accounts import SQL
+
+
+def statement_move(sql: dict[str, str]) -> type:
+    class Move:
+        try_ = trypact.statement(sql["try"], refuse="no_money")
+        confirm = trypact.statement(sql["confirm"])
+        cancel = trypact.statement(sql["cancel"])
+
+    return Move
+
+
+def plain_move(sql: dict[str, str]) -> type:
+    class Move:
+        def try_(self, call: trypact.Call[Any], connection: Connection) -> None:
+            if connection.execute(text(sql["try"]), call.request).rowcount == 0:
+                raise trypact.Refuse("no_money")
+
+        def confirm(self, call: trypact.Call[Any], connection: Connection) -> None:
+            connection.execute(text(sql["confirm"]), call.request)
+
+        def cancel(self, call: trypact.Call[Any], connection: Connection) -> None:
+            connection.execute(text(sql["cancel"]), call.request)
+
+    return Move
+
+
+def async_move(sql: dict[str, str]) -> type:
+    class Move:
+        async def try_(self, call: trypact.Call[Any], connection: AsyncConnection) -> None:
+            if (await connection.execute(text(sql["try"]), call.request)).rowcount == 0:
+                raise trypact.Refuse("no_money")
+
+        async def confirm(self, call: trypact.Call[Any], connection: AsyncConnection) -> None:
+            await connection.execute(text(sql["confirm"]), call.request)
+
+        async def cancel(self, call: trypact.Call[Any], connection: AsyncConnection) -> None:
+            await connection.execute(text(sql["cancel"]), call.request)
+
+    return Move
+
+
+MOVES = {"statement": statement_move, "plain": plain_move, "batch": plain_move, "async": async_move}
+
+
+def main(handler: str, bank: str, name: str, url: str, coordinator: str) -> None:
+    # The benchmark waits for the log record of the registration.
+    logging.basicConfig(level=logging.INFO)
+    if handler == "async":
+        engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"))
+        participant = trypact.Participant(name, fence=AsyncSqlAlchemyFence(engine))
+    else:
+        participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
+    participant.tcc("move", batch=handler == "batch")(MOVES[handler](SQL[bank]))
+    participant.run("127.0.0.1:0", coordinator=coordinator)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

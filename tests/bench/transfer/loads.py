@@ -1,0 +1,41 @@
+"""The kinds of handler and the loads of the transfer case."""
+
+from msgspec.structs import replace
+
+from tests.bench.results import TransferLoad
+from tests.bench.transfer.accounts import ACCOUNTS
+
+# The argument of the banks -> the name in tables.
+HANDLERS = {
+    "statement": "statement",
+    "plain": "plain",
+    "batch": "plain, `batch=True`",
+    "async": "plain, async",
+}
+WITH_REFERENCE = ("statement", "plain")
+CLIENTS = (1, 16, 64)
+# With so few receiving accounts, concurrent transfers often lock the same row.
+FEW_ACCOUNTS = 100
+
+
+def loads_of(handler: str) -> list[TransferLoad]:
+    """Return the loads of a kind of handler. The two sides of each ratio are neighbours."""
+    usual = TransferLoad(handler, CLIENTS[-1], ACCOUNTS)
+    sides = (False, True) if handler in WITH_REFERENCE else (False,)
+    return [
+        *(replace(usual, clients=n, reference=side) for n in CLIENTS for side in sides),
+        *(replace(usual, receivers=FEW_ACCOUNTS, instances=n) for n in (1, 2)),
+        *(replace(usual, clients=n, distant=True) for n in (CLIENTS[0], CLIENTS[-1])),
+    ]
+
+
+def describe(load: TransferLoad) -> str:
+    """Return for example "64 clients, 100 accounts, 2 instances"."""
+    parts = ["1 client" if load.clients == 1 else f"{load.clients} clients"]
+    if load.receivers != ACCOUNTS:
+        parts.append(f"{load.receivers} accounts")
+    if load.instances > 1:
+        parts.append(f"{load.instances} instances")
+    if load.distant:
+        parts.append("database 1 ms away")
+    return ", ".join(parts)
