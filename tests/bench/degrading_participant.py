@@ -25,10 +25,10 @@ class DelayingFence:
 
     seconds = CALL_SECONDS
 
-    def run(self, call: Any, handler: Callable[[Any], Any]) -> Any:
+    def run(self, call: Any, handler: Callable[[Any, bytes], Any]) -> Any:
         """Run a handler."""
         threading.Event().wait(self.seconds)
-        return Ok(handler(None))
+        return Ok(handler(None, b""))
 
 
 async def main() -> None:
