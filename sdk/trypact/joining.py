@@ -7,6 +7,7 @@ Only unary methods can join. The end of a stream would not show the caller that 
 added.
 """
 
+import asyncio
 import functools
 import inspect
 import re
@@ -132,7 +133,8 @@ def _bind_async(method: Any) -> Any:
         try:
             with bind_transaction(extract(context.invocation_metadata())):
                 response = await method(*arguments)
-                _require_settled()
+                if end := _end_of_call():
+                    await (end() if inspect.iscoroutinefunction(end) else asyncio.to_thread(end))
                 return response
         except TrypactError as error:
             return await context.abort(*status_of(error))
@@ -146,7 +148,12 @@ def _bind_sync(method: Any) -> Any:
         try:
             with bind_transaction(extract(context.invocation_metadata())):
                 response = method(*arguments)
-                _require_settled()
+                if end := _end_of_call():
+                    if inspect.iscoroutinefunction(end):
+                        raise InvalidRequest(
+                            "a synchronous method joined with a Client; allowed: a SyncClient"
+                        )
+                    end()
                 return response
         except TrypactError as error:
             return context.abort(*status_of(error))
@@ -154,17 +161,20 @@ def _bind_sync(method: Any) -> Any:
     return run
 
 
-def _require_settled() -> None:
-    """Raise TryUnsettled if a Try or call of the method has no result, or XidConflict."""
+def _end_of_call() -> Callable[[], Any] | None:
+    """Return the function that ends the call, if a block has joined it.
+
+    Raises TryUnsettled if a Try or call of the method has no result.
+    """
     transaction = current_transaction()
     if transaction is None:
-        return
+        return None
     if transaction.unsettled:
         reasons = "; ".join(transaction.unsettled.values())
         raise TryUnsettled(
             f"call {transaction.call_id} of transaction {transaction.xid}: {reasons}"
         )
-    transaction.require_same_branches()
+    return transaction.end
 
 
 # The first match applies. After UNKNOWN, UNAVAILABLE and DEADLINE_EXCEEDED the caller's transaction

@@ -16,6 +16,7 @@ lines, a line `----`, and the expected output. Lines that start with `#` are com
     answer ID OPERATION #ATTEMPT ...            answer to an earlier attempt
     report ID OPERATION ok [RESULT] | refused REASON
     register                                    + one branch line
+    end-call ID [BRANCH ...]
     commit [branches=A,B] [calls=C,D]           + delivery lines; lists all branches by default
     rollback [REASON]                           + delivery lines
     tick 5s                                     advance the clock and fire the timers
@@ -35,6 +36,7 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import (
     Answer,
     Answered,
+    CallEnded,
     CommitRequested,
     DecideCommand,
     Event,
@@ -258,6 +260,8 @@ class Scenario:
                 return Reported(branch_id, Operation[operation.upper()], result)
             case ["register"]:
                 return Registered(branches[0])
+            case ["end-call", call_id, *branch_ids]:
+                return CallEnded(call_id, tuple(branch_ids))
             case ["commit", *options]:
                 return self._commit(options, branches)
             case ["rollback", *reason]:

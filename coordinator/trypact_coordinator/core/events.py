@@ -78,6 +78,15 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
     deliveries: tuple[BranchSpec, ...] = ()
 
 
+class CallEnded(msgspec.Struct, frozen=True, gc=False):
+    """A joined service has added all branches of an incoming call."""
+
+    call_id: str
+    # The branches of this delivery of the call, and its calls to services that may have joined.
+    branch_ids: tuple[str, ...] = ()
+    call_ids: tuple[str, ...] = ()
+
+
 class CommitRequested(msgspec.Struct, frozen=True, gc=False):
     """The initiator requested Confirm. Its deliveries are admitted with the decision."""
 
@@ -150,6 +159,7 @@ Event = (
     Answered
     | Reported
     | Registered
+    | CallEnded
     | CommitRequested
     | RollbackRequested
     | TimerFired

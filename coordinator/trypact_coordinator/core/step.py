@@ -4,10 +4,9 @@ A step copies the transaction into a `Draft` and applies the event to it. `Draft
 decides, sends calls and settles. Every kind of branch and every event takes this path.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
-from trypact.protocol.branch_ids import unlisted
 from trypact.protocol.limits import BRANCHES_MAX
 
 from trypact_coordinator.core.answers import answered, reported
@@ -27,6 +26,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.events import (
     Answered,
+    CallEnded,
     CommitRequested,
     DecideCommand,
     Event,
@@ -60,6 +60,8 @@ from trypact_coordinator.core.validation import check_branches, check_spec
 
 # The states of a branch whose Try has no final answer yet.
 _TRY_OUTSTANDING = frozenset({BranchState.REGISTERED, BranchState.TRYING})
+# The timeline entry of a call whose branches are complete. Its detail is the id of the call.
+_CALL_ENDED = "call ended"
 
 
 def begin(
@@ -156,8 +158,22 @@ def _registered(draft: Draft, event: Registered) -> None:
     if not draft.tx.spec.interactive:
         raise InvalidArgument("xid", "is a one-shot transaction, which accepts no more branches")
     branches = (event.branch, *event.deliveries)
-    _require_admissible(draft.tx, not_yet_admitted(draft.branches, branches))
+    new = not_yet_admitted(draft.branches, branches)
+    _require_admissible(draft.tx, new)
+    for spec in new:
+        if "/" in spec.id and _is_in_call(spec.id, _ended_calls(draft)):
+            raise XidConflict(
+                f"transaction {draft.tx.xid} has a call that ended without a branch {spec.id!r}"
+            )
     draft.admit(branches)
+
+
+def _call_ended(draft: Draft, event: CallEnded) -> None:
+    tx = draft.tx
+    _require_same_branches(draft, f"{event.call_id}/", event.branch_ids, event.call_ids)
+    if not (tx.decided or tx.auto_commit or event.call_id in _ended_calls(draft)):
+        draft.log(_CALL_ENDED, detail=event.call_id)
+        draft.write_forced()
 
 
 def _commit_requested(draft: Draft, event: CommitRequested) -> None:
@@ -165,7 +181,8 @@ def _commit_requested(draft: Draft, event: CommitRequested) -> None:
     if tx.decision is Decision.CANCEL:
         raise AlreadyCancelled(_cancelled(tx))
     _require_admissible(tx, not_yet_admitted(draft.branches, event.deliveries))
-    _require_same_branches(tx, event)
+    added = [as_submitted(spec).id for spec in event.deliveries]
+    _require_same_branches(draft, "", event.branch_ids, event.call_ids, added)
     if tx.decided or tx.auto_commit:
         return
     # After a recovery, Tries without a recorded OK are sent again, and the decision waits for them.
@@ -192,16 +209,48 @@ def _require_admissible(tx: Transaction, new: Sequence[BranchSpec]) -> None:
         raise XidConflict(f"transaction {tx.xid} was committed without a branch {new[0].id!r}")
 
 
-def _require_same_branches(tx: Transaction, event: CommitRequested) -> None:
-    """Raise XidConflict unless the transaction has exactly the branches of the committing run."""
+def _require_same_branches(
+    draft: Draft,
+    prefix: str,
+    branch_ids: Sequence[str],
+    call_ids: Sequence[str],
+    added: Sequence[str] = (),
+) -> None:
+    """Raise XidConflict unless the branches with a prefix are those that a run or call lists.
+
+    A caller does not see the branches of its calls. They count only if the called service has
+    ended the call, because a service may have stopped between a debit and its credit.
+    """
+    tx = draft.tx
     known = [as_submitted(branch.spec).id for branch in tx.branches]
-    added = [as_submitted(spec).id for spec in event.deliveries]
-    for other in unlisted(known, {*event.branch_ids, *added}, set(event.call_ids)):
-        raise XidConflict(
-            f"transaction {tx.xid} has a branch {other!r} of another run or of a failed call"
-        )
-    for missing in unlisted(event.branch_ids, {*known, *added}):
-        raise XidConflict(f"transaction {tx.xid} has no branch {missing!r}")
+    listed, calls = {*branch_ids, *added}, set(call_ids)
+    others = [id_ for id_ in known if id_.startswith(prefix) and id_ not in listed]
+    ended = _ended_calls(draft) if others else set()
+    for other in others:
+        if not _is_in_call(other, calls):
+            raise XidConflict(
+                f"transaction {tx.xid} has a branch {other!r} of another run or of a failed call"
+            )
+        if not tx.decided and not _is_in_call(other, ended):
+            raise XidConflict(
+                f"transaction {tx.xid} has a branch {other!r} of a call that its service has not "
+                "completed"
+            )
+    if missing := sorted(listed.difference(known, added)):
+        raise XidConflict(f"transaction {tx.xid} has no branch {missing[0]!r}")
+
+
+def _ended_calls(draft: Draft) -> set[str]:
+    """Return the ids of the ended calls. An entry that a long timeline drops prevents Commit."""
+    entries = (*draft.tx.timeline, *draft.entries)
+    return {entry.detail for entry in entries if entry.event == _CALL_ENDED}
+
+
+def _is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
+    """Whether a branch id begins with one of the call ids and a slash."""
+    return any(
+        branch_id[:end] in call_ids for end, character in enumerate(branch_id) if character == "/"
+    )
 
 
 def _has_outstanding_try(tx: Transaction) -> bool:
@@ -365,6 +414,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     Answered: answered,
     Reported: reported,
     Registered: _registered,
+    CallEnded: _call_ended,
     CommitRequested: _commit_requested,
     RollbackRequested: _rollback_requested,
     TimerFired: _timer_fired,
@@ -378,6 +428,6 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
 }
 
 # Events with a caller. The caller gets an error if the state does not allow them.
-_REQUESTS = (Registered, CommitRequested, RollbackRequested, OperatorCommand)
+_REQUESTS = (Registered, CallEnded, CommitRequested, RollbackRequested, OperatorCommand)
 
 __all__ = ["begin", "freeze", "step", "step_together", "tombstone"]

@@ -38,6 +38,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.events import (
     Answered,
+    CallEnded,
     CommitRequested,
     Ok,
     OperatorCommand,
@@ -586,6 +587,10 @@ class Coordinator:
         ):
             raise AlreadyCancelled(f"transaction {xid} is cancelled: {tx.reason}")
         return registered
+
+    async def end_call(self, xid: str, call: CallEnded) -> None:
+        """Record that a call is complete. Raises XidConflict if it has other branches."""
+        await self._driver.request(xid, call)
 
     async def commit(self, xid: str, run: CommitRequested, until: WaitUntil) -> Transaction:
         """Decide Confirm.

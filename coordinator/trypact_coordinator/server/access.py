@@ -31,6 +31,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "ExecuteStream": (INITIATOR,),
         "Begin": (INITIATOR,),
         "Try": (INITIATOR,),
+        "EndCall": (INITIATOR,),
         "Commit": (INITIATOR,),
         "Rollback": (INITIATOR,),
         "Get": (INITIATOR,),

@@ -80,6 +80,13 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         tried = await self._coordinator.try_branch(xid, spec, branch, deliveries)
         return initiator_pb2.TransactionServiceTryResponse(branch=wire.branch_outcome(tried))
 
+    async def EndCall(
+        self, request: initiator_pb2.EndCallRequest, context: object
+    ) -> initiator_pb2.EndCallResponse:
+        """Record that a joined service has added all branches of a call."""
+        await self._coordinator.end_call(wire.xid_of(request.xid), wire.ended_call_of(request))
+        return initiator_pb2.EndCallResponse()
+
     async def Commit(
         self, request: initiator_pb2.CommitRequest, context: object
     ) -> initiator_pb2.CommitResponse:

@@ -13,7 +13,7 @@ from trypact.protocol import limits
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
-from trypact_coordinator.core.events import CommitRequested, Ok, Refused
+from trypact_coordinator.core.events import CallEnded, CommitRequested, Ok, Refused
 from trypact_coordinator.core.transaction import (
     NEVER,
     Branch,
@@ -138,6 +138,14 @@ def spec_of(
         trace_parent=begin.trace_parent,
         metadata=metadata,
     )
+
+
+def ended_call_of(request: initiator_pb2.EndCallRequest) -> CallEnded:
+    """Convert the branches and calls that an EndCall lists."""
+    check_id("call_id", request.call_id, limits.BRANCH_ID_BYTES_MAX)
+    for branch_id in request.branch_ids:
+        check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
+    return CallEnded(request.call_id, tuple(request.branch_ids), tuple(request.call_ids))
 
 
 def commit_of(request: initiator_pb2.CommitRequest) -> CommitRequested:

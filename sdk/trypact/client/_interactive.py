@@ -452,8 +452,8 @@ class JoinedTransactionBase(BranchRegistrar):
         had_branches, self._has_branches = self._has_branches, True
         try:
             reply = yield from self._rpc_client.call_for_branch(_rpc.TRY, request, self.xid)
-        except (errors.OutcomeUnknown, errors.BranchConflict):
-            # After a conflict, the initiator's Commit would cover the branch with other content.
+        except (errors.OutcomeUnknown, errors.XidConflict):
+            # After a conflict, the initiator's Commit would cover the branches of another request.
             raise
         except errors.TrypactError:
             self._has_branches = had_branches
@@ -464,23 +464,40 @@ class JoinedTransactionBase(BranchRegistrar):
         """Cancel the transaction if the block added branches and failed."""
         failure = self._unsettled_error() if error is None else error
         if failure is None:
-            # The initiator's Commit covers all branches of a call, so only this block can detect
-            # those that an earlier delivery of the call has left.
-            stored = yield from get(self._rpc_client, self.xid)
-            self._context.stored_ids = [branch.id for branch in stored.branches]
             if self._ends_call:
-                try:
-                    self._context.require_same_branches()
-                except errors.XidConflict as conflict:
-                    failure, self._has_branches = conflict, True
-        if failure is not None and self._has_branches:
-            reason = describe_exit(error) if error is not None else str(failure)
-            try:
-                yield from self._request_rollback(f"in call {self._context.call_id}: {reason}", ())
-            except errors.UnknownTransaction as unknown:
-                logger.warning("transaction %s could not be rolled back: %s", self.xid, unknown)
-        if error is None and failure is not None:
+                yield from self._end_call()
+            else:
+                self._context.end = self._end_call_now
+            return
+        if self._has_branches:
+            yield from self._cancel(describe_exit(error) if error is not None else str(failure))
+        if error is None:
             raise failure
+
+    def _end_call_now(self) -> Any:
+        """End the incoming call at the coordinator, when the service's method has returned."""
+        raise NotImplementedError
+
+    def _end_call(self) -> RpcSteps[None]:
+        """Send EndCall, without which Commit does not cover the branches. Raises XidConflict."""
+        context = self._context
+        request = initiator_pb2.EndCallRequest(
+            xid=self.xid,
+            call_id=context.call_id,
+            branch_ids=context.branch_ids,
+            call_ids=context.call_ids,
+        )
+        try:
+            yield from self._rpc_client.call_for_branch(_rpc.END_CALL, request, self.xid)
+        except errors.XidConflict as conflict:
+            yield from self._cancel(str(conflict))
+            raise
+
+    def _cancel(self, reason: str) -> RpcSteps[None]:
+        try:
+            yield from self._request_rollback(f"in call {self._context.call_id}: {reason}", ())
+        except errors.UnknownTransaction as unknown:
+            logger.warning("transaction %s could not be rolled back: %s", self.xid, unknown)
 
 
 def _as_refusal(error: errors.TrypactError) -> errors.TrypactError:

@@ -5,6 +5,7 @@ has an id, which prefixes the ids of the branches that its receiver adds: `reser
 `reserve/Charge/freeze` one service further on. A repeated call adds the same branches.
 """
 
+import base64
 import hashlib
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -15,14 +16,15 @@ from typing import Any
 
 from trypact.client.branches import Branch, free_id, with_ids
 from trypact.context import Context, bound, current
-from trypact.errors import BranchConflict, InvalidRequest, NoTransaction, XidConflict
-from trypact.protocol.branch_ids import unlisted
+from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
 
 XID_KEY = "trypact-xid"
 CALL_ID_KEY = "trypact-call"
-# Longer call ids are replaced by a digest, which leaves room for a verb in a branch id.
-CALL_ID_BYTES_MAX = 32
-_DIGEST_BYTES = 15
+# In a longer call id, a digest replaces the last part, which leaves room for a branch's own id.
+_READABLE_BYTES_MAX = 32
+_DIGEST_BYTES = 6
+# Allows at least four levels of calls, and leaves room for a shortened verb in a branch id.
+CALL_ID_BYTES_MAX = 56
 
 
 # The metadata of a gRPC call, or the headers of an HTTP request.
@@ -39,14 +41,14 @@ class TransactionContext:
         begin: begins the transaction at the coordinator; None if that is done. An awaitable result
             must be awaited.
         branch_ids: the branches that this block or call has added.
-        stored_ids: the transaction's branches at the end of the last joined block.
+        end: ends the incoming call at the coordinator; None if no block has joined it.
     """
 
     xid: str
     call_id: str = ""
     begin: Callable[[], Any] | None = None
     branch_ids: list[str] = field(default_factory=list)
-    stored_ids: list[str] = field(default_factory=list)
+    end: Callable[[], Any] | None = None
     _ids: set[str] = field(default_factory=set)
     _successful_calls: set[str] = field(default_factory=set)
     _unsettled: dict[str, str] = field(default_factory=dict)
@@ -65,17 +67,8 @@ class TransactionContext:
 
     @property
     def call_ids(self) -> list[str]:
-        """The prefixes of the branches that the initiator's successful calls may have added."""
-        calls = self._successful_calls
-        return sorted(calls | set(map(_first_call, calls)))
-
-    def require_same_branches(self) -> None:
-        """Raise XidConflict if an earlier delivery of the incoming call added other branches."""
-        of_call = (id_ for id_ in self.stored_ids if id_.startswith(self._prefix))
-        for other in unlisted(of_call, self.branch_ids, self._successful_calls):
-            raise XidConflict(
-                f"transaction {self.xid} has a branch {other!r} of another run or of a failed call"
-            )
+        """The successful calls, whose ids are the prefixes of the branches that they added."""
+        return sorted(self._successful_calls)
 
     @property
     def _prefix(self) -> str:
@@ -100,7 +93,8 @@ class TransactionContext:
     def register_call(self, method: str, call_id: str = "") -> str:
         """Return the id of an outgoing call, which is unsettled until it has a status.
 
-        The caller can pass an id of its own, in order to repeat the call with the same id.
+        The caller can pass an id of its own, in order to repeat the call with the same id. Raises
+        InvalidRequest if the calls are nested too deeply.
         """
         with self._ids_lock:
             if call_id:
@@ -108,10 +102,13 @@ class TransactionContext:
             else:
                 call_id = free_id(f"{self._prefix}{method.rpartition('/')[2]}", self._ids)
             self._ids.add(call_id)
+        if len(call_id) > _READABLE_BYTES_MAX:
+            call_id = self._prefix + _digest(call_id)
         if len(call_id) > CALL_ID_BYTES_MAX:
-            # Commit covers a nested call by the initiator's call that it begins with.
-            first = f"{_first_call(self.call_id)}/" if self.call_id else ""
-            call_id = first + _digest(call_id)
+            raise InvalidRequest(
+                f"the call of {method} in transaction {self.xid} is nested too deeply; allowed: a "
+                f"call id of at most {CALL_ID_BYTES_MAX} bytes, not {call_id!r}"
+            )
         self._unsettled[call_id] = f"the call {call_id} of {method} has no answer"
         return call_id
 
@@ -139,13 +136,8 @@ class TransactionContext:
 
 
 def _digest(call_id: str) -> str:
-    return hashlib.blake2b(call_id.encode()).hexdigest()[:_DIGEST_BYTES]
-
-
-def _first_call(call_id: str) -> str:
-    """Return the initiator's call in a call id, short enough to precede a digest."""
-    first = call_id.partition("/")[0]
-    return first if len(first) <= _DIGEST_BYTES else _digest(first)
+    digest = hashlib.blake2b(call_id.encode()).digest()
+    return base64.b64encode(digest, b"._")[:_DIGEST_BYTES].decode()
 
 
 def _is_ambiguous(status: str | int) -> bool:

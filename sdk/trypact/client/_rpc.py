@@ -98,6 +98,7 @@ def _transaction_rpc(
 EXECUTE = _transaction_rpc("Execute", initiator_pb2.ExecuteResponse)
 BEGIN = _transaction_rpc("Begin", initiator_pb2.BeginResponse)
 TRY = _transaction_rpc("Try", initiator_pb2.TransactionServiceTryResponse)
+END_CALL = _transaction_rpc("EndCall", initiator_pb2.EndCallResponse)
 COMMIT = _transaction_rpc("Commit", initiator_pb2.CommitResponse, waits_for_connection=True)
 ROLLBACK = _transaction_rpc("Rollback", initiator_pb2.RollbackResponse)
 GET = _transaction_rpc("Get", initiator_pb2.GetResponse)

@@ -133,3 +133,6 @@ class SyncJoinedTransaction(_Block, JoinedTransactionBase):
     ...     with sync_client.joined(context.invocation_metadata()) as tx:
     ...         return tx.try_("inventory.reserve", request)
     """
+
+    def _end_call_now(self) -> None:
+        self._run(self._end_call())

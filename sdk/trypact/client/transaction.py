@@ -169,3 +169,6 @@ class JoinedTransaction(_Block, JoinedTransactionBase):
     ...     async with client.joined(context.invocation_metadata()) as tx:
     ...         return await tx.try_("inventory.reserve", request)
     """
+
+    async def _end_call_now(self) -> None:
+        await self._run_shielded(self._end_call())

@@ -57,6 +57,11 @@ class TransactionServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.TransactionServiceTryRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_initiator__pb2.TransactionServiceTryResponse.FromString,
                 _registered_method=True)
+        self.EndCall = channel.unary_unary(
+                '/trypact.v1.TransactionService/EndCall',
+                request_serializer=trypact_dot_v1_dot_initiator__pb2.EndCallRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_initiator__pb2.EndCallResponse.FromString,
+                _registered_method=True)
         self.Commit = channel.unary_unary(
                 '/trypact.v1.TransactionService/Commit',
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.CommitRequest.SerializeToString,
@@ -122,6 +127,14 @@ class TransactionServiceServicer(object):
     def Try(self, request, context):
         """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
         first result, even after the decision.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EndCall(self, request, context):
+        """Declares that a joined service has added all branches of a call. Rejected unless the call has
+        exactly the listed branches. Afterwards the call accepts no more branches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -193,6 +206,11 @@ def add_TransactionServiceServicer_to_server(servicer, server):
                     servicer.Try,
                     request_deserializer=trypact_dot_v1_dot_initiator__pb2.TransactionServiceTryRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_initiator__pb2.TransactionServiceTryResponse.SerializeToString,
+            ),
+            'EndCall': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndCall,
+                    request_deserializer=trypact_dot_v1_dot_initiator__pb2.EndCallRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_initiator__pb2.EndCallResponse.SerializeToString,
             ),
             'Commit': grpc.unary_unary_rpc_method_handler(
                     servicer.Commit,
@@ -336,6 +354,33 @@ class TransactionService(object):
             '/trypact.v1.TransactionService/Try',
             trypact_dot_v1_dot_initiator__pb2.TransactionServiceTryRequest.SerializeToString,
             trypact_dot_v1_dot_initiator__pb2.TransactionServiceTryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EndCall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.TransactionService/EndCall',
+            trypact_dot_v1_dot_initiator__pb2.EndCallRequest.SerializeToString,
+            trypact_dot_v1_dot_initiator__pb2.EndCallResponse.FromString,
             options,
             channel_credentials,
             insecure,

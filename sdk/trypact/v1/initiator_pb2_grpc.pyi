@@ -51,6 +51,10 @@ class TransactionServiceStub:
     """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
     first result, even after the decision.
     """
+    EndCall: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]
+    """Declares that a joined service has added all branches of a call. Rejected unless the call has
+    exactly the listed branches. Afterwards the call accepts no more branches.
+    """
     Commit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]
     """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
     listed branches.
@@ -90,6 +94,10 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     Try: _aio.UnaryUnaryMultiCallable[_initiator_pb2.TransactionServiceTryRequest, _initiator_pb2.TransactionServiceTryResponse]  # type: ignore[assignment]
     """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
     first result, even after the decision.
+    """
+    EndCall: _aio.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]  # type: ignore[assignment]
+    """Declares that a joined service has added all branches of a call. Rejected unless the call has
+    exactly the listed branches. Afterwards the call accepts no more branches.
     """
     Commit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]  # type: ignore[assignment]
     """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
@@ -151,6 +159,16 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_initiator_pb2.TransactionServiceTryResponse, _abc.Awaitable[_initiator_pb2.TransactionServiceTryResponse]]:
         """Registers a branch durably, calls its Try and returns the result. A repeated Try returns the
         first result, even after the decision.
+        """
+
+    @_abc_1.abstractmethod
+    def EndCall(
+        self,
+        request: _initiator_pb2.EndCallRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_initiator_pb2.EndCallResponse, _abc.Awaitable[_initiator_pb2.EndCallResponse]]:
+        """Declares that a joined service has added all branches of a call. Rejected unless the call has
+        exactly the listed branches. Afterwards the call accepts no more branches.
         """
 
     @_abc_1.abstractmethod

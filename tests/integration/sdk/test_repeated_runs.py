@@ -457,9 +457,12 @@ async def test_joined_refusal_is_repeated_in_the_same_call(
         await closed(client)
 
 
-async def test_commit_covers_deeply_nested_calls(world: World, client: trypact.Client) -> None:
+@pytest.mark.parametrize("name", ["ReserveAllItemsOfTheOrder", "ReserveItems"])
+async def test_commit_covers_deeply_nested_calls(
+    world: World, client: trypact.Client, name: str
+) -> None:
     async def call(tx: Any, depth: int) -> None:
-        outgoing = await tx.outgoing("ReserveAllItemsOfTheOrder")
+        outgoing = await tx.outgoing(name)
         async with client.joined(outgoing.headers.items()) as joined:
             await joined.try_("bank.freeze", {"amount": 1})
             if depth:
@@ -491,3 +494,81 @@ async def test_joined_conflict_cancels_when_the_service_hides_it(
             await sell(tx, 31)
     await closed(client)
     assert world.bank.account == (100, 0)
+
+
+@contextlib.asynccontextmanager
+async def served(client: trypact.Client, caller: Any, name: str) -> AsyncIterator[Any]:
+    """Yield the joined block of a successful call."""
+    call = await caller.outgoing(name)
+    async with client.joined(call.headers.items()) as joined:
+        yield joined
+    call.set_status(200)
+
+
+@contextlib.asynccontextmanager
+async def stopped(client: trypact.Client, headers: dict[str, str]) -> AsyncIterator[Any]:
+    """Yield a joined block that never ends, as if its process had died."""
+    joined = await client.joined(headers.items()).__aenter__()
+    yield joined
+    joined._exit(None)
+
+
+async def test_commit_confirms_no_branch_of_a_service_that_stopped_in_its_block(
+    world: World, client: trypact.Client
+) -> None:
+    with pytest.raises(errors.XidConflict, match="its service has not completed"):
+        async with client.transaction("order", xid=XID) as tx:
+            call = await tx.outgoing("transfer")
+            async with stopped(client, call.headers) as joined:
+                await joined.try_("bank.freeze", {"amount": 30})
+            # The repeated call finds the service's own record of the request, and does not join.
+            call.set_status(200)
+
+    assert (await client.wait(XID)).cancelled
+    assert world.bank.account == (100, 0)
+
+
+@pytest.mark.parametrize("call_id", ["sell", "sell/pay"])
+async def test_commit_confirms_no_branch_that_a_concurrent_run_adds_to_its_call(
+    world: World, client: trypact.Client, call_id: str
+) -> None:
+    async with client.transaction("order", xid=XID) as tx:
+        async with served(client, tx, "sell") as joined:
+            await joined.try_("bank.freeze", {"amount": 30})
+        async with stopped(client, {"trypact-xid": XID, "trypact-call": call_id}) as other:
+            with contextlib.suppress(errors.XidConflict):
+                await other.try_("bank.freeze", {"amount": 5}, id="other")
+
+    assert world.bank.account == (70, 0)
+
+
+async def test_run_confirms_no_nested_call_that_an_earlier_run_has_left(
+    world: World, client: trypact.Client
+) -> None:
+    async def sell(tx: trypact.Transaction, method: str) -> None:
+        async with (
+            served(client, tx, "ReserveAllItemsOfTheOrder") as seller,
+            served(client, seller, method) as bank,
+        ):
+            await bank.try_("bank.freeze", {"amount": 30})
+
+    async with undecided_run(client) as earlier:
+        await sell(earlier, "PayWithBalance")
+
+    with pytest.raises(errors.XidConflict):
+        async with client.transaction("order", xid=XID) as tx:
+            await sell(tx, "PayWithCoins")
+
+    assert (await client.wait(XID)).cancelled
+    assert world.bank.account == (100, 0)
+
+
+async def test_call_stays_ended_after_a_restart(
+    world: World, client: trypact.Client, sell: Sell
+) -> None:
+    async with client.transaction("order", xid=XID) as tx:
+        assert await sell(tx, [30, 5])
+        await world.stop()
+        await world.start()
+
+    assert world.bank.account == (65, 0)

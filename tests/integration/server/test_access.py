@@ -29,7 +29,8 @@ from tests.integration.server.harness import (
 from tests.integration.server.scripted_participant import ok, pends
 
 TRANSACTIONS = {
-    "Begin", "Commit", "Execute", "ExecuteStream", "Get", "GetDecision", "Rollback", "Try", "Wait",
+    "Begin", "Commit", "EndCall", "Execute", "ExecuteStream", "Get", "GetDecision", "Rollback",
+    "Try", "Wait",
 }  # fmt: skip
 REGISTRY = {"Register", "Renew", "Deregister", "ReportBranch", "GetDecision"}
 READS = {

@@ -37,7 +37,10 @@ async def pair() -> AsyncIterator[Pair]:
 async def test_interactive_transaction_continues_at_another_coordinator(pair: Pair) -> None:
     await pair.driving.begin("17")
     await pair.other.try_(branch("b"), "17")
-    commit = initiator_pb2.CommitRequest(xid="17", branch_ids=["b"])
+    await pair.other.try_(branch("sell/c"), "17")
+    end = initiator_pb2.EndCallRequest(xid="17", call_id="sell", branch_ids=["sell/c"])
+    await pair.other.transactions.EndCall(end)
+    commit = initiator_pb2.CommitRequest(xid="17", branch_ids=["b"], call_ids=["sell"])
     outcome = (await pair.other.transactions.Commit(commit)).outcome
 
     assert (outcome.xid, outcome.state) == ("17", CONFIRMED)

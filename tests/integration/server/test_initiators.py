@@ -230,7 +230,7 @@ async def test_xid_prefix_is_another_transaction(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(
-    "method", ["Get", "Wait", "Commit", "Rollback", "GetDecision", "Try", "ReportBranch"]
+    "method", ["Get", "Wait", "EndCall", "Commit", "Rollback", "GetDecision", "Try", "ReportBranch"]
 )
 @pytest.mark.parametrize("xid", ["", "a\nb", "x" * 4096])
 async def test_every_method_rejects_invalid_xid(harness: Harness, method: str, xid: str) -> None:

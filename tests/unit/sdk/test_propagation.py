@@ -57,18 +57,18 @@ def test_propagation_rejects_duplicate_branch_id() -> None:
 
 
 def test_propagation_shortens_ids_of_deeply_nested_calls() -> None:
-    call_id, ids = "", []
-    for _ in range(20):
-        call_id = TransactionContext("17", call_id).register_call(RESERVE)
-        ids.append(call_id)
-        named = TransactionContext("17", call_id).with_id(tcc(f"a.{'v' * 64}"))
-        assert len(call_id) <= CALL_ID_BYTES_MAX
+    ids = [TransactionContext("17").register_call("x" * 32)]
+    for _ in range(3):
+        ids.append(TransactionContext("17", ids[-1]).register_call(RESERVE))
+        named = TransactionContext("17", ids[-1]).with_id(tcc(f"a.{'v' * 64}"))
+        assert named.id.startswith(f"{ids[-1]}/")
+        assert ids[-1].startswith(f"{ids[-2]}/")
         assert len(named.id) <= BRANCH_ID_BYTES_MAX
 
-    assert len(set(ids)) == 20
     # Another process derives the same ids.
-    again = TransactionContext("17", ids[-2]).register_call(RESERVE)
-    assert again == ids[-1]
+    assert TransactionContext("17", ids[-2]).register_call(RESERVE) == ids[-1]
+    with pytest.raises(errors.InvalidRequest, match=f"too deeply.* {CALL_ID_BYTES_MAX} bytes"):
+        TransactionContext("17", ids[-1]).register_call(RESERVE)
 
 
 def test_propagation_ids_are_unique_across_threads() -> None:
