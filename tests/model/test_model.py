@@ -361,7 +361,7 @@ TWO_RUNS = Config((tcc("a"),), faults=1, interactive=True, other_run=(tcc("b"),)
 
 
 def test_model_detects_commit_of_the_branches_of_another_run(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(step, "_require_same_branches", lambda tx, event: None)
+    monkeypatch.setattr(step, "_require_same_branches", lambda *arguments: None)
     assert_detected(Model(TWO_RUNS), "accepted for the branches of another run")
 
 

@@ -288,7 +288,7 @@ def test_simulator_detects_unlimited_calls_in_flight(monkeypatch: pytest.MonkeyP
 
 
 def test_simulator_detects_commit_of_the_branches_of_another_run(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(step, "_require_same_branches", lambda tx, event: None)
+    monkeypatch.setattr(step, "_require_same_branches", lambda *arguments: None)
     assert_detected("runs: .* to a run with other branches")
 
 
