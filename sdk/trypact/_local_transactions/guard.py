@@ -144,14 +144,9 @@ class SqlTransaction(SqlConnection):
         transaction, has hidden an error that aborted it, or has returned a result that was never
         awaited.
         """
-        if self._has_savepoint:
-            self._deferred.insert(0, f"RELEASE {_SAVEPOINT}")
-        self._has_savepoint = undoable or not self._has_status
-        if self._has_savepoint:
-            self.defer(_SAVEPOINT)
-        self._send_deferred()
         self._subject, self._violation = subject, None
         self._hooks_before_handler = len(self._hooks)
+        self._renew_savepoint(needed=undoable or not self._has_status)
         with self._watched(), self._watched_driver():
             result = handler(self.handle)
         require_finished(result, subject)
@@ -194,6 +189,16 @@ class SqlTransaction(SqlConnection):
         """Reject a handler's statement if it would end the transaction."""
         if words := find_transaction_end(text, implicit_commits=self.dialect.name in MYSQL):
             self.reject_end(words)
+
+    def _renew_savepoint(self, *, needed: bool) -> None:
+        if self._has_savepoint:
+            self._deferred.insert(0, f"RELEASE {_SAVEPOINT}")
+        if needed:
+            self.defer(_SAVEPOINT)
+        # If these statements fail, `undo` must not roll back the previous handler.
+        self._has_savepoint = False
+        self._send_deferred()
+        self._has_savepoint = needed
 
     def _watched_driver(self) -> AbstractContextManager[None]:
         if not self._has_status:

@@ -21,7 +21,7 @@ from trypact.call import FenceRequest, PendingType
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import rules
-from trypact.fence.local import Database, LocalFence, LocalTransaction, subject_of
+from trypact.fence.local import RowStore, LocalFence, LocalTransaction, subject_of
 from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchHandler, CallResult, Rerun
 from trypact.fence.rules import CallOutcome, FenceRow, Key, Row, key_of
 
@@ -55,7 +55,7 @@ class BatchTransaction(LocalTransaction, Protocol):
         ...
 
 
-class BatchDatabase(Database, Protocol):
+class BatchRowStore(RowStore, Protocol):
     """A database whose local transactions many calls can share."""
 
     def begin_batch(self) -> AbstractContextManager[BatchTransaction]:
@@ -70,19 +70,19 @@ class BatchDatabase(Database, Protocol):
 
 
 def run_in_batches(
-    fence: LocalFence, database: BatchDatabase, calls: Sequence[BatchCall]
+    fence: LocalFence, store: BatchRowStore, calls: Sequence[BatchCall]
 ) -> list[CallResult]:
     """Answer calls as `BatchFence.run_many` describes, with a batch for each call of a branch."""
     results: list[CallResult] = [RUN_INDIVIDUALLY] * len(calls)
     for positions in _split_by_branch(calls):
-        batch_results = _run_batch(fence, database, [calls[position] for position in positions])
+        batch_results = _run_batch(fence, store, [calls[position] for position in positions])
         for position, result in zip(positions, batch_results, strict=True):
             results[position] = result
     return results
 
 
 def _run_batch(
-    fence: LocalFence, database: BatchDatabase, calls: list[BatchCall]
+    fence: LocalFence, store: BatchRowStore, calls: list[BatchCall]
 ) -> list[CallResult]:
     """Run calls of different branches in one local transaction."""
     if len(calls) == 1:
@@ -94,11 +94,11 @@ def _run_batch(
     with ExitStack() as stack:
         try:
             transaction = fence.run_with_retries(
-                lambda: stack.enter_context(database.begin_batch())
+                lambda: stack.enter_context(store.begin_batch())
             )
         except FenceUnavailable as error:
             return [FenceUnavailable(str(error)) for _ in calls]
-        batch = Batch(transaction, database.classify_error, fence.now)
+        batch = Batch(transaction, store.classify_error, fence.now)
         try:
             results = batch.run(calls)
             transaction.commit()
@@ -109,17 +109,17 @@ def _run_batch(
             logger.info(message, len(calls), driver_message(error))
         else:
             return results
-    _revert_rows(database, batch)
+    _revert_rows(store, batch)
     return [RUN_INDIVIDUALLY] * len(calls)
 
 
-def _revert_rows(database: BatchDatabase, batch: "Batch") -> None:
+def _revert_rows(store: BatchRowStore, batch: "Batch") -> None:
     """Correct the rows of a failed batch, in case a handler has committed them."""
     deleted, updated = batch.rows_to_revert()
     if not (deleted or updated):
         return
     try:
-        database.revert_rows(batch.inserted_at, deleted, updated)
+        store.revert_rows(batch.inserted_at, deleted, updated)
     except Exception as error:
         # There is usually nothing to correct: a handler has to commit for that.
         logger.warning("the rows of a failed batch were not checked: %s", driver_message(error))

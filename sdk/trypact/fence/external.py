@@ -137,7 +137,7 @@ class ExternalFence:
         """Return the state of the effect, read in the transaction that commits the intent."""
         if call.operation in (Operation.TRY, Operation.DELIVER):
             return EffectState.NOTHING
-        row = self.local.database.join(handle).read((call.xid, call.branch_id))
+        row = self.local.store.join(handle).read((call.xid, call.branch_id))
         tried = row is not None and row.status is not Status.TRY_PENDING
         return EffectState.DONE if tried else EffectState.UNKNOWN
 
@@ -168,7 +168,7 @@ class ExternalFence:
         return Ok()
 
     def _stored_result(self, call: FenceRequest) -> bytes:
-        with self.local.database.begin() as transaction:
+        with self.local.store.begin() as transaction:
             row = transaction.read((call.xid, call.branch_id))
         return row.result if row else b""
 

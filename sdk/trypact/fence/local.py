@@ -1,6 +1,6 @@
 """Runs one call in one local transaction, for every database that has transactions.
 
-A `Database` begins local transactions and classifies errors. A `LocalTransaction` reads and writes
+A `RowStore` begins local transactions and classifies errors. A `LocalTransaction` reads and writes
 fence rows. `LocalFence` applies the rules of `trypact.fence.rules` through these two, so all fences
 behave alike.
 """
@@ -95,7 +95,7 @@ class LocalTransaction(Protocol):
         ...
 
 
-class Database(Protocol):
+class RowStore(Protocol):
     """The database in which a fence keeps its rows."""
 
     def begin(self, lock_timeout_ms: int = 0) -> AbstractContextManager[LocalTransaction]:
@@ -151,13 +151,13 @@ class LocalFence:
     """A fence in a database with local transactions.
 
     Args:
-        database: the database with the fence's rows.
+        store: keeps the fence's rows.
         now: returns microseconds since 1970-01-01T00:00Z.
         sleep: waits before a transaction is retried.
     """
 
-    def __init__(self, database: Database, *, now: Callable[[], int], sleep: Sleep) -> None:
-        self.database = database
+    def __init__(self, store: RowStore, *, now: Callable[[], int], sleep: Sleep) -> None:
+        self.store = store
         self.now = now
         self._sleep = sleep
 
@@ -175,7 +175,7 @@ class LocalFence:
 
     def run_once(self, call: FenceRequest, handler: Handler) -> Answer:
         """Do the same as `run` in a single local transaction, without retries."""
-        with self.database.begin(call.timeout_ms) as transaction:
+        with self.store.begin(call.timeout_ms) as transaction:
             outcome, try_result, is_done = self._claim(transaction, call)
             if outcome is None:
                 result = _run_handler(
@@ -227,7 +227,7 @@ class LocalFence:
             try:
                 return attempt()
             except Exception as error:
-                error_class, failures = self.database.classify_error(error), failures + 1
+                error_class, failures = self.store.classify_error(error), failures + 1
                 if error_class is ErrorClass.NONE:
                     raise
                 if call is not None and is_lock_wait(error):
@@ -239,16 +239,16 @@ class LocalFence:
                 self._sleep(random.random() * RETRY_SPREAD_S * failures)  # noqa: S311
 
     def expired_xids(self, after: str, before_us: int, limit: int) -> Sequence[str]:
-        """See `Database.expired_xids`. Raises FenceUnavailable."""
-        return self.run_with_retries(lambda: self.database.expired_xids(after, before_us, limit))
+        """See `RowStore.expired_xids`. Raises FenceUnavailable."""
+        return self.run_with_retries(lambda: self.store.expired_xids(after, before_us, limit))
 
     def reserved_xids(self, xids: Sequence[str]) -> Sequence[str]:
-        """See `Database.reserved_xids`. Raises FenceUnavailable."""
-        return self.run_with_retries(lambda: self.database.reserved_xids(xids))
+        """See `RowStore.reserved_xids`. Raises FenceUnavailable."""
+        return self.run_with_retries(lambda: self.store.reserved_xids(xids))
 
     def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
-        """See `Database.delete_rows`. Raises FenceUnavailable."""
-        return self.run_with_retries(lambda: self.database.delete_rows(xids, before_us, removable))
+        """See `RowStore.delete_rows`. Raises FenceUnavailable."""
+        return self.run_with_retries(lambda: self.store.delete_rows(xids, before_us, removable))
 
     def complete(
         self,
@@ -288,7 +288,7 @@ class LocalFence:
             answer = Refused(shorten(refused))
         else:
             raise InvalidRequest("ok, refused: both are given; allowed: one of them")
-        transaction, key = self.database.join(handle), (xid, branch_id)
+        transaction, key = self.store.join(handle), (xid, branch_id)
         self._require_pending(transaction, key, operation)
         self._write_completion(transaction, key, operation, answer)
 
@@ -322,7 +322,7 @@ class LocalFence:
     def _run_and_complete_once(
         self, key: Key, operation: Operation, effect: Callable[[Any], bytes]
     ) -> Ok | Refused:
-        with self.database.begin() as transaction:
+        with self.store.begin() as transaction:
             # The fence row is locked first, as in `run_once`; another order could deadlock.
             self._require_pending(transaction, key, operation)
             result = _run_handler(transaction, effect, COMPLETER, stores_refusal=True)

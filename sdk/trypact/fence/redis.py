@@ -132,7 +132,7 @@ class _Pipeline(Pipeline):
 
 
 class _Database:
-    """See `Database`."""
+    """See `RowStore`."""
 
     def __init__(self, client: Redis, prefix: str) -> None:
         self._client = client

@@ -36,7 +36,7 @@ _MYSQL_ISOLATION = "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolatio
 
 
 class FenceTable:
-    """The fence's table in a SQL database; implements `BatchDatabase`."""
+    """The fence's table in a SQL database; implements `BatchRowStore`."""
 
     def __init__(self, database: SqlDatabase, table: Table) -> None:
         self.database = database
@@ -68,7 +68,7 @@ class FenceTable:
         return SqlRows(self.database.join(handle), self.sql, self.bulk)
 
     def classify_error(self, error: Exception) -> ErrorClass:
-        return self.database.classify_error(error)
+        return self.store.classify_error(error)
 
     def isolation_level(self) -> str:
         if self._dialect == "sqlite":

@@ -51,18 +51,18 @@ class SqlFence(LocalFence):
         # `Event.wait` sleeps, since the event is never set.
         super().__init__(self._rows, now=now, sleep=sleep or threading.Event().wait)
         self.table = table
-        self._sql_database = database
+        self.database = database
         self._one_round_trip = OneRoundTrip(self._rows)
         self._isolation_level: str | None = None
 
     def create_tables(self) -> None:
         """Create the fence's table, or add the columns that an earlier version lacks."""
-        self._sql_database.create_table(self.table)
+        self.database.create_table(self.table)
 
     @property
     def dialect(self) -> str:
         """The database: "sqlite", "postgresql", "mysql" or "mariadb"."""
-        return self._sql_database.dialect.name
+        return self.database.dialect.name
 
     def isolation_level(self) -> str:
         """Return the isolation level of local transactions, such as "READ COMMITTED".
@@ -80,7 +80,7 @@ class SqlFence(LocalFence):
         A group runs without a BEGIN, so it would miss a stricter isolation level, and the
         application's hooks at the start of a transaction.
         """
-        database = self._sql_database
+        database = self.database
         return (
             self.dialect == "postgresql"
             and database.dialect.paramstyle in PARAMETER_STYLES
@@ -142,7 +142,6 @@ class SqlAlchemyFence(BatchingSqlFence):
         if not isinstance(engine, Engine) or engine.dialect.is_async:
             raise ValueError("engine: allowed: a sync Engine; for others see AsyncSqlAlchemyFence")
         super().__init__(*database_and_table(engine, table), now=now)
-        self.engine = engine
 
 
 def database_and_table(engine: Engine, table: Table | None) -> tuple[SqlDatabase, Table]:

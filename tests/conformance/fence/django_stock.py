@@ -62,13 +62,13 @@ class DjangoStock(SqlStock):
         self._arrived: Callable[..., None] = lambda: None
         self.fence = DjangoFence(self._alias, now=self.clock)
         self.fence.create_tables()
-        begin = self.fence.local.database.begin
+        begin = self.fence.store.begin
 
         def counted_begin(*args: int) -> Any:
             self._arrived()
             return begin(*args)
 
-        self.fence.local.database.begin = counted_begin
+        self.fence.store.begin = counted_begin
 
     def change(self, handle: Any, **by: int) -> None:
         with handle.cursor() as cursor:
