@@ -84,22 +84,26 @@ class LockWaitObserver(HandlerObserver, Protocol):
         ...
 
 
-@contextmanager
-def handler_context(calls: Sequence[Call[Any]], observer: HandlerObserver | None) -> Iterator[None]:
+def handler_context(
+    calls: Sequence[Call[Any]], observer: HandlerObserver | None
+) -> AbstractContextManager[None]:
     """Bind the logging context and the observer's spans for one call, or the calls of a batch."""
     first = calls[0]
     one = len(calls) == 1
     context = Context(
         first.xid if one else "", first.branch_id if one else "", first.action, first.operation
     )
-    with bound(context):
-        if observer is None:
-            yield
-            return
-        with ExitStack() as stack:
-            for call in calls:
-                stack.enter_context(observer.handler_span(call))
-            yield
+    return bound(context) if observer is None else _observed(context, calls, observer)
+
+
+@contextmanager
+def _observed(
+    context: Context, calls: Sequence[Call[Any]], observer: HandlerObserver
+) -> Iterator[None]:
+    with bound(context), ExitStack() as stack:
+        for call in calls:
+            stack.enter_context(observer.handler_span(call))
+        yield
 
 
 class TransactionObserver(Protocol):

@@ -51,12 +51,22 @@ class Compiled:
         self._defaults = {column.key: column.default for column in compiled.insert_prefetch} | {
             column.key: column.onupdate for column in compiled.update_prefetch
         }
+        # Most statements need no conversion of their parameters.
+        is_plain = (
+            dialect.name != "sqlite"
+            and all(parameter.required for parameter in compiled.bind_names)
+            and not (compiled.positional or compiled.escaped_bind_names)
+            and not (self._expands or self._processors or self._defaults)
+        )
+        self._plain_names = set(compiled.bind_names.values()) if is_plain else None
         returned = statement.exported_columns if statement.is_dml else ()
         self._returned_types = [column.type.dialect_impl(dialect) for column in returned]
 
     def bind(self, values: Mapping[str, Any]) -> tuple[str, Parameters]:
         """Return the text and the parameters for the driver."""
         compiled = self._compiled
+        if self._plain_names is not None:
+            return compiled.string, {name: values[name] for name in self._plain_names}
         if self._defaults:
             values = {**_evaluated(self._defaults), **values}
         if self._expands:

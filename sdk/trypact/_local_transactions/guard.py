@@ -39,7 +39,7 @@ _SAVEPOINT = "SAVEPOINT trypact"
 _NO_SAVEPOINT = (1305, "3B001", "25P01")
 _IN_FAILED_TRANSACTION = "25P02"
 # libpq's transaction states: no open transaction, and one that can be committed.
-_IDLE, _IN_TRANSACTION = 0, 2
+IDLE, _IN_TRANSACTION = 0, 2
 
 
 class SqlConnection(ABC):
@@ -97,8 +97,8 @@ class SqlTransaction(SqlConnection):
         # Statements that are sent before the next one.
         self._deferred: list[str] = []
         self._has_savepoint = False
-        # Whether the driver is a sync psycopg, whose transaction status the guard can watch.
-        self._has_status = dialect.driver == "psycopg" and not dialect.is_async
+        # Whether the guard can watch the driver's transaction status.
+        self._has_status = is_sync_psycopg(dialect)
         # The running handler, for error messages, and the first thing that it was denied.
         self._subject = ""
         self._violation: ParticipantError | None = None
@@ -213,7 +213,7 @@ class SqlTransaction(SqlConnection):
         status = self.psycopg.pgconn.transaction_status
         if status == _IN_TRANSACTION:
             return ""
-        return ENDED_TRANSACTION if status == _IDLE else HID_DATABASE_ERROR
+        return ENDED_TRANSACTION if status == IDLE else HID_DATABASE_ERROR
 
     def _end_savepoint(self, text: str) -> str:
         """Release the savepoint, or roll back to it; return why that failed, or ""."""
@@ -314,6 +314,11 @@ class SqlDatabase(ABC):
     def has_begin_hooks(self) -> bool:
         """Whether the application runs code at the start of each transaction."""
         return False
+
+
+def is_sync_psycopg(dialect: Dialect) -> bool:
+    """Whether a dialect's driver is psycopg 3 with blocking connections."""
+    return dialect.driver == "psycopg" and not dialect.is_async
 
 
 def savepoint_problem(error: Exception) -> str:

@@ -23,9 +23,11 @@ from trypact._database.poolers import watch_engine
 from trypact._database.schema import create_table, lacking
 from trypact._database.transactions import is_autocommit
 from trypact._local_transactions.guard import (
+    IDLE,
     MYSQL,
     SqlDatabase,
     SqlTransaction,
+    is_sync_psycopg,
 )
 from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact._local_transactions.session_events import defer_commit_events
@@ -55,7 +57,7 @@ class SqlAlchemyDatabase(SqlDatabase):
         if is_autocommit(engine):
             raise ValueError(f"engine: {AUTOCOMMIT}; allowed: one without AUTOCOMMIT")
         watch_engine(engine)
-        if engine.dialect.driver != "psycopg" or engine.dialect.is_async:
+        if not is_sync_psycopg(engine.dialect):
             # The guard watches a sync psycopg itself, and listeners slow down every statement.
             event.listen(engine, "commit", _reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
@@ -80,7 +82,20 @@ class SqlAlchemyDatabase(SqlDatabase):
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
         with self._connect() as connection:
-            yield SqlAlchemyTransaction(connection.execution_options(isolation_level="AUTOCOMMIT"))
+            if not is_sync_psycopg(self.dialect):
+                connection.execution_options(isolation_level="AUTOCOMMIT")
+                yield SqlAlchemyTransaction(connection)
+                return
+            # SQLAlchemy's option would add a tenth to the CPU time of a single statement.
+            driver: Any = connection.connection.driver_connection
+            driver.autocommit = True
+            try:
+                yield SqlAlchemyTransaction(connection)
+            finally:
+                if driver.pgconn.transaction_status == IDLE:
+                    driver.autocommit = False
+                elif not connection.invalidated:
+                    connection.invalidate()
 
     def _connect(self) -> Connection:
         try:

@@ -21,7 +21,7 @@ from trypact.call import FenceRequest, PendingType
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import rules
-from trypact.fence.local import RowStore, LocalFence, LocalTransaction, subject_of
+from trypact.fence.local import LocalFence, LocalTransaction, RowStore, subject_of
 from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchHandler, CallResult, Rerun
 from trypact.fence.rules import CallOutcome, FenceRow, Key, Row, key_of
 
@@ -81,9 +81,7 @@ def run_in_batches(
     return results
 
 
-def _run_batch(
-    fence: LocalFence, store: BatchRowStore, calls: list[BatchCall]
-) -> list[CallResult]:
+def _run_batch(fence: LocalFence, store: BatchRowStore, calls: list[BatchCall]) -> list[CallResult]:
     """Run calls of different branches in one local transaction."""
     if len(calls) == 1:
         # One call alone needs fewer statements than a batch of one.
@@ -93,9 +91,7 @@ def _run_batch(
             return [error]
     with ExitStack() as stack:
         try:
-            transaction = fence.run_with_retries(
-                lambda: stack.enter_context(store.begin_batch())
-            )
+            transaction = fence.run_with_retries(lambda: stack.enter_context(store.begin_batch()))
         except FenceUnavailable as error:
             return [FenceUnavailable(str(error)) for _ in calls]
         batch = Batch(transaction, store.classify_error, fence.now)

@@ -68,7 +68,7 @@ class FenceTable:
         return SqlRows(self.database.join(handle), self.sql, self.bulk)
 
     def classify_error(self, error: Exception) -> ErrorClass:
-        return self.store.classify_error(error)
+        return self.database.classify_error(error)
 
     def isolation_level(self) -> str:
         if self._dialect == "sqlite":

@@ -156,8 +156,13 @@ class Statements:
 
 def _insert(table: Table, dialect: str) -> Any:
     """Return an INSERT that ignores an existing key, and waits for concurrent inserts of it."""
-    values = {name: bindparam(name, type_=table.c[name].type) for name in FenceRow._fields}
+    values: dict[str, Any] = {
+        name: bindparam(name, type_=table.c[name].type) for name in FenceRow._fields
+    }
     if dialect == "postgresql":
+        # Each parameter costs CPU time, and a new row has no result.
+        empty: Any = literal_column("''")
+        values.update(result=empty, reason=empty, updated_at=values["created_at"])
         row = select(*values.values()).where(_LIMIT_LOCK_WAITS)
         return postgresql.insert(table).from_select(list(values), row).on_conflict_do_nothing()
     insert = INSERTS[dialect](table).values(values)

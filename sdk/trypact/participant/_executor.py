@@ -17,9 +17,10 @@ With a `batch_delay`, the next batch also collects calls for as long as the prev
 import asyncio
 import logging
 import math
+import threading
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import deque
-from collections.abc import Callable, Coroutine, Hashable, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, NamedTuple, Protocol
 
@@ -34,6 +35,9 @@ logger = logging.getLogger("trypact.participant")
 
 # How long queued calls wait for the running batch before the next one starts beside it.
 BATCH_WAIT_MAX_S = 0.2
+# While the worker threads are busy, the event loop collects their results at this interval. Waking
+# it for each call would cost two switches between threads.
+COLLECT_INTERVAL_S = 0.005
 
 # Timeouts of queued and running calls are checked at this interval.
 TIMEOUT_CHECK_INTERVAL_S = 0.5
@@ -142,6 +146,11 @@ class HandlerExecutor:
         # By batch key. The queues take turns, in this order, so that none starves another.
         self._queues: dict[Hashable | None, _Queue] = {}
         self._individual = self._queue_for(None).calls
+        # Worker threads take their next individual call themselves, so removals need this lock.
+        self._removal = threading.Lock()
+        # The results of worker threads, and whether the event loop is about to collect them.
+        self._finished: deque[tuple[_QueuedCall, Answer | BaseException]] = deque()
+        self._collects = False
         # For each branch with a queued or running call: its later calls, which wait for that one.
         self._branches: dict[Key, deque[_QueuedCall]] = {}
         self._timeout_check: TimerHandle | None = None
@@ -246,21 +255,19 @@ class HandlerExecutor:
 
     def _take(self, queue: _Queue, limit: int) -> list[_QueuedCall]:
         """Remove and return the first calls of a queue; drop those that have waited too long."""
-        taken: list[_QueuedCall] = []
+        with self._removal:
+            first = [queue.calls.popleft() for _ in range(min(limit, len(queue.calls)))]
         now = self._loop.time()
-        while queue.calls and len(taken) < limit:
-            queued = queue.calls.popleft()
-            if queued.start_before > now:
-                taken.append(queued)
-            else:
+        for queued in first:
+            if queued.start_before <= now:
                 self._drop(queued)
-        return taken
+        return [queued for queued in first if queued.start_before > now]
 
     def _start_one(self, queued: _QueuedCall) -> None:
         if self._handler.is_async:
             self._start_task(self._run_one_async(queued))
         else:
-            self._threads.submit(self._run_one, queued)
+            self._threads.submit(self._run_individually, queued)
 
     def _start_batch(self, batch: _Batch) -> None:
         batch.queue.accumulation.cancel()
@@ -282,13 +289,31 @@ class HandlerExecutor:
 
     # ------------------------------------------------------------ on a worker thread
 
-    def _run_one(self, queued: _QueuedCall) -> None:
-        result: Answer | BaseException
-        try:
-            result = self._handler.answer(queued.call)
-        except BaseException as error:  # without a result the coordinator would wait
-            result = error
-        self._loop.call_soon_threadsafe(self._on_results, [queued], [result])
+    def _run_individually(self, queued: _QueuedCall | None) -> None:
+        """Run a call, and further ones until there are none, or a batch waits for a worker."""
+        while queued is not None:
+            result: Answer | BaseException
+            try:
+                result = self._handler.answer(queued.call)
+            except BaseException as error:  # without a result the coordinator would wait
+                result = error
+            self._finished.append((queued, result))
+            queued = self._next_individual()
+            if queued is not None and not self._collects:
+                self._collects = True
+                loop = self._loop
+                loop.call_soon_threadsafe(loop.call_later, COLLECT_INTERVAL_S, self._collect, 0)
+        self._loop.call_soon_threadsafe(self._collect, 1)
+
+    def _next_individual(self) -> _QueuedCall | None:
+        calls = self._individual
+        with self._removal:
+            if self._closed or not calls or calls[0].start_before <= self._loop.time():
+                return None
+            for queue in list(self._queues.values()):
+                if queue.calls is not calls and self._is_ready(queue):
+                    return None
+            return calls.popleft()
 
     def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
         results: Sequence[CallResult] | BaseException
@@ -300,13 +325,19 @@ class HandlerExecutor:
 
     # ------------------------------------------------------------ on the event loop
 
+    def _collect(self, free_workers: int) -> None:
+        if not free_workers:
+            self._collects = False
+        finished = [self._finished.popleft() for _ in range(len(self._finished))]
+        self._on_results(finished, free_workers)
+
     async def _run_one_async(self, queued: _QueuedCall) -> None:
         result: Answer | BaseException
         try:
             result = await self._handler.answer_async(queued.call)
         except BaseException as error:  # without a result the coordinator would wait
             result = error
-        self._on_results([queued], [result])
+        self._on_results([(queued, result)])
 
     async def _run_batch_async(self, batch: _Batch, timer: TimerHandle) -> None:
         results: Sequence[CallResult] | BaseException
@@ -338,15 +369,17 @@ class HandlerExecutor:
             # With concurrent transactions, more calls arrive soon.
             if accumulates and len({one.call.fenced.xid for one in queued}) > 1:
                 queue.accumulation.begin(self._loop, self._loop.time() - started_at)
-        self._on_results(queued, results)
+        self._on_results(zip(queued, results, strict=True))
 
     def _on_results(
-        self, calls: Sequence[_QueuedCall], results: Sequence[CallResult | BaseException]
+        self,
+        results: Iterable[tuple[_QueuedCall, CallResult | BaseException]],
+        free_workers: int = 1,
     ) -> None:
         """Start the next calls, and answer these calls and the repeated ones that joined them."""
-        self._running -= 1
+        self._running -= free_workers
         answers: list[tuple[_QueuedCall, Answer | BaseException]] = []
-        for queued, result in zip(calls, results, strict=True):
+        for queued, result in results:
             if result is RUN_INDIVIDUALLY:
                 self._individual.append(queued)
             elif not isinstance(result, Rerun):
@@ -374,7 +407,9 @@ class HandlerExecutor:
             for queued in _remove_late(waiting, now):
                 _notify(queued, RetryLater(0.0, "an earlier call of this branch still runs"))
         for queue in list(self._queues.values()):
-            for queued in _remove_late(queue.calls, now):
+            with self._removal:
+                late = _remove_late(queue.calls, now)
+            for queued in late:
                 self._drop(queued)
         self._start()
         if self._branches:

@@ -14,8 +14,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
@@ -104,12 +104,28 @@ def is_statement(handler: Any) -> "TypeGuard[Statement]":
 class _Run:
     """One running handler."""
 
-    def __init__(self, call: Call[Any], timeout_s: float) -> None:
+    def __init__(
+        self,
+        runs: "set[_Run]",
+        call: Call[Any],
+        timeout_s: float,
+        context: AbstractContextManager[None],
+    ) -> None:
+        self._runs = runs
+        self._context = context
         self.call = call
         self.timeout_s = timeout_s
         self.started = time.perf_counter()
         self.thread = threading.get_ident()
         self.reported = False
+
+    def __enter__(self) -> None:
+        self._context.__enter__()
+        self._runs.add(self)
+
+    def __exit__(self, *error: Any) -> None:
+        self._runs.discard(self)
+        self._context.__exit__(*error)
 
 
 class RunningHandlers:
@@ -125,16 +141,9 @@ class RunningHandlers:
         # For each operation: when its lock waits were last logged, and how many there were since.
         self._lock_waits: dict[str, tuple[float, int]] = {}
 
-    @contextmanager
-    def context(self, calls: Sequence[Call[Any]], timeout_ms: int) -> Iterator[None]:
-        """Surround a handler for one call, or for the calls of a batch."""
-        run = _Run(calls[0], timeout_ms / 1000)
-        self._runs.add(run)
-        try:
-            with handler_context(calls, self._observer):
-                yield
-        finally:
-            self._runs.discard(run)
+    def context(self, calls: Sequence[Call[Any]], timeout_ms: int) -> _Run:
+        """Return the context manager that surrounds a handler, for one call or those of a batch."""
+        return _Run(self._runs, calls[0], timeout_ms / 1000, handler_context(calls, self._observer))
 
     def report_lock_wait(self, call: FenceRequest) -> None:
         """Count a wait for a lock that ended with a timeout or a deadlock, and log some of them."""

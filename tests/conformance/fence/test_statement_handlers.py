@@ -288,6 +288,8 @@ def test_statements_and_their_fence_rows_need_one_round_trip(
     messages = re.findall(r"\t([FB])\t\d+\t(\w+)", (tmp_path / "trace").read_text())
     assert messages.count(("F", "Execute")) == calls
     assert messages.count(("B", "ReadyForQuery")) == 1
+    with inventory.store.engine.connect() as connection:
+        assert not connection.connection.driver_connection.autocommit
 
 
 @on(POSTGRES)

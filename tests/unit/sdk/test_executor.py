@@ -154,6 +154,16 @@ async def test_executor_runs_unbatched_calls_beside_a_batch(
     assert not batch.done()
 
 
+async def test_executor_answers_call_while_its_worker_runs_the_next_one(
+    participant: FakeParticipant, submit: Submit
+) -> None:
+    participant.workers = 1
+    quick, slow = submit("single quick"), submit("single hold")
+
+    assert await quick == Ok(b"individually")
+    assert not slow.done()
+
+
 async def test_executor_keeps_calls_with_different_keys_apart(
     participant: FakeParticipant, submit: Submit
 ) -> None:
