@@ -673,7 +673,9 @@ async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: 
     for page, heading in recipes:
         table, action = sections(page)[heading]
         sql(table.text)
-        await run(action.text, {"shop": shop, "statement": trypact.statement})
+        await run(
+            action.text, {"shop": shop, "statement": trypact.statement, "dataclass": dataclass}
+        )
     sql("INSERT INTO stock VALUES ('tea', 3, 0); INSERT INTO coupon VALUES ('hi', NULL, 'free')")
 
     async with Environment([shop]) as env:

@@ -79,8 +79,7 @@ class Compiled:
         for name in processors.keys() & named.keys():
             named[name] = processors[name](named[name])
         if self._dialect.name == "sqlite":
-            # Its driver rejects these types in parameters that declare none.
-            named = {k: str(v) if isinstance(v, Decimal | UUID) else v for k, v in named.items()}
+            named = {name: _for_sqlite(value) for name, value in named.items()}
         if compiled.positional:
             return text, [named[name] for name in order]
         if escaped := compiled.escaped_bind_names:
@@ -131,6 +130,14 @@ def dialect_named(name: str, driver: str) -> Dialect:
     dbapi = module.dialect.import_dbapi() if driver == "psycopg" else None
     dialect: Dialect = module.dialect(paramstyle="pyformat", dbapi=dbapi)
     return dialect
+
+
+def _for_sqlite(value: Any) -> Any:
+    """Convert the types that its driver rejects in parameters without a declared type."""
+    if isinstance(value, Decimal):
+        # Not as text, which SQLite ranks above every number.
+        return int(value) if value == value.to_integral_value() else float(value)
+    return str(value) if isinstance(value, UUID) else value
 
 
 def _evaluated(defaults: Mapping[str, Any]) -> dict[str, Any]:

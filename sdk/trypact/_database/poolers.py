@@ -42,7 +42,9 @@ def disable_prepared_statements(connection: "Connection[Any]") -> None:
     """
     if connection in _checked:
         return
-    row = connection.execute(_BACKEND_PID).fetchone()
+    from psycopg.rows import tuple_row
+
+    row = connection.cursor(row_factory=tuple_row).execute(_BACKEND_PID).fetchone()
     if row is not None and row[0] != connection.info.backend_pid:
         connection.prepare_threshold = None
     _checked.add(connection)

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from django.db import (
     DatabaseError,
     InterfaceError,
     OperationalError,
-    close_old_connections,
     connections,
     transaction,
 )
@@ -25,22 +25,35 @@ from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_
 from trypact._local_transactions.sql_text import is_write
 from trypact.errors import InvalidRequest, ParticipantError
 
+_in_users_thread = ContextVar("trypact_in_users_thread", default=False)
+
+
+@contextmanager
+def in_users_thread() -> Iterator[None]:
+    """Keep the thread's working connections open, because the caller may have cursors on them."""
+    token = _in_users_thread.set(True)
+    try:
+        yield
+    finally:
+        _in_users_thread.reset(token)
+
 
 class DjangoDatabase(SqlDatabase):
     """The database with an alias of `DATABASES`. Raises ValueError for Oracle."""
 
     def __init__(self, using: str) -> None:
+        super().__init__(dialect_of(connections[using]))
         self._using = using
-        self.dialect = dialect_of(connections[using])
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
         opened = DjangoTransaction(self._idle_connection())
-        opened.begin()
-        try:
-            yield opened
-        finally:
-            opened.close()
+        with self._write_turn(read_only=read_only):
+            opened.begin()
+            try:
+                yield opened
+            finally:
+                opened.close()
 
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
@@ -55,7 +68,9 @@ class DjangoDatabase(SqlDatabase):
         if connection.in_atomic_block:
             raise ParticipantError("the fence was called inside an open transaction.atomic() block")
         # The participant's threads live long; Django closes expired connections only per request.
-        close_old_connections()
+        for each in connections.all(initialized_only=True):
+            if not each.in_atomic_block and (each.errors_occurred or not _in_users_thread.get()):
+                each.close_if_unusable_or_obsolete()
         return connection
 
     def join(self, handle: Any) -> SqlTransaction:

@@ -9,9 +9,10 @@ they begin a new transaction without notice. The guard therefore does two things
 """
 
 import logging
+import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Table
@@ -34,6 +35,7 @@ ResultT = TypeVar("ResultT")
 MYSQL = ("mysql", "mariadb")
 MAYBE_COMMITTED = "the local transaction may or may not have been committed"
 
+_TURN_TIMEOUT_S = 2.0
 _SAVEPOINT = "SAVEPOINT trypact"
 # The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.
 _NO_SAVEPOINT = (1305, "3B001", "25P01")
@@ -176,10 +178,14 @@ class SqlTransaction(SqlConnection):
         """Call `hook` later, with whether the running handler's writes were committed."""
         self._hooks.append(hook)
 
+    def note_violation(self, what: str) -> ParticipantError:
+        """Return the error that is raised when the running handler returns."""
+        self._violation = self._violation or ParticipantError(f"{self._subject} {what}")
+        return self._violation
+
     def reject(self, what: str) -> NoReturn:
         """Raise ParticipantError in the running handler, and again when the handler returns."""
-        self._violation = ParticipantError(f"{self._subject} {what}")
-        raise self._violation
+        raise self.note_violation(what)
 
     def reject_end(self, how: str) -> NoReturn:
         """Reject a handler's attempt to end the transaction."""
@@ -281,8 +287,28 @@ class SqlTransaction(SqlConnection):
 class SqlDatabase(ABC):
     """A SQL database, reached through one library."""
 
-    dialect: Dialect
-    schemas: Schemas = ()
+    def __init__(self, dialect: Dialect, schemas: Schemas = ()) -> None:
+        self.dialect = dialect
+        self.schemas = schemas
+        self._writer = threading.Lock()
+
+    @contextmanager
+    def _turn_to_write(self) -> Iterator[None]:
+        """Queue the threads of this process for SQLite's write lock.
+
+        SQLite itself only retries with growing pauses, so a call could lose to newer ones for
+        seconds. After the timeout, SQLite reports the lock.
+        """
+        acquired = self._writer.acquire(timeout=_TURN_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            if acquired:
+                self._writer.release()
+
+    def _write_turn(self, *, read_only: bool) -> AbstractContextManager[None]:
+        queues = self.dialect.name == "sqlite" and not (read_only or self.dialect.is_async)
+        return self._turn_to_write() if queues else nullcontext()
 
     @abstractmethod
     def begin(self, *, read_only: bool = False) -> AbstractContextManager[SqlTransaction]:

@@ -40,41 +40,39 @@ class PsycopgDatabase(SqlDatabase):
     """The database of the connections that a function provides."""
 
     def __init__(self, connect: Connect) -> None:
+        super().__init__(dialect_named("postgresql", "psycopg"))
         self._connect = connect
-        self.dialect = dialect_named("postgresql", "psycopg")
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
-        with self._idle_connection() as connection:
+        # The driver's own BEGIN has the connection's isolation level.
+        with self._connection(autocommit=False) as connection:
             transaction = PsycopgTransaction(connection)
-            if connection.autocommit:
-                transaction.defer("BEGIN")
             try:
-                disable_prepared_statements(connection)
                 yield transaction
             finally:
                 transaction.close()
 
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
-        with self._idle_connection() as connection:
-            before, connection.autocommit = connection.autocommit, True
-            try:
-                disable_prepared_statements(connection)
-                yield PsycopgTransaction(connection)
-            finally:
-                if not connection.closed:
-                    connection.rollback()
-                    connection.autocommit = before
+        with self._connection(autocommit=True) as connection:
+            yield PsycopgTransaction(connection)
 
     @contextmanager
-    def _idle_connection(self) -> Iterator["Connection[Any]"]:
+    def _connection(self, *, autocommit: bool) -> Iterator["Connection[Any]"]:
         with self._connect() as connection:
             if connection.info.transaction_status is not TransactionStatus.IDLE:
                 raise ParticipantError("the fence got a connection with an open transaction")
             if connection.info.encoding == "ascii":
                 raise ParticipantError(_SQL_ASCII)
-            yield connection
+            before, connection.autocommit = connection.autocommit, autocommit
+            try:
+                disable_prepared_statements(connection)
+                yield connection
+            finally:
+                if not connection.closed:
+                    connection.rollback()
+                    connection.autocommit = before
 
     def join(self, handle: Any) -> SqlTransaction:
         if not isinstance(handle, Connection):
@@ -146,15 +144,23 @@ class PsycopgTransaction(SqlTransaction):
 def watched(connection: "Connection[Any]", transaction: SqlTransaction) -> Iterator[None]:
     """Show a handler's commits and statements to the guard, through whichever library they come."""
     cursor_factory: Any = connection.cursor_factory
+
+    def rollback() -> None:
+        # Allowed, since a refusal may follow. Any other answer is then an error.
+        transaction.note_violation(ENDED_TRANSACTION)
+        type(connection).rollback(connection)
+
     # Attributes of the object hide the methods of its class.
     attributes = vars(connection)
-    attributes.update(commit=lambda: transaction.reject_end("commit"), trypact=transaction)
+    attributes.update(
+        commit=lambda: transaction.reject_end("commit"), rollback=rollback, trypact=transaction
+    )
     connection.cursor_factory = _checked(cursor_factory)
     try:
         yield
     finally:
         connection.cursor_factory = cursor_factory
-        del attributes["commit"], attributes["trypact"]
+        del attributes["commit"], attributes["rollback"], attributes["trypact"]
 
 
 class _CheckedCursor(psycopg.Cursor[Any]):
@@ -205,21 +211,46 @@ def run_pipeline(
     """Send all statements before waiting for a result. An async connection needs a greenlet."""
     if isinstance(connection, AsyncConnection):
         return await_only(_run_pipeline_async(connection, statements))
-    with connection.pipeline():
-        cursors = [
-            psycopg.Cursor(connection, row_factory=tuple_row).execute(*each) for each in statements
-        ]
+    cursors: list[psycopg.Cursor[Any]] = []
+    with _first_error() as errors, connection.pipeline(), _recorded(errors):
+        cursors += (
+            psycopg.Cursor(connection, row_factory=tuple_row).execute(*s) for s in statements
+        )
     return list(map(result_of, cursors))
 
 
 async def _run_pipeline_async(
     connection: "AsyncConnection[Any]", statements: Sequence[tuple[str, Parameters | None]]
 ) -> list[Result]:
-    async with connection.pipeline():
-        cursors = [await connection.execute(*each) for each in statements]
+    cursors: list[psycopg.AsyncCursor[Any]] = []
+    with _first_error() as errors:
+        async with connection.pipeline():
+            with _recorded(errors):
+                cursors += [await connection.execute(*each) for each in statements]
     return [
         Result(await each.fetchall(), each.rowcount, each.description)
         if each.description
         else Result([], each.rowcount)
         for each in cursors
     ]
+
+
+# An error that leaves the block of a pipeline makes psycopg log a warning about the statements that
+# it has aborted. These two functions raise it after the block instead.
+
+
+@contextmanager
+def _recorded(errors: list[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        errors.append(error)
+
+
+@contextmanager
+def _first_error() -> Iterator[list[Exception]]:
+    errors: list[Exception] = []
+    with _recorded(errors):
+        yield errors
+    if errors:
+        raise errors[0]

@@ -31,7 +31,7 @@ from trypact._local_transactions.guard import (
 )
 from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact._local_transactions.session_events import defer_commit_events
-from trypact.errors import FenceUnavailable, InvalidRequest
+from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
 
 # Keys in the `info` of a pooled connection to SQLite: settings that need no further check.
 DURABLE = "trypact.durable"
@@ -61,13 +61,12 @@ class SqlAlchemyDatabase(SqlDatabase):
             # The guard watches a sync psycopg itself, and listeners slow down every statement.
             event.listen(engine, "commit", _reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
+        super().__init__(engine.dialect, _schemas(engine))
         self.engine = engine
-        self.dialect = engine.dialect
-        self.schemas = _schemas(engine)
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
-        with self._connect() as connection:
+        with self._connect() as connection, self._write_turn(read_only=read_only):
             if read_only:
                 connection.execution_options(**{READ_ONLY: True})
             connection.begin()
@@ -82,12 +81,15 @@ class SqlAlchemyDatabase(SqlDatabase):
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
         with self._connect() as connection:
+            driver: Any = connection.connection.driver_connection
+            if _is_in_transaction(driver):
+                # Leaving it would roll back a setting such as the search_path.
+                raise ParticipantError("a listener of the pool has begun a transaction")
             if not is_sync_psycopg(self.dialect):
                 connection.execution_options(isolation_level="AUTOCOMMIT")
                 yield SqlAlchemyTransaction(connection)
                 return
             # SQLAlchemy's option would add a tenth to the CPU time of a single statement.
-            driver: Any = connection.connection.driver_connection
             driver.autocommit = True
             try:
                 yield SqlAlchemyTransaction(connection)
@@ -180,9 +182,20 @@ class SqlAlchemyTransaction(SqlTransaction):
         self._committed = True
 
     def _close(self) -> None:
-        if not (self._committed or self._root.is_active or self.handle.closed):
+        if self._committed or self.handle.closed:
+            return
+        if self._root.is_active:
+            self._root.rollback()
+        else:
             # After a rejected commit, SQLAlchemy would return the connection without a rollback.
             self.handle.invalidate()
+
+
+def _is_in_transaction(driver: Any) -> bool:
+    """Whether a connection of asyncpg or psycopg has an open transaction."""
+    if hasattr(driver, "is_in_transaction"):
+        return bool(driver.is_in_transaction())
+    return bool(driver.info.transaction_status != IDLE)
 
 
 def _schemas(connection: Connection | Engine) -> Schemas:
@@ -226,10 +239,13 @@ def _watch_sessions() -> None:
     """Defer the commit events of every ORM session that is bound to a handler's connection."""
     from sqlalchemy.orm import Session
 
-    @event.listens_for(Session, "after_transaction_create")
-    def begun(session: Session, _: object) -> None:
-        if transaction := _transaction_of(session.bind):
+    def defer(session: Session, _: object, connection: Connection | None = None) -> None:
+        if transaction := _transaction_of(connection or session.bind):
             defer_commit_events(session, transaction)
+
+    # The first event covers a session that never uses its connection, the second one `binds=`.
+    event.listen(Session, "after_transaction_create", defer)
+    event.listen(Session, "after_begin", defer)
 
 
 # ---------------------------------------------------------------- SQLite

@@ -1,11 +1,14 @@
 """A fence in the database of a Django application, for handlers that use Django's ORM."""
 
 from collections.abc import Callable
+from typing import Any
 
 from sqlalchemy import MetaData
 
-from trypact._local_transactions.django import DjangoDatabase
+from trypact._local_transactions.django import DjangoDatabase, in_users_thread
+from trypact.call import Ok, Refused
 from trypact.clock import now_us
+from trypact.enums import Operation
 from trypact.fence.sql import SqlFence
 from trypact.fence.table import fence_table
 
@@ -20,6 +23,9 @@ class DjangoFence(SqlFence):
 
     Supports PostgreSQL, MySQL, MariaDB and SQLite. Tests need Django's `TransactionTestCase`,
     because `TestCase` keeps a transaction open.
+
+    The migrations of the application `trypact.django` create the table. `create_tables` is for
+    programs without migrations, and for a table with another name.
 
     Args:
         using: an alias of `DATABASES`.
@@ -39,3 +45,10 @@ class DjangoFence(SqlFence):
         now: Callable[[], int] = now_us,
     ) -> None:
         super().__init__(DjangoDatabase(using), fence_table(MetaData(), table), now=now)
+
+    def run_and_complete(
+        self, xid: str, branch_id: str, operation: Operation | str, effect: Callable[[Any], bytes]
+    ) -> Ok | Refused:
+        """Run an effect and complete a PENDING operation, on the calling thread's connection."""
+        with in_users_thread():
+            return super().run_and_complete(xid, branch_id, operation, effect)

@@ -42,7 +42,7 @@ from trypact.payload import decode
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
-    from trypact.participant.statements import Statement
+    from trypact.participant.statements import Statement, TryChecks
 
 Handler = Callable[[Any, Any], Any]
 HandlerT = TypeVar("HandlerT", bound=Handler)
@@ -210,7 +210,7 @@ class BoundHandler:
         running: surrounds the handler while it runs.
         batch: whether its calls may share a local transaction with those of other handlers.
         strict: whether unknown fields of payloads are rejected.
-        check_request: raises Refuse for a decoded request that the handler must not receive.
+        checks: of the request and the result, for the Try of an action with statements.
         statement: the statement that the handler runs, if it is a statement handler.
     """
 
@@ -222,14 +222,14 @@ class BoundHandler:
         *,
         batch: bool = False,
         strict: bool = False,
-        check_request: Callable[[Any], None] | None = None,
+        checks: "TryChecks | None" = None,
         statement: "Statement | None" = None,
     ) -> None:
         self._strict = strict
         self._request = request
         self._handler = handler
         self._running = running
-        self._check_request = check_request
+        self._checks = checks
         self.batch = batch
         self.is_batch_handler = is_batch_handler(handler)
         self.statement = statement
@@ -257,7 +257,7 @@ class BoundHandler:
             statement.sql,
             statement.values(call),
             statement.returns,
-            lambda result: _encode(call, statement.result(call, result), 0),
+            lambda result: self._encode(call, statement.result(call, result), 0),
             shorten(statement.refusal(call)),
         )
 
@@ -273,7 +273,7 @@ class BoundHandler:
                 result = await self._handler(call, connection)
             else:
                 result = await connection.run_sync(partial(self.statement, call))
-            return _encode(call, result, incoming.coordinator_ahead_us)
+            return self._encode(call, result, incoming.coordinator_ahead_us)
 
     def _run_one(
         self, incoming: IncomingCall, connection: Any, try_result: bytes
@@ -285,7 +285,9 @@ class BoundHandler:
             return result
         call = self._decode(incoming, try_result)
         with self._running.context((call,), incoming.fenced.timeout_ms):
-            return _encode(call, self._handler(call, connection), incoming.coordinator_ahead_us)
+            return self._encode(
+                call, self._handler(call, connection), incoming.coordinator_ahead_us
+            )
 
     def _run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
         return self._run_many([(one.request, one.try_result) for one in calls], connection)
@@ -300,7 +302,7 @@ class BoundHandler:
         results = iter(self._call_batch_handler(valid, connection, timeout_ms))
         ahead_us = calls[0][0].coordinator_ahead_us
         return [
-            one if isinstance(one, Refuse) else _encode_item(one, next(results), ahead_us)
+            one if isinstance(one, Refuse) else self._encode_item(one, next(results), ahead_us)
             for one in decoded
         ]
 
@@ -336,8 +338,8 @@ class BoundHandler:
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
-        if self._check_request is not None:
-            self._check_request(request)
+        if self._checks is not None:
+            self._checks.check_request(request)
         return Call(
             xid=call.xid,
             branch_id=call.branch_id,
@@ -352,13 +354,18 @@ class BoundHandler:
             encoded_try_result=try_result and decode_result(try_result).result,
         )
 
+    def _encode_item(self, call: Call[Any], result: Any, ahead_us: int) -> HandlerResult:
+        """Return one item of a batch handler's result for the fence."""
+        if isinstance(result, Refuse | RetryLater):
+            answer: HandlerResult = result
+            return answer
+        return self._encode(call, result, ahead_us)
 
-def _encode_item(call: Call[Any], result: Any, coordinator_ahead_us: int) -> HandlerResult:
-    """Return one item of a batch handler's result for the fence."""
-    if isinstance(result, Refuse | RetryLater):
-        answer: HandlerResult = result
-        return answer
-    return _encode(call, result, coordinator_ahead_us)
+    def _encode(self, call: Call[Any], result: Any, ahead_us: int) -> bytes | PendingType:
+        encoded = _encode(call, result, ahead_us)
+        if self._checks is not None and isinstance(encoded, bytes):
+            self._checks.check_result(call, encoded)
+        return encoded
 
 
 def _encode(call: Call[Any], result: Any, coordinator_ahead_us: int) -> bytes | PendingType:

@@ -2,16 +2,21 @@
 
 import dataclasses
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping
+from datetime import date, datetime
+from decimal import Decimal
 from enum import Enum
 from typing import Any
+from uuid import UUID
 
 from trypact._database.queries import Result
 from trypact._local_transactions.sql_text import without_quoted
 from trypact._optional_imports import requires_extra
+from trypact._result_encoding import decode_result
 from trypact.call import Call
 from trypact.enums import Operation
-from trypact.errors import ParticipantError, Refuse
+from trypact.errors import ParticipantError, PayloadError, Refuse
+from trypact.payload import decode, encode
 
 # Parameters that come from the call, whatever the request contains.
 _OF_CALL = ("xid", "branch_id")
@@ -23,6 +28,7 @@ _ALLOWED = "allowed: one INSERT, UPDATE or DELETE, as SQL text or a statement of
 _VERB = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 _TABLE = re.compile(r"\b(?:INTO|UPDATE|FROM)\s+(?:ONLY\s+)?([^\s(]+)", re.IGNORECASE)
 _RETURNING = re.compile(r"(?<![:.])\bRETURNING\b", re.IGNORECASE)
+_ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 _WHERE = re.compile(r"\bWHERE\b", re.IGNORECASE)
 # "column = :parameter", in both orders, and in the notation of compiled statements.
 _PARAMETER = r"(?::|%\()(?P<name>\w+)"
@@ -50,7 +56,8 @@ def statement(sql: Any, *, refuse: str | None = None) -> "Statement":
             cancels the transaction of a Try. After a Confirm, Cancel or message, the branch is
             stuck and an operator sees the reason.
 
-    Raises ValueError for anything but one INSERT, UPDATE or DELETE.
+    Raises ValueError for anything but one INSERT, UPDATE or DELETE, for a parameter with a value,
+    and for `refuse` with MySQL's ON DUPLICATE KEY UPDATE.
 
     >>> rows = fence.SqlAlchemyFence(engine)
     >>> rows.create_tables()
@@ -88,10 +95,21 @@ class Statement:
         self.parameters = tuple(
             dict.fromkeys(name for each, name in compiled.bind_names.items() if each.required)
         )
+        self._parsers = {
+            name: parse
+            for each, name in compiled.bind_names.items()
+            if each.required and (parse := _parser(each.type))
+        }
         text = without_quoted(compiled.string)
         verb = _VERB.match(text)
         if verb is None or ";" in text:
             raise ValueError(f"sql: {compiled.string[:60]!r} is not one statement; {_ALLOWED}")
+        if refuse and _ON_DUPLICATE_KEY.search(text):
+            raise ValueError(
+                "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
+                "refuses; allowed: INSERT IGNORE, or a statement without `refuse`"
+            )
+        _reject_defaults(self.sql)
         self.verb = verb[1].upper()
         self.returns = _RETURNING.search(text) is not None
         table = _TABLE.search(compiled.string)
@@ -121,6 +139,12 @@ class Statement:
                 values[name] = _field(call.try_result(), field, "result of the Try")
             else:
                 values[name] = _field(call.request, name, "payload")
+        for name, parse in self._parsers.items():
+            if isinstance(values[name], str):
+                try:
+                    values[name] = parse(values[name])
+                except PayloadError as error:
+                    raise Refuse(f"invalid payload: {name} {error}", failed=True) from None
         return _plain(values) if not self.sql.is_dml else values
 
     def request_fields(self, operation: Operation) -> list[str]:
@@ -132,9 +156,10 @@ class Statement:
             and not (name.startswith(_TRY_PREFIX) and operation in _AFTER_TRY)
         ]
 
-    def needs_try_result(self, operation: Operation) -> bool:
-        """Whether the fence has to read its row before the statement can run."""
-        return operation in _AFTER_TRY and any(n.startswith(_TRY_PREFIX) for n in self.parameters)
+    def try_fields(self, operation: Operation) -> list[str]:
+        """Return the fields of the Try's result that the statement needs."""
+        names = self.parameters if operation in _AFTER_TRY else ()
+        return [name.removeprefix(_TRY_PREFIX) for name in names if name.startswith(_TRY_PREFIX)]
 
     def refusal(self, call: Call[Any]) -> str:
         """Return the reason for a call whose statement changes no row."""
@@ -160,10 +185,30 @@ class Statement:
         return self._table, *(str(values[name]) for name in self._row_key)
 
 
-def require_fields(request: Any, names: Iterable[str]) -> None:
-    """Raise Refuse unless a request has all these fields."""
-    for name in names:
-        _field(request, name, "payload")
+class TryChecks:
+    """Fails a Try whose Confirm or Cancel would lack a parameter, and could never succeed."""
+
+    def __init__(self, statements: Mapping[Operation, Statement]) -> None:
+        items = statements.items()
+        self._of_request = {name: 0 for key, one in items for name in one.request_fields(key)}
+        self._of_result = {name: 0 for key, one in items for name in one.try_fields(key)}
+
+    def check_request(self, request: Any) -> None:
+        """Raise Refuse for a request without one of the fields."""
+        for name in self._of_request:
+            _field(request, name, "payload")
+
+    def check_result(self, call: Call[Any], encoded: bytes) -> None:
+        """Raise ParticipantError for a result without one of the fields."""
+        if not self._of_result:
+            return
+        result = decode(decode_result(encoded).result, Any)
+        for name in self._of_result:
+            if not isinstance(result, dict) or name not in result:
+                raise ParticipantError(
+                    f"the result of {call.action} try has no field {name}, which its Confirm or "
+                    f"Cancel needs as :{_TRY_PREFIX}{name}"
+                )
 
 
 def require_runnable(
@@ -188,7 +233,7 @@ def require_runnable(
                 "do not have; allowed: a statement without it, or a plain handler"
             )
         tried = statements.get(Operation.TRY)
-        if one.needs_try_result(operation) and tried is not None and not tried.returns:
+        if one.try_fields(operation) and tried is not None and not tried.returns:
             raise TypeError(
                 f"{action}: its {operation} has a parameter :{_TRY_PREFIX}..., but the Try has no "
                 "result; allowed: a Try with RETURNING"
@@ -207,6 +252,30 @@ def _executable(sql: Any) -> Any:
     if isinstance(sql, sa.Update | sa.Delete | sa.TextClause):
         return sql
     raise ValueError(f"sql: is a {type(sql).__name__}; {_ALLOWED}")
+
+
+def _reject_defaults(sql: Any) -> None:
+    """Raise ValueError for a named parameter with a value: a constant or a default, by intent."""
+    from sqlalchemy import BindParameter
+    from sqlalchemy.sql.visitors import iterate
+
+    for each in iterate(sql):
+        if isinstance(each, BindParameter) and not (each.required or each.unique):
+            raise ValueError(
+                f"sql: the parameter :{each.key} has a value, which a request could not change; "
+                "allowed: a parameter without one, or a literal"
+            )
+
+
+def _parser(type_: Any) -> Callable[[str], Any] | None:
+    """Return the function that converts a string of JSON to a parameter's declared type."""
+    try:
+        wanted = type_.python_type
+    except NotImplementedError:
+        return None
+    if wanted not in (date, datetime, Decimal, UUID):
+        return None
+    return lambda text: decode(encode(text), wanted)
 
 
 def _row_key(text: str, parameters: tuple[str, ...]) -> tuple[str, ...]:

@@ -58,9 +58,9 @@ class DjangoStock(SqlStock):
     def __init__(self, url: URL, observer: Engine) -> None:
         super().__init__(observer)
         self.engine = None
-        self._alias = add_database(url)
+        self.alias = add_database(url)
         self._arrived: Callable[..., None] = lambda: None
-        self.fence = DjangoFence(self._alias, now=self.clock)
+        self.fence = DjangoFence(self.alias, now=self.clock)
         self.fence.create_tables()
         begin = self.fence.store.begin
 
@@ -79,8 +79,8 @@ class DjangoStock(SqlStock):
             cursor.execute("COMMIT")
 
     def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
-        with transaction.atomic(using=self._alias):
-            connection = connections[self._alias]
+        with transaction.atomic(using=self.alias):
+            connection = connections[self.alias]
             change(connection)
             self.fence.complete(connection, "x", "b", operation, **answer)
 
@@ -89,7 +89,7 @@ class DjangoStock(SqlStock):
         return reached
 
     def close(self) -> None:
-        connections[self._alias].close()
-        del connections.databases[self._alias]
+        connections[self.alias].close()
+        del connections.databases[self.alias]
         close_old_connections()
         super().close()

@@ -4,9 +4,11 @@ import contextlib
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import psycopg
 import pytest
+from psycopg.rows import dict_row
 from sqlalchemy import Connection, Engine, MetaData, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -201,6 +203,23 @@ def test_postgres_batch_that_waits_for_itself_runs_individually(
     assert [shop.fence.run(one.call, one.handler) for one in calls] == [Ok()] * 3
     assert shop.stock[0] == 7
     shop.close()
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_psycopg_fence_keeps_the_settings_of_its_connections(
+    postgres_address: str, autocommit: bool
+) -> None:
+    with psycopg.connect(postgres_address, autocommit=autocommit, row_factory=dict_row) as own:
+        own.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        fence = PsycopgFence(lambda: contextlib.nullcontext(own))
+        fence.create_tables()
+
+        def level(connection: Any, try_result: bytes) -> bytes:
+            return repr(connection.execute("SHOW transaction_isolation").fetchone()).encode()
+
+        answer = fence.run(FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY), level)
+        assert answer == Ok(b"{'transaction_isolation': 'serializable'}")
+        assert own.autocommit is autocommit
 
 
 def test_psycopg_fence_rejects_completion_in_autocommit_mode(

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from django.db import connections
 from django.db import transaction as django_transaction
-from sqlalchemy import Connection, event, text
+from sqlalchemy import Column, Connection, Integer, MetaData, Table, event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from trypact import Call, Participant
@@ -41,6 +41,7 @@ from tests.conformance.fence.django_stock import add_database
 from tests.conformance.outbox.test_inbox_on_databases import Delivery
 
 UNCHANGED, SOLD = (10, 0, 0), (10, 0, 1)
+STOCK = Table("stock", MetaData(), Column("sold", Integer))
 ALCHEMY = (*ENGINES, *ASYNC)
 POSTGRES = ("postgresql", "psycopg", "psycopg pool", "asyncpg", "psycopg, async", DJANGO[1])
 # The stores of each component.
@@ -167,7 +168,8 @@ def test_guard_detects_transaction_that_replaces_its_own(runner: Runner) -> None
         driver = driver_of(handle)
         driver.rollback()
         # Most drivers now begin another transaction. Some commit each statement instead.
-        driver.cursor().execute(update(sold=0))
+        is_psycopg = isinstance(driver, psycopg.Connection)
+        (psycopg.ClientCursor(driver) if is_psycopg else driver.cursor()).execute(update(sold=0))
 
     with pytest.raises(FAILURES, match="ended its local transaction"):
         runner.run(begin_again)
@@ -258,8 +260,8 @@ def after_commit(handle: Any, hook: Callable[[], object]) -> None:
     if not isinstance(handle, Connection):
         django_transaction.on_commit(hook, using=handle.alias)
         return
-    with Session(handle) as session:
-        session.execute(text(update(sold=0)))
+    with Session(binds={STOCK: handle}) as session:
+        session.execute(STOCK.update().values(sold=STOCK.c.sold))
         event.listen(session, "after_commit", lambda session: hook())
         session.commit()
 
@@ -328,5 +330,24 @@ def test_guard_rejects_write_to_another_database_of_django(runner: Runner, tmp_p
     assert runner.shop.stock == UNCHANGED
     assert isinstance(runner.run(read), Ok)
     assert other.cursor().execute("SELECT * FROM log").fetchall() == []
+    other.close()
+    del connections.databases[other.alias]
+
+
+@on(DJANGO[:2], "completer")
+def test_completer_leaves_the_callers_connections_of_django_open(
+    runner: Runner, tmp_path: Path
+) -> None:
+    other = connections[add_database(make_url(f"sqlite:///{tmp_path / 'other.db'}"))]
+    execute(other, "CREATE TABLE log (line TEXT)")
+    cursor = connections[runner.shop.store.alias].chunked_cursor()
+    cursor.execute("SELECT sku FROM stock ORDER BY sku")
+
+    with django_transaction.atomic(using=other.alias):
+        execute(other, "INSERT INTO log VALUES ('before')")
+        runner.run(lambda handle: None)
+
+    assert cursor.fetchall() == [("a",), ("b",)]
+    assert other.cursor().execute("SELECT * FROM log").fetchall() == [("before",)]
     other.close()
     del connections.databases[other.alias]

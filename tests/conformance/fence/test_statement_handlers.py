@@ -177,7 +177,9 @@ def test_statement_that_changes_no_row_after_try_is_refused(
 
 
 @on(LOCKING)
-def test_statement_failure_affects_only_its_call(inventory: Inventory) -> None:
+def test_statement_failure_affects_only_its_call(
+    inventory: Inventory, caplog: pytest.LogCaptureFixture
+) -> None:
     calls = [
         call("try", "a"),
         call("try", "constraint", {"sku": "b", "n": -1}),
@@ -189,6 +191,7 @@ def test_statement_failure_affects_only_its_call(inventory: Inventory) -> None:
     first, constraint, incomplete, late, last = inventory.answers(*calls)
 
     assert first == last == Ok()
+    assert [record for record in caplog.records if record.name == "psycopg"] == []
     assert "constraint" in str(constraint).lower()
     assert incomplete == Refused("invalid payload: n is missing", failed=True)
     assert isinstance(late, TryTooLate)
@@ -216,7 +219,7 @@ def test_core_statements_keep_types_and_defaults_and_return_the_result(
     )
     orders.create(inventory.store.observer)
     values = {name: sa.bindparam(name) for name in ("xid", "price", "due")}
-    own = orders.c.id == sa.bindparam("try_id")
+    own = (orders.c.id == sa.bindparam("try_id")) & (orders.c.due == sa.bindparam("try_due"))
 
     @inventory.participant.tcc("order", request=Order)
     class Place:
@@ -233,6 +236,19 @@ def test_core_statements_keep_types_and_defaults_and_return_the_result(
     assert inventory.answers(call("confirm", "x", order, "order")) == [Ok()]
     assert inventory.answers(call("cancel", "y", order, "order")) == [Ok()]
     assert inventory.sql("SELECT xid, state FROM orders") == [("x", "placed")]
+
+
+@on(LOCKING)
+def test_statement_compares_decimals_as_numbers(inventory: Inventory) -> None:
+    sql = (
+        "UPDATE stock SET sold = sold + 1 WHERE sku = 'a' AND :price > 0 AND sellable - 0 > :price"
+    )
+    inventory.participant.message("pay", request=Order)(statement(sql, refuse="no"))
+    orders = [{"price": price, "due": "2030-01-31"} for price in ("-500", "1.50", "11")]
+
+    answers = [inventory.answers(call("deliver", each["price"], each, "pay")) for each in orders]
+
+    assert answers == [[Refused("no")], [Ok()], [Refused("no")]]
 
 
 @on([store for store in LOCKING if store not in MARIADB])
@@ -354,6 +370,21 @@ def test_statements_keep_the_settings_of_their_engine(
 
     assert inventory.answers(call("deliver", verb="see")) == [Ok()]
     assert inventory.sql("SELECT level, coalesce(tenant, '') FROM seen") == [expected]
+
+
+@on(("postgresql", "asyncpg", "psycopg, async"))
+def test_statements_keep_the_settings_of_a_checkout_listener(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE seen (tenant text)")
+    inventory.participant.message("see")(
+        statement("INSERT INTO seen VALUES (current_setting('app.tenant', true))")
+    )
+
+    @sa.event.listens_for(inventory.fence.local.database.engine, "checkout")
+    def select_tenant(connection: Any, *_: Any) -> None:
+        connection.cursor().execute("SET app.tenant = 'acme'")
+
+    assert inventory.answers(call("deliver", verb="see")) == [Ok()]
+    assert inventory.sql("SELECT tenant FROM seen") == [("acme",)]
 
 
 def test_statements_and_fence_follow_schema_translate_map(postgres_engine: Any) -> None:

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from trypact import Participant, statement
 from trypact.call import FenceRequest, IncomingCall, Refused
 from trypact.enums import Decision, Kind, Operation
+from trypact.errors import ParticipantError
 from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
 
 STOCK = sa.table("stock", sa.column("free"))
@@ -83,3 +84,24 @@ def test_try_fails_when_request_lacks_parameter_of_cancel(shop: Participant) -> 
     answer = shop.answer(IncomingCall(call, b'{"n": 1}', 1, Decision.UNDECIDED, ""))
 
     assert answer == Refused("invalid payload: before is missing", failed=True)
+
+
+def test_try_fails_when_its_result_lacks_parameter_of_cancel(shop: Participant) -> None:
+    with shop.fence.database.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+    create = shop.saga("create")(statement("INSERT INTO orders DEFAULT VALUES RETURNING id"))
+    create.cancel(statement("DELETE FROM orders WHERE id = :try_number"))
+    call = FenceRequest("x", "b", "shop.create", Kind.SAGA, Operation.TRY)
+
+    with pytest.raises(ParticipantError, match="has no field number, which its Confirm or Cancel"):
+        shop.answer(IncomingCall(call, b"", 1, Decision.UNDECIDED, ""))
+
+
+def test_statement_rejects_parameter_with_a_value() -> None:
+    with pytest.raises(ValueError, match="the parameter :n has a value"):
+        statement(STOCK.update().values(free=STOCK.c.free - sa.bindparam("n", 1)))
+
+
+def test_statement_rejects_upsert_of_mysql_that_could_never_refuse() -> None:
+    with pytest.raises(ValueError, match="allowed: INSERT IGNORE"):
+        statement("INSERT INTO seat VALUES (:n) ON DUPLICATE KEY UPDATE n = n", refuse="taken")
