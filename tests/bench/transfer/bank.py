@@ -61,7 +61,8 @@ def main(handler: str, bank: str, name: str, url: str, coordinator: str) -> None
     # The benchmark waits for the log record of the registration.
     logging.basicConfig(level=logging.INFO)
     if handler == "async":
-        engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"))
+        # One connection for each worker, as `postgresql_engine` has.
+        engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"), pool_size=8)
         participant = trypact.Participant(name, fence=AsyncSqlAlchemyFence(engine))
     else:
         participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
