@@ -69,10 +69,13 @@ class FenceRequest(NamedTuple):
     timeout_ms: int = 0
     on_lock_wait: "Callable[[FenceRequest], object] | None" = None
 
-    def report_lock_wait(self) -> None:
-        """Report that a timeout or a deadlock has ended a wait of this call for a lock."""
+    def report_lock_wait(self, *, of_batch: bool = False) -> None:
+        """Report that a timeout or a deadlock has ended a wait of this call for a lock.
+
+        With `of_batch`, it is unknown which call of its batch has waited, and the xid is left out.
+        """
         if self.on_lock_wait is not None:
-            self.on_lock_wait(self)
+            self.on_lock_wait(self._replace(xid="") if of_batch else self)
 
 
 class IncomingCall(NamedTuple):

@@ -48,8 +48,11 @@ class DjangoDatabase(SqlDatabase):
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
         opened = DjangoTransaction(self._idle_connection())
-        with self._write_turn(read_only=read_only):
+        with ExitStack() as turn:
+            turn.enter_context(self._write_turn(read_only=read_only))
             opened.begin()
+            # Before the handler's callbacks, which may be slow.
+            opened.handle.on_commit(turn.close)
             try:
                 yield opened
             finally:
@@ -57,11 +60,7 @@ class DjangoDatabase(SqlDatabase):
 
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
-        connection = self._idle_connection()
-        # Also opens the connection.
-        if not connection.get_autocommit():
-            raise ParticipantError(f"the database {self._using!r} has AUTOCOMMIT = False")
-        yield DjangoTransaction(connection)
+        yield DjangoTransaction(self._idle_connection())
 
     def _idle_connection(self) -> Any:
         connection = connections[self._using]
@@ -71,6 +70,12 @@ class DjangoDatabase(SqlDatabase):
         for each in connections.all(initialized_only=True):
             if not each.in_atomic_block and (each.errors_occurred or not _in_users_thread.get()):
                 each.close_if_unusable_or_obsolete()
+        # Also opens the connection.
+        if not connection.get_autocommit():
+            raise ParticipantError(
+                f"the database {self._using!r} is not in autocommit mode, so atomic() would not "
+                "commit; allowed: an alias without AUTOCOMMIT = False"
+            )
         return connection
 
     def join(self, handle: Any) -> SqlTransaction:
@@ -167,7 +172,7 @@ class DjangoTransaction(SqlTransaction):
         except Exception:
             if not self._committed:
                 raise
-            log_failed_hook(self._subject)
+            log_failed_hook(self._subject, committed=True)
 
     def _close(self) -> None:
         atomic, self._atomic = self._atomic, None

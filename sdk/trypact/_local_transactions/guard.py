@@ -104,8 +104,8 @@ class SqlTransaction(SqlConnection):
         # The running handler, for error messages, and the first thing that it was denied.
         self._subject = ""
         self._violation: ParticipantError | None = None
-        # Called with whether the handler's writes were committed.
-        self._hooks: list[Callable[[bool], object]] = []
+        # Each with the name of its handler.
+        self._hooks: list[tuple[Callable[[bool], object], str]] = []
         self._hooks_before_handler = 0
 
     # ------------------------------------------------------------ statements
@@ -153,7 +153,7 @@ class SqlTransaction(SqlConnection):
             result = handler(self.handle)
         require_finished(result, subject)
         if self._violation is not None:
-            # The handler has caught it, and believes that it may continue.
+            # The handler has caught the error and continued.
             raise self._violation
         problem = self._problem() or self._driver_problem()
         if not problem and not self._has_status:
@@ -176,7 +176,7 @@ class SqlTransaction(SqlConnection):
 
     def after_transaction(self, hook: Callable[[bool], object]) -> None:
         """Call `hook` later, with whether the running handler's writes were committed."""
-        self._hooks.append(hook)
+        self._hooks.append((hook, self._subject))
 
     def note_violation(self, what: str) -> ParticipantError:
         """Return the error that is raised when the running handler returns."""
@@ -258,11 +258,11 @@ class SqlTransaction(SqlConnection):
 
     def _run_hooks(self, first: int, *, committed: bool) -> None:
         hooks, self._hooks = self._hooks[first:], self._hooks[:first]
-        for hook in hooks:
+        for hook, subject in hooks:
             try:
                 hook(committed)
             except Exception:
-                log_failed_hook(self._subject)
+                log_failed_hook(subject, committed=committed)
 
     # ------------------------------------------------------------ for each library
 
@@ -356,9 +356,10 @@ def savepoint_problem(error: Exception) -> str:
     return ENDED_TRANSACTION if code in _NO_SAVEPOINT or "no such savepoint" in str(error) else ""
 
 
-def log_failed_hook(subject: str) -> None:
-    """Log the current exception of a commit hook, which cannot undo the commit."""
-    logger.exception("a commit hook of %s failed; the local transaction is committed", subject)
+def log_failed_hook(subject: str, *, committed: bool) -> None:
+    """Log the current exception of a hook, which cannot change the transaction's outcome."""
+    outcome = "committed" if committed else "rolled back"
+    logger.exception("a commit hook of %s failed; the local transaction is %s", subject, outcome)
 
 
 def send_together(

@@ -5,14 +5,14 @@ from functools import lru_cache
 
 # Statements of SQLite and PostgreSQL that begin or end a transaction.
 _TRANSACTION_CONTROL = re.compile(
-    r"""(?: \s | -- [^\n]* (?:\n|$) | /\* .*? \*/ | ; )*
+    r"""(?: \s | -- [^\n]* (?:\n|$) | /\* .*? \*/ | ; )*+
     ( COMMIT | END | ABORT | BEGIN | START \s+ TRANSACTION | PREPARE \s+ TRANSACTION
     | ROLLBACK (?! \s+ (?: (?:WORK|TRANSACTION) \s+ )? TO \b ) ) \b""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
 # Other statements before which MySQL commits implicitly.
 _IMPLICIT_COMMIT = re.compile(
-    r"""(?: \s | -- [^\n]* (?:\n|$) | \# [^\n]* (?:\n|$) | /\* .*? \*/ | ; )*
+    r"""(?: \s | -- [^\n]* (?:\n|$) | \# [^\n]* (?:\n|$) | /\* .*? \*/ | ; )*+
     ( (?: CREATE | DROP ) (?! \s+ TEMPORARY \b ) | ALTER | TRUNCATE | RENAME | LOCK | UNLOCK | GRANT
     | REVOKE | ANALYZE | OPTIMIZE | REPAIR | FLUSH | SET \s+ (?:@@|SESSION\s+)? AUTOCOMMIT ) \b""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,

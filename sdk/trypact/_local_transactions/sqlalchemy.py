@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any
 
@@ -66,13 +66,16 @@ class SqlAlchemyDatabase(SqlDatabase):
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
-        with self._connect() as connection, self._write_turn(read_only=read_only):
+        with self._connect() as connection, ExitStack() as turn:
+            turn.enter_context(self._write_turn(read_only=read_only))
             if read_only:
                 connection.execution_options(**{READ_ONLY: True})
             connection.begin()
             if self.dialect.name == "sqlite" and not read_only:
                 _begin_immediate(connection)
             transaction = SqlAlchemyTransaction(connection)
+            # Before the handler's hooks, which may be slow.
+            transaction.after_transaction(lambda committed: turn.close())
             try:
                 yield transaction
             finally:

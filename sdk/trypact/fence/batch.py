@@ -6,7 +6,7 @@ batch handler runs once for all its calls. The rules are those of one call, in
 `trypact.fence.rules`.
 
 The batches of two instances lock business rows in any order. To prevent deadlocks, only the first
-handler of a batch waits for locks. When a later one meets a locked row, the batch commits what is
+handler of a batch waits for locks. When a later one finds a locked row, the batch commits what is
 done, and the remaining calls form the next batch.
 """
 
@@ -100,7 +100,7 @@ def _run_batch(fence: LocalFence, store: BatchRowStore, calls: list[BatchCall]) 
             transaction.commit()
         except Exception as error:
             if is_lock_wait(error):
-                calls[0].call.report_lock_wait()
+                calls[0].call.report_lock_wait(of_batch=True)
             message = "a batch of %d calls failed; they run individually: %s"
             logger.info(message, len(calls), driver_message(error))
         else:
@@ -180,7 +180,7 @@ class Batch:
             if number == 1:
                 self._transaction.yield_to_locks()
             if not self._run_handler(run, undoable=len(runs) > 1 or run.batch_handler is None):
-                run.calls[0].call.report_lock_wait()
+                run.calls[0].call.report_lock_wait(of_batch=len(run.calls) > 1)
                 # The first handler has waited as long as a batch may.
                 rest = Rerun.IN_NEXT_BATCH if number else None
                 self._return(run, rest or RUN_INDIVIDUALLY)
@@ -227,7 +227,7 @@ class Batch:
     # ------------------------------------------------------------ handlers
 
     def _run_handler(self, run: _HandlerRun, *, undoable: bool) -> bool:
-        """Run a handler, and set the results of its calls; return False if it met a locked row."""
+        """Run a handler, and set the results of its calls; return False for a locked row."""
         first = run.calls[0].call
         self._started.update(key_of(one.call) for one in run.calls)
         results: Sequence[bytes | PendingType | Exception]
@@ -237,8 +237,8 @@ class Batch:
             )
         except Exception as error:
             error_class = self._classify_error(error)
-            met_lock = error_class is not ErrorClass.NONE and is_lock_wait(error)
-            if run.batch_handler is not None and not met_lock:
+            lock_failed = error_class is not ErrorClass.NONE and is_lock_wait(error)
+            if run.batch_handler is not None and not lock_failed:
                 message = (
                     "the batch handler of %s %s failed for %d calls; they run individually: %s"
                 )
@@ -246,7 +246,7 @@ class Batch:
                 logger.warning(message, first.action, first.operation, len(run.calls), name)
             if error_class is ErrorClass.RETRYABLE or not self._transaction.undo():
                 raise
-            if met_lock:
+            if lock_failed:
                 return False
             if run.batch_handler is not None or error_class is ErrorClass.UNAVAILABLE:
                 self._return(run, RUN_INDIVIDUALLY)

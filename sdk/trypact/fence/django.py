@@ -29,7 +29,7 @@ class DjangoFence(SqlFence):
 
     Args:
         using: an alias of `DATABASES`.
-        table: the name of the fence's table.
+        table: the name of the fence's table, optionally with its schema.
         now: microseconds since 1970-01-01T00:00Z.
 
         >>> warehouse_fence = DjangoFence()

@@ -101,8 +101,7 @@ class RowStore(Protocol):
     def begin(self, lock_timeout_ms: int = 0) -> AbstractContextManager[LocalTransaction]:
         """Begin a local transaction. Leaving the context without a commit rolls it back.
 
-        Waiting for a lock fails after `lock_timeout_ms`, or after the database's default, if that
-        is shorter than the coordinator's usual call timeout or the argument is 0.
+        On PostgreSQL, waiting for a lock fails after `lock_timeout_ms`; 0 keeps the default.
         """
         ...
 

@@ -5,7 +5,7 @@ expects the usual call: a first Try or Deliver, or the Confirm or Cancel of a br
 any other call it fails, which rolls back the whole group. Each call then runs individually, by the
 general rules of `trypact.fence.rules`.
 
-The measurements are in docs/decisions/0025-a-local-transaction-for-each-call.md.
+docs/how-to/size-a-deployment.md compares their speed with that of plain handlers.
 """
 
 from collections.abc import Sequence

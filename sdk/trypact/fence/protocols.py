@@ -17,10 +17,13 @@ HandlerResult = bytes | PendingType | Refuse | RetryLater
 
 
 class Rerun(Enum):
-    """The result of a call that its batch has not answered. No effect of it was committed."""
+    """The result of a call that its batch has not answered.
+
+    No effect of the call was committed, or else its fence row shows the effect.
+    """
 
     INDIVIDUALLY = "individually"
-    # The batch has met a locked row, and has committed early to release its own locks.
+    # The batch has found a locked row, and has committed early to release its own locks.
     IN_NEXT_BATCH = "in the next batch"
 
 
@@ -186,7 +189,7 @@ class BatchFence(Fence, Protocol):
         these calls one by one, so that a failing call does not affect the others. Such a handler
         can run twice; the writes of its first run are rolled back, or the fence row shows them.
 
-        The result is `Rerun.IN_NEXT_BATCH` for a call that has met a locked row while its batch
+        The result is `Rerun.IN_NEXT_BATCH` for a call that has found a locked row while its batch
         held others, and for the calls after it.
 
         Calls of one branch run in order, each in its own transaction. Blocks. Does not raise.

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Table
 
-from trypact._database.errors import ErrorClass
+from trypact._database.errors import ErrorClass, error_code
 from trypact._local_transactions.guard import MYSQL, SqlDatabase, SqlTransaction
 from trypact.call import FenceRequest
 from trypact.errors import ParticipantError
@@ -25,6 +25,7 @@ YIELD_AFTER_MS = 5
 # locked. PostgreSQL cannot detect this deadlock, because the batch's session is only idle.
 BATCH_IDLE_TIMEOUT_MS = 3_000
 
+_UNDEFINED_TABLE = "42P01"
 _SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = {:d}"
 # MySQL's setting has no transaction scope, and only MariaDB accepts 0.
 _MYSQL_YIELD = (
@@ -177,10 +178,16 @@ class SqlRows:
         else:
             statement = self._sql.update_with_result if result else self._sql.update
         values.update(result=result, reason=reason)
-        if not self.transaction.execute(statement, values).changed:
+        try:
+            changed = self.transaction.execute(statement, values).changed
+        except Exception as error:
+            if error_code(error) != _UNDEFINED_TABLE:
+                raise
+            changed = 0
+        if not changed:
             raise ParticipantError(
-                "the fence row is not visible after the handler; if the handler changes the "
-                "search_path, give the fence's table a schema"
+                "the fence's table is not visible after the handler; if the handler changes the "
+                "search_path, name the table with its schema, as in 'public.trypact_fence'"
             )
 
     def remove(self, key: Key) -> None:

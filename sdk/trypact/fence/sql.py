@@ -103,7 +103,7 @@ class SqlFence(LocalFence):
                 return self._one_round_trip.run(calls, now)
         except Exception as error:
             if is_lock_wait(error):
-                calls[0].call.report_lock_wait()
+                calls[0].call.report_lock_wait(of_batch=len(calls) > 1)
             logger.info("%d statements run individually: %s", len(calls), driver_message(error))
         return [RUN_INDIVIDUALLY] * len(calls)
 

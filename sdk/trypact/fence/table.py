@@ -50,6 +50,8 @@ _LIMIT_LOCK_WAITS = text(
 def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
     """Add the fence's table to a service's MetaData, so that its migrations create it.
 
+    The name can include a schema, as in "public.trypact_fence".
+
     >>> import sqlalchemy as sa
     >>> metadata = sa.MetaData()
     >>> fence = SqlAlchemyFence(engine, table=fence_table(metadata))
@@ -57,6 +59,7 @@ def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
     >>> sorted(metadata.tables)
     ['trypact_fence']
     """
+    schema, _, name = name.rpartition(".")
     listed = ", ".join(f"'{status}'" for status in Status)
     options: dict[str, Any] = {
         f"{dialect}_{name}": value for dialect in MYSQL for name, value in _MYSQL_TABLE.items()
@@ -76,6 +79,7 @@ def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
         Column("updated_at", BigInteger, nullable=False),
         Column("not_after", BigInteger, nullable=False),
         CheckConstraint(f"status IN ({listed})", name=f"{name}_status"),
+        schema=schema or None,
         **options,
     )
 
@@ -169,7 +173,7 @@ def _insert(table: Table, dialect: str) -> Any:
     if dialect == "sqlite":
         return insert.on_conflict_do_nothing()
     # INSERT IGNORE would take a shared lock, and two duplicates would deadlock. The new
-    # `updated_at` is greater than `created_at`, which shows a batch that the row existed.
+    # `updated_at` is greater than `created_at`, so that a batch can detect existing rows.
     return insert.on_duplicate_key_update(updated_at=later_than_created(table))
 
 

@@ -271,7 +271,8 @@ class HandlerExecutor:
 
     def _start_batch(self, batch: _Batch) -> None:
         batch.queue.accumulation.cancel()
-        batch.queue.blocking = batch
+        if self._handler.batch_size > 1:
+            batch.queue.blocking = batch
         timer = self._loop.call_later(BATCH_WAIT_MAX_S, self._on_slow_batch, batch.queue)
         if self._handler.is_async:
             self._start_task(self._run_batch_async(batch, timer))

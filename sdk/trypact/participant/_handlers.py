@@ -156,9 +156,8 @@ class RunningHandlers:
             return
         self._lock_waits[name] = now, 0
         logger.warning(
-            "%s of %s did not get a lock that another local transaction holds, and runs again%s",
-            name,
-            call.xid,
+            "%s did not get a lock that another local transaction holds, and runs again%s",
+            f"{name} of {call.xid}" if call.xid else f"a batch with {name}",
             f" ({waits} more such waits since the last message)" if waits else "",
         )
 

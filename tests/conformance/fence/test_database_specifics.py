@@ -159,9 +159,11 @@ def test_postgres_fence_waits_for_running_call_until_call_timeout(shop: Shop, ga
     running = shop.start("try", gate.hold(shop.move_try))
     assert gate.inside.wait(10)
 
+    waits: list[FenceRequest] = []
     for operation in ("try", "cancel"):
         with pytest.raises(FenceUnavailable, match="lock timeout"):
-            shop.run(operation, timeout_ms=10)
+            shop.run(operation, timeout_ms=10, on_lock_wait=waits.append)
+    assert [call.operation for call in waits] == ["try", "cancel"]
     gate.open()
     assert running.result(10) == Ok(b"result of run 1")
     assert shop.run("try", timeout_ms=10) == Ok(b"result of run 1")
@@ -220,6 +222,24 @@ def test_psycopg_fence_keeps_the_settings_of_its_connections(
         answer = fence.run(FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY), level)
         assert answer == Ok(b"{'transaction_isolation': 'serializable'}")
         assert own.autocommit is autocommit
+
+
+def test_postgres_fence_needs_schema_of_its_table_when_handler_changes_search_path(
+    postgres_address: str,
+) -> None:
+    def in_tenant(connection: Any, try_result: bytes) -> bytes:
+        connection.execute("SET LOCAL search_path = acme")
+        return b"1"
+
+    call = FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY)
+    fence = PsycopgFence(lambda: psycopg.connect(postgres_address))
+    fence.create_tables()
+    with pytest.raises(ParticipantError, match="name the table with its schema"):
+        fence.run(call, in_tenant)
+
+    fence = PsycopgFence(lambda: psycopg.connect(postgres_address), table="public.trypact_fence")
+    fence.create_tables()
+    assert fence.run(call, in_tenant) == Ok(b"1")
 
 
 def test_psycopg_fence_rejects_completion_in_autocommit_mode(

@@ -351,3 +351,16 @@ def test_completer_leaves_the_callers_connections_of_django_open(
     assert other.cursor().execute("SELECT * FROM log").fetchall() == [("before",)]
     other.close()
     del connections.databases[other.alias]
+
+
+@on(DJANGO)
+def test_guard_rejects_database_of_django_that_would_not_commit(runner: Runner) -> None:
+    connection = connections[runner.shop.store.alias]
+    connection.close()
+    connection.settings_dict["AUTOCOMMIT"] = False
+
+    with pytest.raises(ParticipantError, match="without AUTOCOMMIT = False"):
+        runner.run(lambda handle: None)
+    connection.settings_dict["AUTOCOMMIT"] = True
+    connection.close()
+    runner.assert_recovers()

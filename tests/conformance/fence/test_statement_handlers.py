@@ -318,7 +318,7 @@ def test_statements_run_individually_when_a_row_stays_locked(
 
         assert inventory.together(*calls) == [RUN_INDIVIDUALLY] * 2
         assert inventory.individually(calls[1]) == Ok()
-    assert "inventory.reserve try of locked did not get a lock" in caplog.text
+    assert "a batch with inventory.reserve try did not get a lock" in caplog.text
     assert inventory.store.stock() == (10, 0, 0)
 
 

@@ -164,6 +164,16 @@ async def test_executor_answers_call_while_its_worker_runs_the_next_one(
     assert not slow.done()
 
 
+async def test_executor_runs_batches_of_one_call_concurrently(
+    participant: FakeParticipant, submit: Submit
+) -> None:
+    participant.batch_size = 1
+    slow = submit("hold")
+
+    assert await submit("a") == Ok(b"in a batch")
+    assert not slow.done()
+
+
 async def test_executor_keeps_calls_with_different_keys_apart(
     participant: FakeParticipant, submit: Submit
 ) -> None:
@@ -172,7 +182,7 @@ async def test_executor_keeps_calls_with_different_keys_apart(
     assert sorted(participant.ran) == [["a", "b"], ["other 1", "other 2"]]
 
 
-async def test_executor_starts_next_batch_with_calls_that_met_a_lock(
+async def test_executor_starts_next_batch_with_calls_that_found_a_row_locked(
     participant: FakeParticipant, submit: Submit
 ) -> None:
     answers = await asyncio.gather(*map(submit, ("a", "b", "c", "locked", "d")))

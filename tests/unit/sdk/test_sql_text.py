@@ -43,3 +43,7 @@ def test_find_transaction_end_detects_transaction_control(statement: str, words:
 )
 def test_find_transaction_end_ignores_other_statements(statement: str) -> None:
     assert find_transaction_end(statement) is None
+
+
+def test_find_transaction_end_does_not_join_two_comments() -> None:
+    assert find_transaction_end("/* app */ SELECT CASE WHEN a THEN 1 /* none */ END") is None
