@@ -123,7 +123,7 @@ class DjangoTransaction(SqlTransaction):
     def psycopg(self) -> Any:
         return self.handle.connection if self.dialect.driver == "psycopg" else None
 
-    def library_errors(self, text: str) -> AbstractContextManager[None]:
+    def wrapped_errors(self, text: str) -> AbstractContextManager[None]:
         errors: AbstractContextManager[None] = self.handle.wrap_database_errors
         return errors
 

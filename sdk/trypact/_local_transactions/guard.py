@@ -65,7 +65,7 @@ class SqlConnection(ABC):
 
     def send(self, text: str, parameters: Parameters | None = None) -> Result:
         """Run an SQL text with parameters in the driver's style. Raises the library's errors."""
-        with self.library_errors(text):
+        with self.wrapped_errors(text):
             cursor = self._cursor()
             try:
                 cursor.execute(text) if parameters is None else cursor.execute(text, parameters)
@@ -79,7 +79,7 @@ class SqlConnection(ABC):
         """The driver's connection if the driver is psycopg 3, sync or async; else None."""
 
     @abstractmethod
-    def library_errors(self, text: str) -> AbstractContextManager[None]:
+    def wrapped_errors(self, text: str) -> AbstractContextManager[None]:
         """Convert the driver's errors of a statement to those that the library's users expect."""
 
     @abstractmethod
@@ -127,7 +127,7 @@ class SqlTransaction(SqlConnection):
                 super().send(text)
         elif script:
             text = "; ".join(script)
-            with self.library_errors(text):
+            with self.wrapped_errors(text):
                 self.psycopg.execute(text, prepare=False)
 
     # ------------------------------------------------------------ handlers
@@ -374,5 +374,5 @@ def send_together(
         return [connection.send(*statement) for statement in statements]
     from trypact._local_transactions.psycopg import run_pipeline
 
-    with connection.library_errors(statements[0][0]):
+    with connection.wrapped_errors(statements[0][0]):
         return run_pipeline(driver, statements)

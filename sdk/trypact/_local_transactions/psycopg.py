@@ -116,7 +116,7 @@ class PsycopgTransaction(SqlTransaction):
     def psycopg(self) -> Any:
         return self.handle
 
-    def library_errors(self, text: str) -> AbstractContextManager[None]:
+    def wrapped_errors(self, text: str) -> AbstractContextManager[None]:
         return nullcontext()
 
     def classify_error(self, error: Exception) -> ErrorClass:

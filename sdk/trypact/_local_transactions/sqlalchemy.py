@@ -151,7 +151,7 @@ class SqlAlchemyTransaction(SqlTransaction):
         return self.handle.connection.driver_connection if is_psycopg else None
 
     @contextmanager
-    def library_errors(self, text: str) -> Iterator[None]:
+    def wrapped_errors(self, text: str) -> Iterator[None]:
         try:
             yield
         except BaseException as error:

@@ -308,6 +308,20 @@ def test_statements_and_their_fence_rows_need_one_round_trip(
         assert not connection.connection.driver_connection.autocommit
 
 
+@on(("postgresql", "psycopg pool"))
+def test_statements_share_a_commit_again_after_a_failed_group(inventory: Inventory) -> None:
+    inventory.sql("UPDATE stock SET sellable = 1000")
+    inventory.together(call("try", "duplicate"))
+
+    # psycopg prepares a statement at its sixth use, which may be in a group that fails.
+    for number in range(8):
+        failing = [call("try", xid) for xid in ("duplicate", f"a{number}", f"b{number}")]
+        assert inventory.together(*failing) == [RUN_INDIVIDUALLY] * 3
+        assert (
+            inventory.together(call("try", f"c{number}"), call("try", f"d{number}")) == [Ok()] * 2
+        )
+
+
 @on(POSTGRES)
 def test_statements_run_individually_when_a_row_stays_locked(
     inventory: Inventory, caplog: pytest.LogCaptureFixture

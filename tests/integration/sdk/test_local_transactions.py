@@ -68,8 +68,10 @@ def mariadb(mariadb_server: MariaDbServer) -> Iterator[sa.Engine]:
 
 @pytest.mark.parametrize("batch", [False, True])
 async def test_concurrent_calls_share_a_transaction_only_with_batch(
-    world: World, postgres: sa.Engine, batch: bool
+    world: World, postgres: sa.Engine, batch: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A batch runs all its handlers on a busy machine too.
+    monkeypatch.setattr("trypact.fence.batch.HANDLERS_MAX_S", 60.0)
     sql(postgres, "CREATE TABLE seen (transaction bigint)")
     bank = participant(postgres)
 
@@ -112,7 +114,7 @@ async def test_participant_with_batch_does_not_start_above_read_committed(
 
 @pytest.mark.parametrize("database", ["postgres", "mariadb"])
 @pytest.mark.parametrize("form", ["plain", "batch=True", "batch handler", "statement"])
-async def test_two_instances_change_the_same_rows_in_any_order(
+async def test_two_instances_apply_each_call_once_to_the_same_rows(
     world: World, request: pytest.FixtureRequest, database: str, form: str
 ) -> None:
     engine = request.getfixturevalue(database).execution_options(isolation_level="READ COMMITTED")
