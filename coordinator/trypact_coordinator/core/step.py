@@ -388,10 +388,11 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
     present = [branch.spec.id for branch in draft.branches if not branch.spec.is_delivery]
     for branch_id in named:
         if branch_id not in present:
-            raise InvalidArgument(
-                "branch_ids",
-                f"names {branch_id!r}, but the transaction has no such tcc or saga branch. "
-                "An incomplete transaction must be cancelled",
+            # Not InvalidArgument, whose advice is to correct the request.
+            raise TryUnsettled(
+                f"transaction {draft.tx.xid} has no tcc or saga branch {branch_id!r}. An "
+                "incomplete transaction must be cancelled, or completed by another run of its "
+                "initiator"
             )
     for branch_id in present:
         if branch_id not in named:

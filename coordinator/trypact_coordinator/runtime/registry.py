@@ -515,7 +515,7 @@ class Registry:
             here = [each for each, known in self._participants.items() if not known.is_deregistered]
             return UnknownParticipant(
                 f"branch {spec.id!r}: no participant {name!r} is registered"
-                f"{_nearest(name, here)}; registered: {_listed(here)}"
+                f"{_nearest(name, here)}; registered: {_listed(self._participants)}"
             )
         return UnknownAction(
             f"branch {spec.id!r}: participant {name!r} has no action {verb!r}"

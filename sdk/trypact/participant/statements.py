@@ -103,7 +103,8 @@ class Statement:
         text = without_quoted(compiled.string)
         verb = _VERB.match(text)
         if verb is None or ";" in text:
-            raise ValueError(f"sql: {compiled.string[:60]!r} is not one statement; {_ALLOWED}")
+            why = "has several statements" if verb else "begins with another word"
+            raise ValueError(f"sql: {compiled.string[:60]!r} {why}; {_ALLOWED}")
         if refuse and _ON_DUPLICATE_KEY.search(text):
             raise ValueError(
                 "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
@@ -222,6 +223,11 @@ def require_runnable(
     )
     for operation, one in statements.items():
         for name in one.request_fields(operation):
+            if name.startswith(_TRY_PREFIX):
+                raise TypeError(
+                    f"{action}: its {operation} has the parameter :{name}; allowed: the prefix "
+                    f"{_TRY_PREFIX} only in a Confirm or Cancel"
+                )
             if known is not None and name not in known:
                 raise TypeError(
                     f"{action}: its {operation} has the parameter :{name}; allowed: a field of "

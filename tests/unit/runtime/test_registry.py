@@ -132,7 +132,7 @@ async def test_registry_suggests_similar_registered_name(
         fixture.registry.check([BranchSpec(id="b", kind=Kind.TCC, action="inventari.reserve")])
     assert str(unknown.value) == (
         "branch 'b': no participant 'inventari' is registered (did you mean 'inventory'?); "
-        "registered: balance, inventory"
+        "registered: balance, inventar, inventory"
     )
     with pytest.raises(
         UnknownAction, match=r"no action 'resrve' \(did you mean 'reserve'\?\); it has:"

@@ -72,6 +72,11 @@ def test_participant_rejects_parameter_from_try_without_result(shop: Participant
         shop.saga("take")(TAKE).cancel(statement("DELETE FROM stock WHERE id = :try_id"))
 
 
+def test_participant_rejects_parameter_from_try_in_the_try(shop: Participant) -> None:
+    with pytest.raises(TypeError, match="only in a Confirm or Cancel"):
+        shop.saga("take", compensation=False)(statement("DELETE FROM stock WHERE id = :try_id"))
+
+
 def test_participant_rejects_statement_for_fence_without_sql(shop: Participant) -> None:
     with pytest.raises(TypeError, match="ExternalFence cannot run a statement"):
         Participant("post", fence=ExternalFence(shop.fence)).message("take")(TAKE)
