@@ -144,6 +144,8 @@ def with_other_cases(results: BenchmarkResults, page: Path) -> BenchmarkResults:
 def write(results: BenchmarkResults, page: Path) -> None:
     page.parent.mkdir(parents=True, exist_ok=True)
     results_file.save(results, page.with_suffix(".json"))
+    # The pages show the saved figures, which are rounded.
+    results = results_file.load(page.with_suffix(".json"))
     page.write_text(report.page(results, plots.draw(results, page.parent)))
     if page == PAGE:
         for path in (ROOT / name for name in transfer_tables.PAGES):
