@@ -38,6 +38,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def complete_batches() -> Iterator[None]:
+    """Let a batch run all its handlers on a busy machine too."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("trypact.fence.batch.HANDLERS_MAX_S", 60.0)
+        yield
+
+
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[PostgresServer]:
     """A PostgreSQL server for this session, one for each xdist worker."""

@@ -37,12 +37,6 @@ every_fence = with_stores(BATCHING)
 every_engine = with_stores(ENGINES)
 
 
-@pytest.fixture(autouse=True)
-def no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a batch run all its handlers on a busy machine too."""
-    monkeypatch.setattr("trypact.fence.batch.HANDLERS_MAX_S", 60.0)
-
-
 def batch_call(
     shop: Shop, operation: str, xid: str = "x", handler: Any = None, **fields: Any
 ) -> BatchCall:

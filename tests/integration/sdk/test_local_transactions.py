@@ -68,10 +68,8 @@ def mariadb(mariadb_server: MariaDbServer) -> Iterator[sa.Engine]:
 
 @pytest.mark.parametrize("batch", [False, True])
 async def test_concurrent_calls_share_a_transaction_only_with_batch(
-    world: World, postgres: sa.Engine, batch: bool, monkeypatch: pytest.MonkeyPatch
+    world: World, postgres: sa.Engine, batch: bool
 ) -> None:
-    # A batch runs all its handlers on a busy machine too.
-    monkeypatch.setattr("trypact.fence.batch.HANDLERS_MAX_S", 60.0)
     sql(postgres, "CREATE TABLE seen (transaction bigint)")
     bank = participant(postgres)
 
