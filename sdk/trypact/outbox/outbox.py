@@ -189,7 +189,8 @@ class Outbox:
             return
         # Also without subscribers: a relay may start before the commit.
         pool = connection.engine.pool
-        if not event.contains(pool, "checkin", _on_checkin):
+        # Not `event.contains`, which mistakes a new pool for a disposed one at the same address.
+        if _on_checkin not in tuple(pool.dispatch.checkin):
             event.listen(pool, "checkin", _on_checkin)
         connection.info.setdefault(_WRITTEN, set()).add(self)
 

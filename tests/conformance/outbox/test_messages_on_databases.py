@@ -1,6 +1,8 @@
 """The outbox and its relays, on every supported database."""
 
 import asyncio
+import gc
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -503,3 +505,19 @@ def _create(outbox: Outbox, url: str) -> None:
     with engine.begin() as connection:
         outbox.create_tables(connection)
     engine.dispose()
+
+
+def test_outbox_notifies_through_a_pool_with_the_address_of_a_disposed_one(tmp_path: Path) -> None:
+    outbox, notified, engines = Outbox(), [], []
+    with outbox.subscribe(lambda: notified.append(True)):
+        for _ in range(100):
+            engines.append(create_engine(f"sqlite:///{tmp_path / 'shop.db'}"))
+            with engines[-1].begin() as connection:
+                outbox.create_tables(connection)
+                outbox.add(connection, Message("order.paid"))
+            del connection
+            # Frees the pool, whose successor inherits its listeners.
+            engines[-1].dispose()
+            gc.collect()
+
+    assert len(notified) == 100
