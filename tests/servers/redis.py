@@ -16,6 +16,7 @@ _SETTINGS = {
     "appendonly": "yes",
     "appendfsync": "always",
     "daemonize": "no",
+    "repl-diskless-sync-delay": "0",
 }
 
 
@@ -56,6 +57,11 @@ class RedisServer:
         settings = {**self._settings, "port": str(port), "dir": str(self._folder)}
         options = [word for name, value in settings.items() for word in (f"--{name}", value)]
         return ["redis-server", *options]
+
+    def wait_for_log(self, pattern: str) -> None:
+        """Wait until a line of the running server's log matches. Raises OutputNotFound."""
+        assert self._process is not None
+        self._process.wait_for(pattern)
 
     def kill(self) -> None:
         """Kill the server, as in a crash."""

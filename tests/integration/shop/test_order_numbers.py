@@ -87,9 +87,10 @@ def test_order_numbers_report_when_a_day_is_used_up(engine: Engine) -> None:
 
 
 @pytest.fixture
-def redis_server() -> Iterator[RedisServer]:
-    """A server of this test, which keeps nothing on disk."""
-    server = RedisServer(**{"appendonly": "no", "repl-diskless-sync-delay": "0"})
+def redis_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[RedisServer]:
+    """A server of this test, which keeps nothing on disk and is not skipped when it is slow."""
+    monkeypatch.setattr("trypact_shop.order.redis_counter._TIMEOUT_S", TIMEOUT)
+    server = RedisServer(appendonly="no")
     yield server
     server.remove()
 
@@ -148,6 +149,8 @@ def test_order_numbers_are_unique_after_a_failover(
     """The old master still serves some processes, and the replica lacks its last numbers."""
     replica_server = RedisServer(appendonly="no", replicaof=f"127.0.0.1 {redis_server.port}")
     try:
+        # Until a replica is attached, writes do not advance the offset for which WAIT waits.
+        replica_server.wait_for_log("MASTER <-> REPLICA sync: Finished with success")
         old, new = (OrderNumbers(engine, server.url) for server in (redis_server, replica_server))
         taken = take(old, 1)
         with Redis.from_url(redis_server.url, socket_timeout=TIMEOUT) as master:
