@@ -12,7 +12,7 @@ from trypact.protocol import limits
 from trypact_coordinator import settings
 from trypact_coordinator.cli.error_help.catalog import ErrorEntry, ErrorSource, entries
 from trypact_coordinator.durations import write_ms
-from trypact_coordinator.server.metric_definitions import METRICS
+from trypact_coordinator.server.monitoring.metric_definitions import METRICS
 
 ERRORS_HEAD = """\
 # Errors

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from trypact_coordinator.server.metric_definitions import METRICS, MetricType
+from trypact_coordinator.server.monitoring.metric_definitions import METRICS, MetricType
 
 from tests.deploy.test_alerts import promtool, rules
 from tests.repo_rules.repository import ROOT

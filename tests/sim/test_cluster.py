@@ -8,8 +8,8 @@ import pytest
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import AppendResult, Member, Write
-from trypact_coordinator.runtime.failure_detector import FailureDetector
-from trypact_coordinator.runtime.membership import Lease
+from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
+from trypact_coordinator.runtime.cluster.membership import Lease
 
 from tests.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimulation
 from tests.sim.mutants import assert_detected, missing_from_traces

@@ -10,7 +10,7 @@ from trypact_coordinator.console.model.times import duration
 from trypact_coordinator.console.model.waterfall import Outcome, Tone, waterfall
 from trypact_coordinator.core.events import DecideCommand, Ok, Refused, Unknown
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
-from trypact_coordinator.server.admin_service import detail
+from trypact_coordinator.server.admin.service import detail
 
 from tests.unit.server.scenario import SECOND, STARTED, STOCK, Scenario
 

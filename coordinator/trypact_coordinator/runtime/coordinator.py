@@ -80,22 +80,22 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.runtime.active_transaction import Condition
 from trypact_coordinator.runtime.admission.controller import AdmissionController
+from trypact_coordinator.runtime.admission.start_request import LocalStartRequest, StartRequest
 from trypact_coordinator.runtime.admission.xid_lookup import LookupResult, XidLookup
 from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.cluster.history_check import HistoryCheck
+from trypact_coordinator.runtime.cluster.membership import Lease, Membership
+from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.decision_status import DecisionStatus, decision_status
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.group_commit import GroupCommit
-from trypact_coordinator.runtime.history_check import HistoryCheck
 from trypact_coordinator.runtime.load import Load
-from trypact_coordinator.runtime.membership import Lease, Membership
 from trypact_coordinator.runtime.registry import Registry
-from trypact_coordinator.runtime.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.start_request import LocalStartRequest, StartRequest
 from trypact_coordinator.runtime.stats import RuntimeStats
 from trypact_coordinator.runtime.sweeper import Sweeper
 from trypact_coordinator.runtime.tokens import Tokens

@@ -17,8 +17,8 @@ from trypact.v1 import initiator_pb2
 from trypact_coordinator.core.errors import InvalidArgument, Overloaded
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.runtime.admission.read_backlog import ReadBacklogDetector
+from trypact_coordinator.runtime.admission.start_request import StartRequest
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.start_request import StartRequest
 from trypact_coordinator.runtime.wait_conditions import settled_or_conflicting
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.errors import EXECUTE_STREAM, status_bytes

@@ -29,7 +29,7 @@ from trypact_coordinator.core.errors import CoordinatorError, HeldElsewhere
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.access import AccessControl, Caller, Unauthenticated
 from trypact_coordinator.server.access_service import AccessService
-from trypact_coordinator.server.admin_service import AdminService
+from trypact_coordinator.server.admin.service import AdminService
 from trypact_coordinator.server.admin_socket import OFF, bind_admin_socket, socket_path
 from trypact_coordinator.server.audit_entry import DENIED, UNAUTHENTICATED, audit_entry
 from trypact_coordinator.server.errors import ErrorInterceptor, Starting

@@ -29,7 +29,7 @@ from trypact_coordinator.server.listen_address import (
     require_loopback,
     split_address,
 )
-from trypact_coordinator.server.metrics import Metrics
+from trypact_coordinator.server.monitoring.metrics import Metrics
 
 # Time for requests in progress when the server stops.
 _GRACE_SECONDS = 1

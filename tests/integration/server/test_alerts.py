@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.ports import Page, Query
-from trypact_coordinator.server import alerts as module
-from trypact_coordinator.server.alerts import Alerts
-from trypact_coordinator.server.webhook import Webhook
+from trypact_coordinator.server.monitoring import alerts as module
+from trypact_coordinator.server.monitoring.alerts import Alerts
+from trypact_coordinator.server.monitoring.webhook import Webhook
 
 from tests.integration.console.conftest import execute_until_stuck
 from tests.integration.server.harness import Harness, branch, run_harness

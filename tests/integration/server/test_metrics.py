@@ -18,10 +18,10 @@ from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.server.backlog_cache import BacklogCache
 from trypact_coordinator.server.http_server import HttpServer
-from trypact_coordinator.server.metric_definitions import MetricType
-from trypact_coordinator.server.metrics import METRICS, Metrics
+from trypact_coordinator.server.monitoring.backlog_cache import BacklogCache
+from trypact_coordinator.server.monitoring.metric_definitions import MetricType
+from trypact_coordinator.server.monitoring.metrics import METRICS, Metrics
 from trypact_coordinator.transport.grpc import GrpcTransport
 
 from tests.integration.server.harness import MESSAGE, TCC, Harness, branch

@@ -14,7 +14,8 @@ from trypact_coordinator.runtime.admission.adaptive_limiter import LIMIT_INITIAL
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.load import Load
-from trypact_coordinator.server import admin_service, execute_stream
+from trypact_coordinator.server import execute_stream
+from trypact_coordinator.server.admin import service as admin_service
 
 from tests.integration.server.harness import (
     SHORT_CALL_TIMEOUT_MS,

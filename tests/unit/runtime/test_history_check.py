@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import Instance, Member, Term
-from trypact_coordinator.runtime.history_check import HistoryCheck, JournalPosition
+from trypact_coordinator.runtime.cluster.history_check import HistoryCheck, JournalPosition
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 STARTED = 1_000

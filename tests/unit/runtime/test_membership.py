@@ -8,8 +8,8 @@ from trypact_coordinator.core.errors import OwnershipLost, ShuttingDown
 from trypact_coordinator.core.events import Ok
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.ports import Member
-from trypact_coordinator.runtime.failure_detector import FailureDetector
-from trypact_coordinator.runtime.membership import Lease
+from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
+from trypact_coordinator.runtime.cluster.membership import Lease
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND

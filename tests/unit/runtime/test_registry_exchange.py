@@ -8,8 +8,8 @@ from trypact_coordinator.core.errors import ParticipantUnavailable
 from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
+from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.registry import Registry
-from trypact_coordinator.runtime.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.unit.runtime.scripted import SECOND, HandClock, branch

@@ -11,7 +11,7 @@ from trypact_coordinator.core.transaction import (
     Spec,
     Transaction,
 )
-from trypact_coordinator.server.explain import explain
+from trypact_coordinator.server.explain.explanation import explain
 
 SECOND = 1_000_000
 STARTED = 1_700_000_000 * SECOND

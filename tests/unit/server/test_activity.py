@@ -4,8 +4,8 @@ from msgspec.structs import replace
 from trypact_coordinator.core.events import Ok, Refused, Unknown
 from trypact_coordinator.core.transaction import Operation, State
 from trypact_coordinator.runtime.stats import RuntimeStats
-from trypact_coordinator.server.activity import INTERVALS, ActivityHistory
-from trypact_coordinator.server.causes import group_causes
+from trypact_coordinator.server.explain.causes import group_causes
+from trypact_coordinator.server.monitoring.activity import INTERVALS, ActivityHistory
 
 from tests.unit.server.scenario import MONEY, STOCK, Scenario
 

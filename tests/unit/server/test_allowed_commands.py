@@ -4,7 +4,7 @@ from trypact.v1 import admin_pb2
 from trypact_coordinator.core.events import Ok, PauseCommand, Unknown
 from trypact_coordinator.core.step import freeze
 from trypact_coordinator.core.transaction import Operation
-from trypact_coordinator.server.allowed_commands import allowed_commands
+from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 
 from tests.unit.server.scenario import MONEY, POLICY, STOCK, Scenario
 

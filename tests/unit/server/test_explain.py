@@ -23,7 +23,7 @@ from trypact_coordinator.core.transaction import (
     Operation,
 )
 from trypact_coordinator.runtime.dispatch.dispatcher import CIRCUIT_OPEN
-from trypact_coordinator.server.explain import explain
+from trypact_coordinator.server.explain.explanation import explain
 
 from tests.unit.server.scenario import MONEY, POINTS, POLICY, SECOND, SMS, STARTED, STOCK, Scenario
 

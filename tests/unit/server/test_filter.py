@@ -4,7 +4,7 @@ import pytest
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.ports import Query
-from trypact_coordinator.server.filter import FILTER_BYTES_MAX, parse_filter
+from trypact_coordinator.server.admin.filter import FILTER_BYTES_MAX, parse_filter
 
 NOW = 10_000_000_000
 

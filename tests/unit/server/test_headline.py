@@ -11,8 +11,8 @@ from trypact_coordinator.core.events import (
 )
 from trypact_coordinator.core.step import freeze
 from trypact_coordinator.core.transaction import Decision, Operation
-from trypact_coordinator.server.headline import headline
-from trypact_coordinator.server.progress import blocking_branches
+from trypact_coordinator.server.explain.headline import headline
+from trypact_coordinator.server.explain.progress import blocking_branches
 
 from tests.unit.server.scenario import MONEY, POINTS, POLICY, STOCK, Scenario
 

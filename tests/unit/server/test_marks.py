@@ -10,7 +10,7 @@ from trypact_coordinator.core.events import (
 )
 from trypact_coordinator.core.transaction import BranchSpec, Kind, Operation
 from trypact_coordinator.message_fields import mark_name
-from trypact_coordinator.server.progress import blocking_branches, is_waiting, mark_of
+from trypact_coordinator.server.explain.progress import blocking_branches, is_waiting, mark_of
 
 from tests.unit.server.scenario import STOCK, Scenario
 

@@ -1,7 +1,7 @@
 """Secrets in the results of branches."""
 
 import pytest
-from trypact_coordinator.server.redaction import redact
+from trypact_coordinator.server.admin.redaction import redact
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.durations import in_words
-from trypact_coordinator.server.progress import (
+from trypact_coordinator.server.explain.progress import (
     failed_calls,
     incomplete_branches,
     operation_name,

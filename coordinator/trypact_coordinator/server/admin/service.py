@@ -30,18 +30,16 @@ from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.tokens import PAYLOADS
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import current_caller
-from trypact_coordinator.server.activity import ActivityHistory
-from trypact_coordinator.server.allowed_commands import allowed_commands
+from trypact_coordinator.server.admin.coordinator_status import CoordinatorStatus
+from trypact_coordinator.server.admin.filter import parse_filter
+from trypact_coordinator.server.admin.label_keys import LabelKeys
+from trypact_coordinator.server.admin.redaction import redact
 from trypact_coordinator.server.audit_entry import audit_entry
-from trypact_coordinator.server.backlog_cache import BacklogCache
-from trypact_coordinator.server.causes import CAUSES_SEARCH_MAX, group_causes
-from trypact_coordinator.server.coordinator_status import CoordinatorStatus
-from trypact_coordinator.server.explain import explain
-from trypact_coordinator.server.filter import parse_filter
-from trypact_coordinator.server.forwarding import Forwarder
-from trypact_coordinator.server.headline import headline
-from trypact_coordinator.server.label_keys import LabelKeys
-from trypact_coordinator.server.progress import (
+from trypact_coordinator.server.explain.allowed_commands import allowed_commands
+from trypact_coordinator.server.explain.causes import CAUSES_SEARCH_MAX, group_causes
+from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.server.explain.headline import headline
+from trypact_coordinator.server.explain.progress import (
     blocking_branches,
     first_failure_at,
     is_waiting,
@@ -49,7 +47,9 @@ from trypact_coordinator.server.progress import (
     next_attempt_at,
     stuck_reason,
 )
-from trypact_coordinator.server.redaction import redact
+from trypact_coordinator.server.forwarding import Forwarder
+from trypact_coordinator.server.monitoring.activity import ActivityHistory
+from trypact_coordinator.server.monitoring.backlog_cache import BacklogCache
 
 PAGE_SIZE_DEFAULT = 50
 # ListTransactions reads at most this number of pages for one response.

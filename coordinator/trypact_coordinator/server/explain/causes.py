@@ -8,7 +8,7 @@ from trypact.v1 import admin_pb2
 
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.server import wire
-from trypact_coordinator.server.progress import (
+from trypact_coordinator.server.explain.progress import (
     first_failure_at,
     operation_name,
     was_refused,

@@ -21,11 +21,11 @@ from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.message_fields import micros
 from trypact_coordinator.ports import Alert, AlertStorage, Clock, Page, Query
-from trypact_coordinator.server.causes import CAUSES_SEARCH_MAX, cause_id, group_causes
-from trypact_coordinator.server.explain import explain
-from trypact_coordinator.server.headline import headline
-from trypact_coordinator.server.progress import blocking_branches, plural
-from trypact_coordinator.server.webhook import Webhook, WebhookFailed
+from trypact_coordinator.server.explain.causes import CAUSES_SEARCH_MAX, cause_id, group_causes
+from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.server.explain.headline import headline
+from trypact_coordinator.server.explain.progress import blocking_branches, plural
+from trypact_coordinator.server.monitoring.webhook import Webhook, WebhookFailed
 
 CHECK_INTERVAL_S = 5.0
 REPEAT_AFTER_US = 4 * 3_600 * SECOND

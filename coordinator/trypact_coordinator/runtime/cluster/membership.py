@@ -12,7 +12,7 @@ import structlog
 
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.ports import Journal, Member
-from trypact_coordinator.runtime.failure_detector import FailureDetector
+from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.settings import RuntimeSettings
 

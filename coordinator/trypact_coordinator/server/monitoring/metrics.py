@@ -24,8 +24,8 @@ from trypact_coordinator.ports import Backlog
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.stats import CallResult, Histogram
-from trypact_coordinator.server.backlog_cache import BACKLOG_TIMEOUT_S, BacklogCache
-from trypact_coordinator.server.metric_definitions import METRICS, MetricType
+from trypact_coordinator.server.monitoring.backlog_cache import BACKLOG_TIMEOUT_S, BacklogCache
+from trypact_coordinator.server.monitoring.metric_definitions import METRICS, MetricType
 
 _CIRCUIT_STATES = {CircuitState.CLOSED: 0, CircuitState.HALF_OPEN: 1, CircuitState.OPEN: 2}
 

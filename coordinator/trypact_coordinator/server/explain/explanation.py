@@ -21,7 +21,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.runtime.dispatch.dispatcher import CIRCUIT_OPEN
-from trypact_coordinator.server.progress import (
+from trypact_coordinator.server.explain.progress import (
     blocking_branches,
     calls_in_backoff,
     failed_calls,

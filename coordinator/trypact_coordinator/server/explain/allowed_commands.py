@@ -27,7 +27,7 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Transaction,
 )
-from trypact_coordinator.server.progress import calls_in_backoff, operation_name
+from trypact_coordinator.server.explain.progress import calls_in_backoff, operation_name
 
 # The commands are tried only, so these are never written to a timeline.
 _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}

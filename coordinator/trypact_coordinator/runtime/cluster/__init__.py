@@ -1,0 +1,1 @@
+"""Several coordinators on one journal: leases, failure detection and shared state."""

@@ -1,0 +1,1 @@
+"""The admin API: queries and commands for operators."""

@@ -1,0 +1,1 @@
+"""Explanations for operators: why a transaction waits, and what to do about it."""
