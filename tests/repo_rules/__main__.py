@@ -13,12 +13,8 @@ from tests.repo_rules.rules import (
     Rule,
 )
 
-# Written by pip-tools and npm, and databases of earlier versions.
-NOT_CHECKED = (
-    "requirements/",
-    "tests/integration/node/package-lock.json",
-    "tests/upgrade/data/",
-)
+# Written by pip-tools and npm.
+NOT_CHECKED = ("requirements/", "tests/integration/node/package-lock.json")
 
 
 def complaints() -> list[str]:

@@ -1,7 +1,4 @@
-"""The sources of the previous release, which must be able to share a journal with this one.
-
-They are read from the history of the repository. After a release, set COMMIT to it.
-"""
+"""The sources of the previous release, which must be able to share a journal with this one."""
 
 import io
 import subprocess
@@ -10,17 +7,24 @@ from pathlib import Path
 
 from tests.repo_rules.repository import ROOT
 
-COMMIT = "a8f3e76d66"
+
+def newest_release_tag(repository: Path = ROOT) -> str | None:
+    """Return the highest tag `v<version>` before the current commit; None if there is none."""
+    # A commit that is being released has a tag already, and must not be compared with itself.
+    before = ["--merged", "HEAD", "--no-contains", "HEAD"]
+    # Without the suffix, git sorts v1.0.0rc1 after v1.0.0.
+    order = ["-c", "versionsort.suffix=rc", "tag", "--sort=-version:refname"]
+    tags = _git(repository, *order, *before, "--list", "v[0-9]*").decode().split()
+    return tags[0] if tags else None
 
 
-def previous_release(folder: Path) -> dict[str, str]:
-    """Extract the sources; return the environment in which Python imports them."""
-    archive = subprocess.run(
-        ["git", "archive", COMMIT, "coordinator", "sdk"],
-        cwd=ROOT,
-        stdout=subprocess.PIPE,
-        check=True,
-    )
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as sources:
+def extract_release(tag: str, folder: Path) -> dict[str, str]:
+    """Extract the sources of a release; return the environment in which Python imports them."""
+    archive = _git(ROOT, "archive", tag, "coordinator", "sdk")
+    with tarfile.open(fileobj=io.BytesIO(archive)) as sources:
         sources.extractall(folder, filter="data")
     return {"PYTHONPATH": f"{folder}/coordinator:{folder}/sdk"}
+
+
+def _git(repository: Path, *arguments: str) -> bytes:
+    return subprocess.check_output(["git", *arguments], cwd=repository)

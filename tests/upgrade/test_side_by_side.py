@@ -14,17 +14,28 @@ from trypact_coordinator.journal.maintenance import migrate
 
 from tests.cluster.run import running_orders
 from tests.conformance.journal.sample_transactions import full_transaction
-from tests.upgrade.previous_release import previous_release
+from tests.upgrade.previous_release import extract_release, newest_release_tag
 
 
-def test_previous_release_keeps_every_field_of_a_transaction(tmp_path: Path) -> None:
+@pytest.fixture
+def previous_release(tmp_path: Path) -> dict[str, str]:
+    """The environment of a process that runs the previous release."""
+    tag = newest_release_tag()
+    if tag is None:
+        pytest.skip("this clone has no release tag; try `git fetch --tags`")  # noqa: TID251
+    return extract_release(tag, tmp_path / "previous")
+
+
+def test_previous_release_keeps_every_field_of_a_transaction(
+    previous_release: dict[str, str],
+) -> None:
     """Otherwise a takeover by a coordinator of the previous release would lose data."""
     tx = full_transaction()
     rows = [(tx.xid, encode_spec(tx), encode_progress(tx))]
     again = subprocess.run(
         [sys.executable, Path(__file__).with_name("reencode.py")],
         input=msgspec.msgpack.encode(rows),
-        env={**os.environ, **previous_release(tmp_path)},
+        env={**os.environ, **previous_release},
         capture_output=True,
         check=True,
     )
@@ -42,9 +53,10 @@ def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
 
 
 @pytest.mark.long
-async def test_coordinators_are_upgraded_one_after_the_other(tmp_path: Path) -> None:
-    previous = previous_release(tmp_path / "previous")
-    async with running_orders(tmp_path, random.Random(1), previous) as faults:
+async def test_coordinators_are_upgraded_one_after_the_other(
+    tmp_path: Path, previous_release: dict[str, str]
+) -> None:
+    async with running_orders(tmp_path, random.Random(1), previous_release) as faults:
         new, old, _ = faults.coordinators
         await migrate(faults.database.url)
         await new.restart_with({})
