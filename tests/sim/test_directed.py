@@ -98,7 +98,7 @@ def tcc(branch_id: str, *after: str) -> BranchSpec:
     return BranchSpec(branch_id, Kind.TCC, "shop.do", after=after)
 
 
-INTERACTIVE = Spec("x", "order", 60_000, fingerprint("order", 60_000, ()), True, "n")
+INTERACTIVE = Spec("x", "order", 60_000, fingerprint("order", 60_000, ()), interactive=True)
 
 
 def test_unrecorded_try_is_cancelled_after_eviction():

@@ -188,8 +188,6 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     fingerprint: bytes
     # Branches are registered one by one, and the initiator sends Commit or Rollback.
     interactive: bool = False
-    # Keeps the positions of the following fields in the journal's rows.
-    unused: str = ""
     labels: tuple[tuple[str, str], ...] = ()
     trace_parent: str = ""
     # For the participants, sorted by key. Every call contains it.

@@ -269,16 +269,8 @@ def fingerprint(
     """Return a hash of a transaction's content: 16 bytes of BLAKE2b over its msgpack encoding.
 
     It covers the name, the timeout, the metadata and every field of every branch, but not labels
-    and trace context. Newer fields are covered only if they are set, so that the fingerprints of
-    older transactions stay the same after an upgrade.
+    and trace context. It is stored, so a field that a later release adds must not change the
+    fingerprints of transactions that leave the field unset.
     """
-    content: list[tuple[object, ...]] = [
-        (b.id, b.kind, b.action, b.payload, b.after, b.on, b.delay_ms) for b in branches
-    ]
-    for index, b in enumerate(branches):
-        if b.pivot or b.attempts_max or b.retry_for_ms or b.topic:
-            content[index] += (b.pivot, b.attempts_max, b.retry_for_ms)
-        if b.topic:
-            content[index] += (b.topic,)
-    whole = (name, timeout_ms, content, metadata) if metadata else (name, timeout_ms, content)
+    whole = (name, timeout_ms, branches, metadata)
     return hashlib.blake2b(_encode(whole), digest_size=16).digest()

@@ -5,15 +5,12 @@ written once. `progress` is everything that changes, including the timeline, and
 every record. This is a hot path: it encodes tuples instead of maps and does not copy the
 transaction.
 
-A new format gets a new number in the tables at the end. Old decoders stay, because migrations do
-not rewrite rows.
+Migrations do not rewrite rows, so a release that writes a new format must still read this one.
 
 Coordinators of two successive releases can use the same journal. A new field at the end of a struct
 is therefore read by one release, and written by the next one. A decoder rejects fields that it does
 not know, because it would drop them from the next record.
 """
-
-from collections.abc import Callable
 
 import msgspec
 
@@ -34,7 +31,6 @@ class _SpecBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     spec: Spec
     branches: tuple[BranchSpec, ...]
     created_at: int
-    deadline_at: int
 
 
 class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -48,8 +44,8 @@ class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     result: bytes
     reason: str
     stuck: bool
-    retry_until: int = 0
-    failures: int = 0
+    retry_until: int
+    failures: int
 
 
 class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -67,9 +63,8 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     reason: str
     refused_branch_id: str
     timeline: tuple[Entry, ...]
-    # 0 in rows of older versions: then the spec's deadline applies.
-    deadline_at: int = 0
-    failed_branch_id: str = ""
+    deadline_at: int
+    failed_branch_id: str
 
 
 _FORMAT = b"\x01"
@@ -79,9 +74,9 @@ _decode_progress = msgspec.msgpack.Decoder(_ProgressBlob).decode
 
 
 def encode_spec(tx: Transaction) -> bytes:
-    """Encode the initiator's request: the specs, the creation time and the deadline."""
+    """Encode the initiator's request: the specs and the creation time."""
     branches = [branch.spec for branch in tx.branches]
-    return _FORMAT + _encode((tx.spec, branches, tx.created_at, tx.deadline_at))
+    return _FORMAT + _encode((tx.spec, branches, tx.created_at))
 
 
 def encode_progress(tx: Transaction) -> bytes:
@@ -126,15 +121,12 @@ def encode_progress(tx: Transaction) -> bytes:
 def decode(xid: str, spec: bytes, progress: bytes) -> Transaction:
     """Decode a transaction from its two blobs. Raises UnreadableRow."""
     try:
-        return _join(
-            _SPEC_DECODERS[spec[0]](memoryview(spec)[1:]),
-            _PROGRESS_DECODERS[progress[0]](memoryview(progress)[1:]),
-        )
-    except KeyError as error:
-        raise UnreadableRow(
-            f"transaction {xid} is written in format {error.args[0]}, and this trypact reads "
-            f"{', '.join(map(str, _SPEC_DECODERS))}. Use the version that wrote it."
-        ) from None
+        if unknown := {spec[0], progress[0]} - {_FORMAT[0]}:
+            raise UnreadableRow(
+                f"transaction {xid} is written in format {max(unknown)}, and this trypact reads "
+                f"{_FORMAT[0]}. Use the version that wrote it."
+            )
+        return _join(_decode_spec(memoryview(spec)[1:]), _decode_progress(memoryview(progress)[1:]))
     except (msgspec.MsgspecError, IndexError, ValueError) as error:
         raise UnreadableRow(f"the row of transaction {xid} is damaged: {error}") from error
 
@@ -163,7 +155,7 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
         spec=request.spec,
         branches=branches,
         created_at=request.created_at,
-        deadline_at=progress.deadline_at or request.deadline_at,
+        deadline_at=progress.deadline_at,
         state=progress.state,
         version=progress.version,
         epoch=progress.epoch,
@@ -179,7 +171,3 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
         failed_branch_id=progress.failed_branch_id,
         timeline=progress.timeline,
     )
-
-
-_SPEC_DECODERS: dict[int, Callable[[memoryview], _SpecBlob]] = {1: _decode_spec}
-_PROGRESS_DECODERS: dict[int, Callable[[memoryview], _ProgressBlob]] = {1: _decode_progress}

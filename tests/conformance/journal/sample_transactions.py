@@ -164,7 +164,6 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         timeout_ms=12_345,
         fingerprint=bytes(range(16)),
         interactive=True,
-        unused="of an earlier version",
         labels=(("order", "17"), ("note", 'a "quoted\\" {value}, with NULL\0 and \n ü')),
         trace_parent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
         metadata=(("locale", "de"), ("tenant", "acme\0ü")),

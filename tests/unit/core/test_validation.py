@@ -242,6 +242,11 @@ def test_fingerprint_covers_metadata():
     assert plain == fingerprint("n", 1, [STOCK])
 
 
+def test_fingerprint_stays_the_same_across_releases():
+    """Otherwise a request that is repeated after an upgrade would be an XidConflict."""
+    assert fingerprint("n", 1, [STOCK]).hex() == "a07153f66ff5b5125e7490dc210b5d22"
+
+
 def test_fingerprint_has_16_bytes():
     assert fingerprint("n", 1, [STOCK]) == fingerprint("n", 1, [replace(STOCK)])
     assert len(fingerprint("n", 1, [])) == 16
