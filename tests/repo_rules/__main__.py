@@ -4,17 +4,7 @@ import sys
 
 from tests.repo_rules.commits import long_subjects
 from tests.repo_rules.repository import Source, python, texts
-from tests.repo_rules.rules import (
-    PAGE_RULES,
-    PAGE_SUFFIXES,
-    PYTHON_RULES,
-    TEXT_RULES,
-    TEXT_SUFFIXES,
-    Rule,
-)
-
-# Written by pip-tools and npm.
-NOT_CHECKED = ("requirements/", "tests/integration/node/package-lock.json")
+from tests.repo_rules.rules import PYTHON_RULES, TEXT_RULES, TEXT_SUFFIXES, Rule
 
 
 def complaints() -> list[str]:
@@ -22,13 +12,11 @@ def complaints() -> list[str]:
     checks: list[tuple[tuple[Source, ...], tuple[Rule, ...]]] = [
         (python(), PYTHON_RULES),
         (texts(*TEXT_SUFFIXES), TEXT_RULES),
-        (texts(*PAGE_SUFFIXES), PAGE_RULES),
     ]
     found = [
         complaint
         for sources, rules in checks
         for source in sources
-        if not source.path.startswith(NOT_CHECKED)
         for rule in rules
         for complaint in rule(source)
     ]

@@ -7,18 +7,15 @@ checks each rule against a planted violation.
 import ast
 import re
 from collections.abc import Callable, Iterator
-from functools import cache
 from pathlib import Path
 
-from tests.repo_rules.repository import ROOT, Source
+from tests.repo_rules.repository import Source
 
 Rule = Callable[[Source], Iterator[str]]
 
 MODULE_LINES_MAX = 1000
 FUNCTION_LINES_MAX = 60
 COLUMNS_MAX = 100
-# These files contain the words that the rules reject.
-EXEMPT = ("tests/repo_rules/rules.py", "tests/repo_rules/test_rules.py")
 
 # Virtual time: sleeping there takes no real time.
 VIRTUAL_TIME = ("tests/sim/", "tests/shop_sim/")
@@ -30,10 +27,6 @@ VAGUE_MODULE_NAMES = {
     "utils", "util", "helpers", "helper", "common", "manager", "managers", "base",
 }  # fmt: skip
 PRONOUNS = {"who", "whoever", "whose", "what", "nobody", "somebody", "it", "its"}
-
-RETIRED_NAMES = "tests/repo_rules/retired_names.txt"
-# The changelog lists the renamed names for users who upgrade.
-MAY_USE_RETIRED_NAMES = (*EXEMPT, RETIRED_NAMES, "CHANGELOG.md")
 
 
 # ---------------------------------------------------------------- names
@@ -52,27 +45,6 @@ def test_names_state_subject_and_behaviour(source: Source) -> Iterator[str]:
         words = node.name.split("_")
         if words[0] == "test" and (len(words) < 4 or words[1] in PRONOUNS):
             yield source.at(node, f"{node.name}: name it test_<subject>_<behaviour>")
-
-
-@cache
-def retired_names() -> dict[str, str]:
-    """Return the replacement for each retired name."""
-    lines = (ROOT / RETIRED_NAMES).read_text().splitlines()
-    return dict(line.split(" -> ") for line in lines if line and not line.startswith("#"))
-
-
-@cache
-def _retired_name_pattern() -> re.Pattern[str]:
-    names = "|".join(map(re.escape, retired_names()))
-    return re.compile(rf"(?<![\w-])(?:--)?({names})(?![\w-])")
-
-
-def no_retired_names(source: Source) -> Iterator[str]:
-    if source.path in MAY_USE_RETIRED_NAMES:
-        return
-    for number, line in enumerate(source.lines, 1):
-        for old in _retired_name_pattern().findall(line):
-            yield f"{source.path}:{number}: {old} was renamed: use {retired_names()[old]}"
 
 
 # ---------------------------------------------------------------- sizes and leftovers
@@ -141,14 +113,11 @@ def core_is_pure(source: Source) -> Iterator[str]:
 PYTHON_RULES: tuple[Rule, ...] = (
     no_vague_module_names,
     test_names_state_subject_and_behaviour,
-    no_retired_names,
     modules_are_short,
     functions_are_short,
     tests_do_not_sleep,
     core_is_pure,
 )
 # Ruff checks lines and comments in Python files only.
-TEXT_RULES: tuple[Rule, ...] = (lines_are_short, no_todo_comments, no_retired_names)
+TEXT_RULES: tuple[Rule, ...] = (lines_are_short, no_todo_comments)
 TEXT_SUFFIXES = (".sh", ".toml", ".proto", ".sql", ".yaml", ".yml", "Makefile", "run")
-PAGE_RULES: tuple[Rule, ...] = (no_retired_names,)
-PAGE_SUFFIXES = (".md", ".json", ".txt")

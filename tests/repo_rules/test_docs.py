@@ -133,10 +133,11 @@ def test_glossary_defines_each_term_once() -> None:
     assert [word for word in words if words.count(word) > 1] == []
 
 
-def test_decisions_are_numbered_consecutively() -> None:
-    names = sorted(path.name for path in (ROOT / "docs/decisions").glob("[0-9]*.md"))
+def test_decisions_have_distinct_numbers() -> None:
+    """The number of a deleted decision is not used again, so there may be gaps."""
+    numbers = [path.name[:4] for path in (ROOT / "docs/decisions").glob("[0-9]*.md")]
 
-    assert [name[:4] for name in names] == [f"{n:04}" for n in range(1, len(names) + 1)]
+    assert len(set(numbers)) == len(numbers)
 
 
 @pytest.mark.parametrize("section", ["Context", "Decision", "Consequences"])

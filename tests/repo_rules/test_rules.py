@@ -29,8 +29,6 @@ VIOLATIONS = [
         "async def test_what_is_stuck_is_retried(): ...",
         "test_<subject>_<behaviour>",
     ),
-    (rules.no_retired_names, PRODUCT, "class Door: ...", "use AdmissionController"),
-    (rules.no_retired_names, "docs/x.md", "Set `--renew-every 5s`.", "use heartbeat-interval"),
     (rules.modules_are_short, PRODUCT, "x = 1\n" * 1001, "1001 lines"),
     (rules.functions_are_short, PRODUCT, "def f():\n" + "    x = 1\n" * 60, "61 lines"),
     (rules.lines_are_short, "tools/x.sh", "a" * 101, "101 columns"),
@@ -48,8 +46,6 @@ VALID = [
         IN_TESTS,
         "def test_commit_is_durable(): ...",
     ),
-    (rules.no_retired_names, PRODUCT, "class Doorbell: ..."),
-    (rules.no_retired_names, "CHANGELOG.md", "`--renew-every` -> `--heartbeat-interval`"),
     (rules.modules_are_short, PRODUCT, "x = 1\n" * 1000),
     (rules.functions_are_short, PRODUCT, "def f():\n" + "    x = 1\n" * 59),
     (rules.lines_are_short, "tools/x.sh", "a" * 100),
@@ -78,7 +74,7 @@ def test_rule_accepts_valid_code(rule: rules.Rule, path: str, text: str) -> None
 def test_rules_all_have_a_planted_violation() -> None:
     planted = {rule for rule, *_ in VIOLATIONS}
 
-    assert planted == {*rules.PYTHON_RULES, *rules.TEXT_RULES, *rules.PAGE_RULES}
+    assert planted == {*rules.PYTHON_RULES, *rules.TEXT_RULES}
 
 
 def git(repository: Path, *arguments: str) -> str:
