@@ -25,11 +25,11 @@ from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.ids import Uuid7
-from trypact_coordinator.server.console_process import ConsoleProcess
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.listen_address import CannotListen, split_address
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
+from trypact_coordinator.server.supervisor import ConsoleProcess
 from trypact_coordinator.settings import OFF, BadSetting, Settings
 from trypact_coordinator.transport.grpc import GrpcTransport
 

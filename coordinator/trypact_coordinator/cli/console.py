@@ -48,8 +48,8 @@ def console(server: str, listen: str, actor: str, public_url: str, listen_fd: in
     loopback addresses only.
     """
     from trypact_coordinator.console.server import serve
-    from trypact_coordinator.server.console_process import check_console_address
     from trypact_coordinator.server.listen_address import bind_socket, bracketed
+    from trypact_coordinator.server.supervisor import check_console_address
 
     if listen_fd is None:
         host, port = check_console_address(listen)

@@ -118,7 +118,7 @@ def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:
     import_structlog_without_rich()
     from trypact_coordinator.bootstrap import configure_logging, run
     from trypact_coordinator.bootstrap import serve as serve_until_stopped
-    from trypact_coordinator.server.child_process import wait_for_end_of_stdin
+    from trypact_coordinator.server.supervisor import wait_for_end_of_stdin
 
     configure_logging(settings.log_level)
     started = False

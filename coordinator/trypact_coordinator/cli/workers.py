@@ -5,7 +5,7 @@ import sys
 import click
 
 from trypact_coordinator.bootstrap import configure_logging, run
-from trypact_coordinator.server import worker_processes as processes
+from trypact_coordinator.server import supervisor
 from trypact_coordinator.server.admin_socket import socket_path
 from trypact_coordinator.server.listen_address import bracketed, split_address
 from trypact_coordinator.settings import OFF, Settings
@@ -14,7 +14,7 @@ from trypact_coordinator.settings import OFF, Settings
 def run_workers(settings: Settings) -> int:
     """Run several coordinators; return the exit code of one that cannot start, or 0."""
     configure_logging(settings.log_level)
-    reserved, address = processes.reserve_address(settings.listen)
+    reserved, address = supervisor.reserve_address(settings.listen)
     arguments = [
         [*sys.argv[1:], *_options_of(settings, address, number)]
         for number in range(1, settings.workers + 1)
@@ -26,8 +26,8 @@ def run_workers(settings: Settings) -> int:
 
     with reserved:
         try:
-            run(processes.run_workers(arguments, grace_s, ready))
-        except processes.WorkerFailed as failed:
+            run(supervisor.run_workers(arguments, grace_s, ready))
+        except supervisor.WorkerFailed as failed:
             return failed.exit_code
     return 0
 

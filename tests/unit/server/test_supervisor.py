@@ -3,8 +3,8 @@
 import socket
 
 import pytest
-from trypact_coordinator.server.console_process import ConsoleProcess
 from trypact_coordinator.server.listen_address import NotLoopback
+from trypact_coordinator.server.supervisor import ConsoleProcess
 
 
 async def test_console_process_accepts_a_port_in_use() -> None:
