@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trypact_coordinator.journal.wall_clock import wall_clock_us
-from trypact_coordinator.server.client_certificate import KINDS, token_of
+from trypact_coordinator.server.access import URI_KINDS, certificate_token
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -41,9 +41,10 @@ def certificates(folder: Path, hosts: tuple[str, ...], clients: tuple[str, ...])
     valid for a year. Use certificates of your own authority in production.
     """
     for client in clients:
-        if token_of([f"trypact://{client}"]) is None:
+        if certificate_token([f"trypact://{client}"]) is None:
             raise click.BadParameter(
-                f"{client!r} is not SCOPE/NAME; scopes: {', '.join(KINDS)}", param_hint="--client"
+                f"{client!r} is not SCOPE/NAME; scopes: {', '.join(URI_KINDS)}",
+                param_hint="--client",
             )
     write_certificates(folder, hosts, clients)
     click.echo(f"TRYPACT_CA={folder / 'ca.pem'}")

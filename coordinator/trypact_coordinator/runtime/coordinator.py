@@ -87,7 +87,6 @@ from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.history_check import HistoryCheck
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
-from trypact_coordinator.runtime.decision_status import DecisionStatus, decision_status
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
 from trypact_coordinator.runtime.driver import Driver
@@ -101,7 +100,9 @@ from trypact_coordinator.runtime.sweeper import Sweeper
 from trypact_coordinator.runtime.tokens import Tokens
 from trypact_coordinator.runtime.wait_conditions import (
     CONDITION_FOR,
+    DecisionStatus,
     WaitUntil,
+    decision_status,
     exists,
     settled_or_conflicting,
     tried,

@@ -1,12 +1,14 @@
-"""Conditions for a reply, and the comparison of a transaction with the requested content."""
+"""When a request gets its reply, and which progress or conflict the reply reports."""
 
 from collections.abc import Sequence
 from enum import Enum
 from operator import attrgetter
+from typing import NamedTuple
 
 from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
+    SETTLED,
     BranchSpec,
     BranchState,
     Decision,
@@ -51,6 +53,28 @@ def settled_or_conflicting(spec: Spec, until: WaitUntil) -> Condition:
     """Return a condition that holds when `until` is reached, or at once if the content differs."""
     is_reached, fingerprint = CONDITION_FOR[until], spec.fingerprint
     return lambda tx: is_reached(tx) or tx.spec.fingerprint != fingerprint
+
+
+class DecisionStatus(NamedTuple):
+    """The decision, and whether the transaction is settled and closed."""
+
+    decision: Decision
+    # All tcc and saga branches are done.
+    settled: bool = False
+    # The deliveries are done too: no participant will be called again.
+    closed: bool = False
+
+
+def decision_status(tx: Transaction, flushed: Transaction | None) -> DecisionStatus:
+    """Return the status; `flushed` is the state that survives a crash of the journal.
+
+    The progress is never taken from memory, because participants delete their fence rows when a
+    transaction is closed.
+    """
+    if flushed is None or not flushed.settled:
+        return DecisionStatus(tx.decision)
+    closed = all(branch.state in SETTLED for branch in flushed.branches)
+    return DecisionStatus(tx.decision, settled=True, closed=closed)
 
 
 def require_same_content(

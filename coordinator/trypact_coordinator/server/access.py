@@ -5,10 +5,12 @@ on the request, for example on the name of a participant. The services check tho
 `current_caller`.
 """
 
+import re
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from trypact.protocol.limits import ACTOR_BYTES_MAX
 from trypact.protocol.metadata import AUTHORIZATION, BEARER
 
 from trypact_coordinator.core.errors import CoordinatorError
@@ -22,7 +24,7 @@ from trypact_coordinator.runtime.tokens import (
     Tokens,
     granted_scopes,
 )
-from trypact_coordinator.server.client_certificate import caller_of
+from trypact_coordinator.runtime.tokens import SCOPES as TOKEN_SCOPES
 
 # Service -> method -> the scopes of which a caller needs one.
 _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
@@ -78,6 +80,11 @@ SCOPES = {
     for service, methods in _SCOPES.items()
     for method, scopes in methods.items()
 }
+
+# The scopes in the URIs of client certificates.
+URI_KINDS = tuple(scope.partition(":")[0] for scope in TOKEN_SCOPES)
+_NAME = rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{ACTOR_BYTES_MAX - 1}}}"
+_URI = re.compile(rf"trypact://(?P<kind>{'|'.join(URI_KINDS)})/(?P<name>{_NAME})")
 
 
 class Unauthenticated(CoordinatorError):
@@ -219,7 +226,27 @@ class AccessControl:
             if token is not None:
                 return Caller(token)
         if certified is not None:
-            token = caller_of(certified)
+            uris = certified.auth_context().get("peer_uri", ())
+            token = certificate_token(uri.decode(errors="replace") for uri in uris)
             if token is not None:
                 return Caller(token)
         return _WITHOUT_TOKEN if self._is_open else None
+
+
+def certificate_token(uris: Iterable[str]) -> Token | None:
+    """Return the rights that a client certificate's URIs grant, or None if they grant none.
+
+    `trypact://participant/payment` grants the scope `participant:payment`, and
+    `trypact://operator/ada` grants ada the scope `operator`. The first URI names the caller. Only
+    URIs count, because authorities often sign a common name or a DNS name without checking that it
+    identifies a person or a service.
+    """
+    found = [match for uri in uris if (match := _URI.fullmatch(uri))]
+    if not found:
+        return None
+    scopes = tuple(
+        f"{PARTICIPANT}:{match['name']}" if match["kind"] == PARTICIPANT else match["kind"]
+        for match in found
+    )
+    name = found[0]["name"]
+    return Token(id="certificate", name=name, scopes=scopes, hash=b"", created_at=0, created_by="")

@@ -15,8 +15,7 @@ from cryptography.x509.oid import NameOID
 from trypact.v1 import admin_pb2, admin_pb2_grpc, registry_pb2, registry_pb2_grpc
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.cli.certificates import write_certificates
-from trypact_coordinator.server.access import FORWARDED
-from trypact_coordinator.server.client_certificate import token_of
+from trypact_coordinator.server.access import FORWARDED, certificate_token
 from trypact_coordinator.settings import Settings
 
 from tests.integration.server.harness import TCC, refused
@@ -169,11 +168,13 @@ async def test_invalid_certificates_cannot_connect(
     ],
 )
 def test_malformed_uri_grants_nothing(uri: str) -> None:
-    assert token_of([uri]) is None
+    assert certificate_token([uri]) is None
 
 
 def test_certificate_with_several_uris_grants_all_their_scopes() -> None:
-    token = token_of(["https://x", "trypact://participant/payment", "trypact://initiator/shop"])
+    token = certificate_token(
+        ["https://x", "trypact://participant/payment", "trypact://initiator/shop"]
+    )
 
     assert token is not None
     assert (token.name, token.scopes) == ("payment", ("participant:payment", "initiator"))
