@@ -1,6 +1,9 @@
-"""gRPC and HTTP servers of the coordinator.
+"""The coordinator's gRPC and HTTP servers, and its child processes.
 
-The services convert requests, call the coordinator and convert its results. `wire` converts between
-protobuf messages and core types, `errors` converts exceptions to gRPC statuses, `filter` parses the
-filter of `tx list`, and `explain` describes a transaction as text.
+A gRPC call passes through `interceptor`, which applies `access` and `forwarding`, to one of the
+services. A service converts the request with `wire`, calls the runtime and converts the result;
+`errors` converts exceptions to statuses.
+
+`admin` is the service for operators, `explain` describes transactions in sentences, and
+`monitoring` has the metrics and alerts. `supervisor` runs the console and the workers.
 """

@@ -32,8 +32,9 @@ from trypact_coordinator.server.access_service import AccessService
 from trypact_coordinator.server.admin.service import AdminService
 from trypact_coordinator.server.admin_socket import OFF, bind_admin_socket, socket_path
 from trypact_coordinator.server.audit_entry import DENIED, UNAUTHENTICATED, audit_entry
-from trypact_coordinator.server.errors import ErrorInterceptor, Starting
+from trypact_coordinator.server.errors import Starting
 from trypact_coordinator.server.forwarding import Forwarder
+from trypact_coordinator.server.interceptor import CallInterceptor
 from trypact_coordinator.server.listen_address import (
     CannotListen,
     bind_socket,
@@ -113,7 +114,7 @@ class Server:
         self._access: AccessControl | None = None
         self._coordinator: Coordinator | None = None
         self._forwarder = Forwarder()
-        interceptor = ErrorInterceptor(self._admit, self._is_valid, self._on_denied, self._forward)
+        interceptor = CallInterceptor(self._admit, self._is_valid, self._on_denied, self._forward)
         self._server = grpc.aio.server(
             interceptors=(interceptor,),
             # By default, a second server on the same port fails.

@@ -14,7 +14,7 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.symbol_database import Default
 from trypact.v1 import access_pb2, access_pb2_grpc, admin_pb2, initiator_pb2, registry_pb2
 from trypact_coordinator.journal.memory import MemoryStore
-from trypact_coordinator.server import errors
+from trypact_coordinator.server import interceptor
 from trypact_coordinator.server.access import SCOPES
 from trypact_coordinator.server.grpc_server import SERVICES
 
@@ -238,7 +238,7 @@ async def test_operator_acts_under_the_name_of_its_token(harness: Harness) -> No
 async def test_stream_ends_when_its_token_is_revoked(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(errors, "RECHECK_SECONDS", 0.01)
+    monkeypatch.setattr(interceptor, "RECHECK_SECONDS", 0.01)
     await create_token(harness, "root", "admin")
     token = await create_token(harness, "shop", "initiator")
     release = asyncio.Event()

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryStore
-from trypact_coordinator.server import errors
+from trypact_coordinator.server import interceptor
 
 from tests.integration.server.harness import SETTINGS, Harness, branch, refused, run_harness
 
@@ -83,7 +83,7 @@ async def test_token_is_accepted_by_other_coordinators_at_once(
 async def test_stream_ends_when_another_coordinator_revokes_its_token(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(errors, "RECHECK_SECONDS", 0.01)
+    monkeypatch.setattr(interceptor, "RECHECK_SECONDS", 0.01)
     store = MemoryStore()
     settings = replace(
         SETTINGS,
