@@ -1,1 +1,1 @@
-"""Generated from proto/trypact_shop/v1 by `make stubs`."""
+"""Generated from proto/trypact_shop/v1 by `make stubs`. Do not edit."""

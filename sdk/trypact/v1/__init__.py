@@ -1,0 +1,1 @@
+"""Generated from proto/trypact/v1 by `make stubs`. Do not edit."""
