@@ -10,21 +10,9 @@ from textwrap import fill
 
 from pages import write_or_check
 from trypact import Branch, Kind, message
-from trypact_shop.business import GoodsRequest, Sale
-from trypact_shop.flows.cancel import Cancel
-from trypact_shop.flows.pay import Pay
-from trypact_shop.flows.receive import Receive
-from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
-from trypact_shop.flows.refund_payment import RefundPayment
-from trypact_shop.flows.release import Release
-from trypact_shop.flows.reprice import Reprice
-from trypact_shop.flows.return_timer import ReturnTimer
-from trypact_shop.flows.settle import Settle
-from trypact_shop.flows.settle_timer import SettleTimer
-from trypact_shop.flows.ship import Ship
-from trypact_shop.inventory.requests import Line
-from trypact_shop.order import submit
-from trypact_shop.order.requests import (
+from trypact_shop.contracts.business import GoodsRequest, Sale
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import (
     Coupon,
     Item,
     ItemRefund,
@@ -36,8 +24,20 @@ from trypact_shop.order.requests import (
     SettleRequest,
     ShipRequest,
 )
+from trypact_shop.contracts.prices import Settlement
+from trypact_shop.flows.cancel import Cancel
+from trypact_shop.flows.pay import Pay
+from trypact_shop.flows.receive import Receive
+from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
+from trypact_shop.flows.refund_payment import RefundPayment
+from trypact_shop.flows.release import Release
+from trypact_shop.flows.reprice import Reprice
+from trypact_shop.flows.return_timer import ReturnTimer
+from trypact_shop.flows.settle import Settle
+from trypact_shop.flows.settle_timer import SettleTimer
+from trypact_shop.flows.ship import Ship
+from trypact_shop.order import submit
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission
-from trypact_shop.prices import Settlement
 
 HEAD = """# Transactions of the sample application
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import grpc
 
-from trypact_shop.business import STOCK, Business, Delivery
+from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.v1 import (
     balance_pb2,
     balance_pb2_grpc,

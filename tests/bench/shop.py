@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 
 import grpc
-from trypact_shop.endpoints import REDIS_VARIABLE, environment_variable
+from trypact_shop.runtime.endpoints import REDIS_VARIABLE, environment_variable
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
 from tests.bench.client import LoadSpec

@@ -11,7 +11,7 @@ from trypact_shop import seed
 from trypact_shop.demo import invariants
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.orders import BLOCKED_BUYER, Answers, buyers_of, place, planned
-from trypact_shop.processes import Children
+from trypact_shop.demo.processes import Children
 from trypact_shop.v1 import order_pb2
 
 from tests.cluster.load import Load

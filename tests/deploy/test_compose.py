@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of
-from trypact_shop.endpoints import ENDPOINTS
+from trypact_shop.runtime.endpoints import ENDPOINTS
 
 from tests.repo_rules.commands import usage_error
 from tests.repo_rules.repository import ROOT

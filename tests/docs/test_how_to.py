@@ -11,7 +11,7 @@ import pytest
 import trypact
 import trypact.outbox
 from trypact_shop.demo.ports import Ports
-from trypact_shop.endpoints import (
+from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
     PAYMENT_HTTP_VARIABLE,
     STOREFRONT_VARIABLE,

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import grpc
 import httpx
+from trypact_shop.contracts.validation import TEXT_CHARACTERS_MAX
 from trypact_shop.gateway.faults import CallbackFault
 from trypact_shop.order.seller_notes import TAGS_MAX
 from trypact_shop.v1 import (
@@ -24,7 +25,6 @@ from trypact_shop.v1 import (
     warehouse_pb2,
     warehouse_pb2_grpc,
 )
-from trypact_shop.validation import TEXT_CHARACTERS_MAX
 
 from tests.shop_sim.shop import Shop
 from tests.unit.shop.payment_sandbox import NOTIFY_URL

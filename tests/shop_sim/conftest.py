@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from trypact import Participant
 from trypact.testing import Environment, assert_atomic
-from trypact_shop.endpoints import (
+from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     CHECK_STOCK_AFTER_VARIABLE,
     PAY_WITHIN_VARIABLE,

@@ -12,9 +12,9 @@ from trypact import Participant
 from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence
 from trypact.outbox import Outbox
-from trypact_shop.endpoints import ENDPOINTS
 from trypact_shop.order.tables import order_event
-from trypact_shop.service import Service
+from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.service import Service
 
 from tests.shop_sim.column_lengths import enforce_lengths
 

@@ -13,7 +13,7 @@ import trypact
 from sqlalchemy.util import await_only
 from trypact.client._rpc import RpcClient, SendRequest
 from trypact.testing import Environment
-from trypact_shop.endpoints import ENDPOINTS
+from trypact_shop.runtime.endpoints import ENDPOINTS
 
 from tests.shop_sim.process import Crashed, ShopProcess
 

@@ -18,10 +18,10 @@ from sqlalchemy.util import greenlet_spawn
 from trypact.testing import Environment
 from trypact_shop import seed as samples
 from trypact_shop.demo.clients import ShopClients
-from trypact_shop.endpoints import REDIS_VARIABLE
 from trypact_shop.gateway.__main__ import FastClock
 from trypact_shop.payment import __main__ as payment
 from trypact_shop.payment.links import PaymentLinks
+from trypact_shop.runtime.endpoints import REDIS_VARIABLE
 
 from tests.shop_sim.databases import Database
 from tests.shop_sim.network import BlockingChannel, Network, ProcessTransport

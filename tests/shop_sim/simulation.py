@@ -18,7 +18,8 @@ from typing import Any
 from trypact.testing import assert_atomic
 from trypact.testing.simulation import FaultInjector
 from trypact_shop import seed as samples
-from trypact_shop.endpoints import (
+from trypact_shop.gateway.faults import ResponseFault
+from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     CHECK_STOCK_AFTER_VARIABLE,
     PAY_WITHIN_VARIABLE,
@@ -26,7 +27,6 @@ from trypact_shop.endpoints import (
     RECEIVED_AFTER_VARIABLE,
     RETURN_WITHIN_VARIABLE,
 )
-from trypact_shop.gateway.faults import ResponseFault
 from trypact_shop.v1 import order_pb2
 
 from tests.shop_sim import checks

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from grpc.aio import AioRpcError
 from sqlalchemy import select
-from trypact_shop import flows
-from trypact_shop.callers import UNRESTRICTED, Caller, Role
+from trypact_shop.flows import flow as flows
 from trypact_shop.notification.tables import sent_log
 from trypact_shop.order import queries
+from trypact_shop.runtime.callers import UNRESTRICTED, Caller, Role
 from trypact_shop.v1 import coupon_pb2, order_pb2, return_pb2
 from trypact_shop.v1.coupon_pb2_grpc import CouponServiceStub
 

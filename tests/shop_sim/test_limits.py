@@ -5,10 +5,10 @@ import random
 
 import pytest
 from grpc.aio import AioRpcError
+from trypact_shop.contracts.validation import LINES_MAX, TEXT_CHARACTERS_MAX
 from trypact_shop.v1 import inventory_pb2, order_pb2
 from trypact_shop.v1.inventory_pb2_grpc import InventoryServiceStub
 from trypact_shop.v1.order_pb2_grpc import OrderServiceStub
-from trypact_shop.validation import LINES_MAX, TEXT_CHARACTERS_MAX
 
 from tests.shop_sim.actions import cancel, longest_text, refund, ship, write_notes
 from tests.shop_sim.conftest import Market

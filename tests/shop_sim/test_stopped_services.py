@@ -10,7 +10,7 @@ from redis import Redis
 from trypact import Participant
 from trypact.fence import RedisFence
 from trypact_shop.checkout import actions as checkout
-from trypact_shop.endpoints import ENDPOINTS
+from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.v1 import order_pb2
 
 from tests.servers.redis import RedisServer

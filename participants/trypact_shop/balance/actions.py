@@ -9,11 +9,11 @@ from sqlalchemy import Column, Connection, Select, Update, bindparam, func, sele
 from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.balance.requests import FreezeRequest, RefundRequest
 from trypact_shop.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
-from trypact_shop.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import must_change
+from trypact_shop.contracts.balance import FreezeRequest, RefundRequest
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import must_change
 
 NAME = "balance"
 

@@ -4,12 +4,12 @@ from typing import Any
 
 from sqlalchemy import Engine, Row, func, select, update
 
-from trypact_shop import validation as checks
 from trypact_shop.balance.tables import LogType, account, applied_request, money_log
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import reading
-from trypact_shop.idempotency import claim_request
-from trypact_shop.rpc import answering
+from trypact_shop.contracts import validation as checks
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.idempotency import claim_request
+from trypact_shop.runtime.rpc import answering
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc
 
 

@@ -19,9 +19,9 @@ from sqlalchemy import (
     func,
 )
 
-from trypact_shop.amounts import yuan
-from trypact_shop.database import COUNTED
-from trypact_shop.idempotency import request_table
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.runtime.database import COUNTED
+from trypact_shop.runtime.idempotency import request_table
 
 metadata = MetaData()
 # The request ids of deposits.

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 from redis.asyncio import Redis
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
 from trypact_shop.checkout import actions
-from trypact_shop.checkout.redis_storage import RedisStorage
 from trypact_shop.checkout.service import CheckoutService
-from trypact_shop.service import Service, run
+from trypact_shop.runtime.redis_storage import RedisStorage
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
 from trypact_shop.v1 import checkout_pb2_grpc
 
 

@@ -5,7 +5,7 @@ from trypact import Call, Participant
 from trypact.fence import Fence
 
 from trypact_shop.checkout.cart import cart_key, read_cart, without
-from trypact_shop.checkout.requests import ClearCartRequest
+from trypact_shop.contracts.checkout import ClearCartRequest
 
 NAME = "checkout"
 

@@ -6,8 +6,8 @@ An entry is the quantity, negative if the item is not selected for the next orde
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from trypact_shop import validation as checks
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Invalid
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ from redis.asyncio.client import Pipeline
 from redis.exceptions import RedisError
 from trypact.ids import new_xid
 
-from trypact_shop import validation as checks
 from trypact_shop.checkout.cart import (
     CartItem,
     cart_key,
@@ -20,8 +19,9 @@ from trypact_shop.checkout.cart import (
     entry_of,
     read_cart,
 )
-from trypact_shop.errors import NotAnswering, NotFound, PreconditionFailed, ShopError
-from trypact_shop.rpc import abort, forward
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed, ShopError
+from trypact_shop.runtime.rpc import abort, forward
 from trypact_shop.v1 import (
     checkout_pb2,
     checkout_pb2_grpc,

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from trypact_shop.cli.errors import from_rpc_error
-from trypact_shop.endpoints import endpoint_of
+from trypact_shop.runtime.endpoints import endpoint_of
 
 # How long a command waits for an answer, in seconds: longer than a transaction may take.
 TIMEOUT_S = 60.0

@@ -4,12 +4,12 @@ from typing import Any
 
 import click
 
-from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import from_refusal
 from trypact_shop.cli.options import AMOUNT, NUMBER, coupons, details, output
 from trypact_shop.cli.orders import item, print_order
 from trypact_shop.cli.output import show_json, show_table
+from trypact_shop.contracts.amounts import yuan
 
 
 @click.command()

@@ -90,8 +90,8 @@ def repeatable(command: Callable[..., Any]) -> Callable[..., Any]:
     def given_or_new(context: click.Context, option: click.Parameter, given: str | None) -> str:
         from trypact.ids import new_xid
 
-        from trypact_shop import validation
-        from trypact_shop.errors import Invalid
+        from trypact_shop.contracts import validation as validation
+        from trypact_shop.contracts.errors import Invalid
 
         if given is None:
             return new_xid()

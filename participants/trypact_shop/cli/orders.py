@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import from_refusal, from_refused_change
 from trypact_shop.cli.options import AMOUNT, NUMBER, coupons, details, output, repeatable
 from trypact_shop.cli.output import show_json, show_table, word
+from trypact_shop.contracts.amounts import yuan
 
 # Fits the message's int32; the shop's services validate the value.
 _SKU_DIGITS_MAX = 18

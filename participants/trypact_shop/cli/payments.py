@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import TIMEOUT_S, call
 from trypact_shop.cli.errors import Failure
 from trypact_shop.cli.options import NUMBER, output
 from trypact_shop.cli.orders import print_order
 from trypact_shop.cli.output import show_json, show_table, word
+from trypact_shop.contracts.amounts import yuan
 from trypact_shop.gateway.faults import CallbackFault
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ _PAUSE_S = 0.1
 @output
 def pay(order_id: int, callback: str, gateway: str, as_json: bool) -> None:
     """Pay the open amount of an order at the sandbox of a payment gateway."""
-    from trypact_shop.errors import ShopError
+    from trypact_shop.contracts.errors import ShopError
     from trypact_shop.gateway import buyer
     from trypact_shop.v1 import order_pb2, payment_pb2
 

@@ -9,8 +9,7 @@ import click
 from click.core import ParameterSource
 
 from trypact_shop.cli.errors import Failure, from_rpc_error
-from trypact_shop.database_option import databases_option
-from trypact_shop.endpoints import (
+from trypact_shop.runtime.endpoints import (
     CONSOLE,
     CONSOLE_VARIABLE,
     COORDINATOR,
@@ -34,11 +33,12 @@ from trypact_shop.endpoints import (
     endpoint_of,
     environment_variable,
 )
+from trypact_shop.runtime.options import databases_option
 
 if TYPE_CHECKING:
     import grpc
 
-    from trypact_shop.processes import Child, Children
+    from trypact_shop.demo.processes import Child, Children
 
 # The processes with web pages.
 _PAGES = {"shop": "storefront", "gateway": "gateway"}
@@ -119,7 +119,7 @@ def up(
     """
     import signal
 
-    from trypact_shop.processes import ChildFailed, Children
+    from trypact_shop.demo.processes import ChildFailed, Children
 
     settings = _settings() | {EVENTS_VARIABLE: events}
     source = click.get_current_context().get_parameter_source("coordinator")
@@ -194,8 +194,8 @@ def _start(
     databases: Mapping[str, str],
 ) -> dict[str, str]:
     """Start all processes at the given addresses; return the variables of their environment."""
-    from trypact_shop.endpoints import ENDPOINTS
-    from trypact_shop.processes import provider_environment
+    from trypact_shop.demo.processes import provider_environment
+    from trypact_shop.runtime.endpoints import ENDPOINTS
 
     sandbox = children.add_gateway(gateway, _GATEWAY_SPEED)
     sandbox.start()
@@ -218,7 +218,7 @@ def _start(
 
 def _exit_message(child: "Child", name: str, environment: dict[str, str]) -> str:
     """Describe how a process ended, and the command that restarts it."""
-    from trypact_shop.endpoints import ENDPOINTS
+    from trypact_shop.runtime.endpoints import ENDPOINTS
 
     usual = {environment_variable(other): at for other, at in ENDPOINTS.items()}
     usual |= {
@@ -271,7 +271,7 @@ def _is_open(address: str) -> bool:
 
 def _require_free(storefront: str, gateway: str, payment_http: str) -> None:
     """Raise Failure if another process listens at an address of the shop."""
-    from trypact_shop.endpoints import ENDPOINTS
+    from trypact_shop.runtime.endpoints import ENDPOINTS
 
     served = [
         ("storefront", STOREFRONT_VARIABLE, storefront),

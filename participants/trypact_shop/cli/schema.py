@@ -4,7 +4,7 @@ from importlib.resources import files
 
 import click
 
-from trypact_shop.endpoints import ENDPOINTS
+from trypact_shop.runtime.endpoints import ENDPOINTS
 
 # Importing the tables here would slow down the start of all commands.
 _SERVICES = [name for name in ENDPOINTS if (files("trypact_shop") / name / "tables.py").is_file()]
@@ -34,8 +34,8 @@ def schema(service: str, database: str, shards: int | None) -> None:
     from sqlalchemy import MetaData, create_mock_engine
     from trypact.fence import fence_table
 
-    from trypact_shop.database import create_tables
     from trypact_shop.order.shards import SHARDS_VARIABLE
+    from trypact_shop.runtime.database import create_tables
 
     if shards is not None:
         os.environ[SHARDS_VARIABLE] = str(shards)

@@ -5,11 +5,11 @@ from datetime import UTC, datetime
 
 import click
 
-from trypact_shop.amounts import yuan
 from trypact_shop.cli.calls import call
 from trypact_shop.cli.errors import NOT_FOUND, USAGE, Failure
 from trypact_shop.cli.options import AMOUNT, ID, NUMBER, ORDER_TYPE, PERCENT, output, repeatable
 from trypact_shop.cli.output import show_json, show_table, word
+from trypact_shop.contracts.amounts import yuan
 
 _NEW_COMMISSION_BP = 500
 

@@ -1,8 +1,8 @@
 """`python -m trypact_shop.coupon`: the coupon participant as a process."""
 
 from trypact_shop.coupon import actions, queries, tables
-from trypact_shop.service import Service, plain, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.service import Service, plain, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import coupon_pb2_grpc
 
 

@@ -7,10 +7,10 @@ from sqlalchemy import Connection, Update, bindparam, func, select, update
 from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.amounts import yuan
-from trypact_shop.batch_handlers import BATCH_DELAY_S, change_all, decide_each
-from trypact_shop.coupon.requests import GiveBackRequest, UseRequest, UseResult
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.coupon import GiveBackRequest, UseRequest, UseResult
 from trypact_shop.coupon.tables import Use, coupon, has_expired
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, change_all, decide_each
 
 # A coupon and the order that holds it.
 Held = tuple[int, int]

@@ -4,11 +4,11 @@ from typing import Any
 
 from sqlalchemy import Engine, Row, insert, select
 
-from trypact_shop import validation as checks
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Conflict, NotFound
 from trypact_shop.coupon.tables import Use, coupon, has_expired
-from trypact_shop.database import reading
-from trypact_shop.errors import Conflict, NotFound
-from trypact_shop.rpc import answering
+from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.rpc import answering
 from trypact_shop.v1 import coupon_pb2, coupon_pb2_grpc
 
 _STATES = {

@@ -14,14 +14,14 @@ from rich.markup import escape
 
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster
 from trypact_shop.demo.console import DemoConsole
+from trypact_shop.demo.processes import ChildFailed, Children
 from trypact_shop.demo.steps import Demo
-from trypact_shop.endpoints import (
+from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     PAY_WITHIN_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
     RETURN_WITHIN_VARIABLE,
 )
-from trypact_shop.processes import ChildFailed, Children
 
 INTERRUPTED = 130
 # The shop's time limits in seconds: long enough for a slow machine, short enough to wait for.

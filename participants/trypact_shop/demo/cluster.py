@@ -15,13 +15,13 @@ import httpx
 
 from trypact_shop.demo.clients import ShopClients
 from trypact_shop.demo.ports import Ports
-from trypact_shop.endpoints import (
+from trypact_shop.demo.processes import Child, Children, find_trypact, provider_environment
+from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
     QUERY_INTERVAL_VARIABLE,
     STOREFRONT_VARIABLE,
     environment_variable,
 )
-from trypact_shop.processes import Child, Children, find_trypact, provider_environment
 
 _COMMAND_TIMEOUT_S = 30.0
 # The gateway repeats a callback after 0.24 s instead of 4 minutes.

@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from enum import StrEnum
 
+from trypact_shop.contracts.errors import Conflict
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.errors import Conflict
 from trypact_shop.gateway import buyer
 from trypact_shop.v1 import order_pb2, payment_pb2
 

@@ -6,7 +6,7 @@ the same number claims each port. The kernel closes it when the demo ends, also 
 
 import socket
 
-from trypact_shop.processes import ChildFailed
+from trypact_shop.demo.processes import ChildFailed
 
 # Below the kernel's ports for outgoing connections.
 _PORTS = range(20_000, 32_000)

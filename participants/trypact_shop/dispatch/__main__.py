@@ -12,11 +12,11 @@ from sqlalchemy import Engine
 from trypact.outbox import Outbox, Relay, RelayConfig
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
 from trypact_shop.dispatch import actions, tables
 from trypact_shop.dispatch.jobs import DispatchPublisher
-from trypact_shop.service import Service, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.storage import SqlStorage
 
 _REQUEST_TIMEOUT_S = 5.0
 # After a crash, claimed messages are published again after twice the timeout. A message has the

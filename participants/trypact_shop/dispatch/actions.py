@@ -10,9 +10,9 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.batch_handlers import BATCH_DELAY_S
-from trypact_shop.dispatch.requests import DispatchRequest, PutBackRequest, ShippedRequest
+from trypact_shop.contracts.dispatch import DispatchRequest, PutBackRequest, ShippedRequest
 from trypact_shop.dispatch.tables import outbox
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
 
 NAME = "dispatch"
 

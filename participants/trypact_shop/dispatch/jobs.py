@@ -13,19 +13,19 @@ from trypact import message
 from trypact.grouping import Grouped
 from trypact.outbox import Delivered, PublishResult
 
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import in_thread
-from trypact_shop.dispatch.splitting import Destination, split
-from trypact_shop.dispatch.tables import dispatch_item, dispatch_order, split_order
-from trypact_shop.inventory.requests import Line
-from trypact_shop.topic_publisher import TopicPublisher
-from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
-from trypact_shop.warehouse.requests import (
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.warehouse import (
     Parcel,
     ParcelsRequest,
     PutBackRequest,
     ShipParcelsRequest,
 )
+from trypact_shop.dispatch.splitting import Destination, split
+from trypact_shop.dispatch.tables import dispatch_item, dispatch_order, split_order
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
 
 _TIMEOUT_S = 5.0
 # The name of the transactions.

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from trypact_shop.inventory.requests import Line
+from trypact_shop.contracts.inventory import Line
 from trypact_shop.v1 import inventory_pb2, order_pb2
 
 # The carriers for goods that need a special one.

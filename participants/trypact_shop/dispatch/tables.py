@@ -19,7 +19,7 @@ from sqlalchemy import (
 )
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.database import COUNTED
+from trypact_shop.runtime.database import COUNTED
 
 metadata = MetaData()
 # Its messages request the work for an order; see `jobs.py`.

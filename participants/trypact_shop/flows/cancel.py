@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, notice, saga, tcc
 
-from trypact_shop.business import Sale
-from trypact_shop.dispatch.requests import DispatchRequest
+from trypact_shop.contracts.business import Sale
+from trypact_shop.contracts.dispatch import DispatchRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import EndRequest
+from trypact_shop.contracts.payment import CloseRequest
 from trypact_shop.flows.give_back import give_back
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import EndRequest
-from trypact_shop.payment.requests import CloseRequest
 
 # The topic of cancelled orders with reserved goods. Its subscriber unlocks them in the warehouse.
 CANCELLED = "order.cancelled"

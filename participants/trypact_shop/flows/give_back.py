@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from trypact import Branch, tcc
 
-from trypact_shop.balance.requests import RefundRequest
-from trypact_shop.coupon.requests import GiveBackRequest
+from trypact_shop.contracts.balance import RefundRequest
+from trypact_shop.contracts.coupon import GiveBackRequest
 
 
 def give_back(

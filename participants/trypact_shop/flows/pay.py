@@ -4,10 +4,10 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, notice, tcc
 
-from trypact_shop.business import Sale
-from trypact_shop.member.requests import AddPointsRequest
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import PayRequest
+from trypact_shop.contracts.business import Sale
+from trypact_shop.contracts.member import AddPointsRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import PayRequest
 
 # The topic of paid orders. Its subscribers add points, and dispatch the goods.
 PAID = "order.paid"

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, notice, tcc
 
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import ReceiveRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import ReceiveRequest
 
 # The time in seconds in which the buyer can return goods. Then the order is settled.
 RETURN_WITHIN_S = 604_800.0

@@ -11,13 +11,13 @@ from zlib import crc32
 
 from trypact import Branch, message, notice, saga, tcc
 
-from trypact_shop.business import GOODS, STOCK, GoodsRequest
+from trypact_shop.contracts.business import GOODS, STOCK, GoodsRequest
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import RefundRequest
+from trypact_shop.contracts.payment import RecordSettlementRequest, RefundOrderRequest
 from trypact_shop.flows.give_back import give_back
 from trypact_shop.flows.pay import points_of
-from trypact_shop.inventory.requests import Line
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import RefundRequest
-from trypact_shop.payment.requests import RecordSettlementRequest, RefundOrderRequest
 
 # The name of the transaction.
 REFUND = "order.refund"

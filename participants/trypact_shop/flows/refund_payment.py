@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from trypact import Branch, notice, saga
 
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.payment.requests import RefundRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.payment import RefundRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, tcc
 
-from trypact_shop.dispatch.requests import DispatchRequest
+from trypact_shop.contracts.dispatch import DispatchRequest
+from trypact_shop.contracts.inventory import OrderStockRequest
 from trypact_shop.flows.cancel import CANCELLED
-from trypact_shop.inventory.requests import OrderStockRequest
 
 
 @dataclass(frozen=True, slots=True)

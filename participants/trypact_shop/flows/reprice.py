@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from trypact import Branch, notice, saga, tcc
 
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import RepriceRequest
-from trypact_shop.payment.requests import CloseRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import RepriceRequest
+from trypact_shop.contracts.payment import CloseRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, notice
 
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import ReturnDueRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import ReturnDueRequest
 
 # The time in seconds that buyer and seller have for each answer.
 ANSWER_WITHIN_S = 432_000.0

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, tcc
 
-from trypact_shop.order.requests import SettleRequest
-from trypact_shop.payment.requests import RecordSettlementRequest
-from trypact_shop.prices import Settlement
+from trypact_shop.contracts.order import SettleRequest
+from trypact_shop.contracts.payment import RecordSettlementRequest
+from trypact_shop.contracts.prices import Settlement
 
 
 @dataclass(frozen=True, slots=True)

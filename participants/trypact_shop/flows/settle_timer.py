@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from trypact import Branch, message
 
+from trypact_shop.contracts.order import ReceiveRequest
 from trypact_shop.flows.receive import RETURN_WITHIN_S
-from trypact_shop.order.requests import ReceiveRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,10 +4,10 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, notice, tcc
 
-from trypact_shop.dispatch.requests import ShippedRequest
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order.requests import ReceiveRequest, ShipRequest
-from trypact_shop.warehouse.requests import OutboundRequest
+from trypact_shop.contracts.dispatch import ShippedRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import ReceiveRequest, ShipRequest
+from trypact_shop.contracts.warehouse import OutboundRequest
 
 # The time in seconds after which a shipped order counts as received.
 RECEIVED_AFTER_S = 864_000.0

@@ -9,12 +9,12 @@ import click
 import httpx
 from trypact.clock import now_us
 
-from trypact_shop.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.gateway.app import Gateway
-from trypact_shop.gateway.keys import load_gateway_keys
 from trypact_shop.gateway.trade_store import open_trades
-from trypact_shop.http_server import bind, serve_until_signal
+from trypact_shop.runtime.endpoints import GATEWAY, KEYS, KEYS_VARIABLE
+from trypact_shop.runtime.gateway_keys import load_gateway_keys
+from trypact_shop.runtime.http_server import bind, serve_until_signal
 
 
 class FastClock:

@@ -12,9 +12,9 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from trypact_shop.amounts import cents, yuan
-from trypact_shop.errors import Invalid
-from trypact_shop.gateway import signing
+from trypact_shop.contracts import alipay_signing as signing
+from trypact_shop.contracts.amounts import cents, yuan
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.gateway.responses import Responses
 from trypact_shop.gateway.trades import RefundResult, Status, Trade, Trades
 

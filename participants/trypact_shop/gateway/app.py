@@ -11,17 +11,17 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
-from trypact_shop.amounts import cents, yuan
-from trypact_shop.errors import Conflict, Invalid, ShopError
+from trypact_shop.contracts.amounts import cents, yuan
+from trypact_shop.contracts.errors import Conflict, Invalid, ShopError
 from trypact_shop.gateway.alipay import Alipay
 from trypact_shop.gateway.callbacks import Callbacks, Clock
 from trypact_shop.gateway.faults import CallbackFault, ResponseFault
-from trypact_shop.gateway.keys import GatewayKeys
 from trypact_shop.gateway.providers import Providers
 from trypact_shop.gateway.responses import Responses
 from trypact_shop.gateway.trades import Trades
 from trypact_shop.gateway.wechat import WeChatPay
-from trypact_shop.http_server import show_error
+from trypact_shop.runtime.gateway_keys import GatewayKeys
+from trypact_shop.runtime.http_server import show_error
 
 ChoiceT = TypeVar("ChoiceT", bound=StrEnum)
 

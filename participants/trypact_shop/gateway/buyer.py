@@ -2,7 +2,7 @@
 
 import httpx
 
-from trypact_shop.errors import Conflict, NotAnswering
+from trypact_shop.contracts.errors import Conflict, NotAnswering
 
 _TIMEOUT_S = 30.0
 

@@ -8,9 +8,14 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.gateway.responses import Responses
-from trypact_shop.providers import ParcelNumber, ParcelNumberRequest, SentMessage, TextMessage
+from trypact_shop.runtime.providers import (
+    ParcelNumber,
+    ParcelNumberRequest,
+    SentMessage,
+    TextMessage,
+)
 
 # The number of text messages that are kept in memory.
 MESSAGES_MAX = 10_000

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 
-from trypact_shop.amounts import yuan
-from trypact_shop.errors import Conflict, Invalid, NotFound
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.errors import Conflict, Invalid, NotFound
 
 
 class Status(StrEnum):

@@ -12,12 +12,12 @@ import trypact
 from sqlalchemy import Engine
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
-from trypact_shop.endpoints import CHECK_STOCK_AFTER_VARIABLE, seconds_of
 from trypact_shop.inventory import actions, queries, tables
 from trypact_shop.inventory.jobs import CHECK_STOCK_AFTER_S, cancelled_orders, check_stock
-from trypact_shop.service import Service, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.endpoints import CHECK_STOCK_AFTER_VARIABLE, seconds_of
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import inventory_pb2_grpc
 
 

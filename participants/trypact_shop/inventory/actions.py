@@ -15,24 +15,24 @@ from sqlalchemy import Column, Connection, Update, bindparam, func, select, upda
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import (
-    BATCH_DELAY_S,
-    accepted,
-    change_all,
-    decide_each,
-    execute_all,
-)
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import BUSY_RETRY_S
-from trypact_shop.inventory.available_stock import AvailableStock
-from trypact_shop.inventory.requests import (
+from trypact_shop.contracts.inventory import (
     Held,
     OrderStockRequest,
     ReserveRequest,
     ReserveResult,
     TakeBackRequest,
 )
+from trypact_shop.inventory.available_stock import AvailableStock
 from trypact_shop.inventory.tables import goods_log, stock, stock_work_detail, stock_work_order
+from trypact_shop.runtime.batch_handlers import (
+    BATCH_DELAY_S,
+    accepted,
+    change_all,
+    decide_each,
+    execute_all,
+)
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import BUSY_RETRY_S
 
 # An order and its reserved stock.
 Reserved = tuple[int, list[Held]]

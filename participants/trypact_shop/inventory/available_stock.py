@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from sqlalchemy import Connection, bindparam, select
 from trypact import Refuse
 
-from trypact_shop.inventory.requests import Held, Line
+from trypact_shop.contracts.inventory import Held, Line
 from trypact_shop.inventory.tables import stock
 
 _AVAILABLE = (

@@ -16,7 +16,7 @@ from sqlalchemy import Engine, select
 from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 
-from trypact_shop import flows
+from trypact_shop.flows import flow as flows
 from trypact_shop.flows.release import Release
 from trypact_shop.inventory.tables import stock_work_detail
 from trypact_shop.v1 import order_pb2, order_pb2_grpc

@@ -14,12 +14,8 @@ from sqlalchemy import (
     update,
 )
 
-from trypact_shop import callers
-from trypact_shop import validation as checks
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import reading, save
-from trypact_shop.errors import Invalid, NotFound
-from trypact_shop.idempotency import claim_request
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Invalid, NotFound
 from trypact_shop.inventory.tables import (
     PACKING_CHARACTERS_MAX,
     applied_request,
@@ -28,7 +24,11 @@ from trypact_shop.inventory.tables import (
     stock,
     stock_work_detail,
 )
-from trypact_shop.rpc import answering
+from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import reading, save
+from trypact_shop.runtime.idempotency import claim_request
+from trypact_shop.runtime.rpc import answering
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 _COMMISSION_BP_MAX = 10_000

@@ -1,8 +1,8 @@
 """`python -m trypact_shop.member`: the member participant as a process."""
 
 from trypact_shop.member import actions, queries, tables
-from trypact_shop.service import Service, plain, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.service import Service, plain, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import member_pb2_grpc
 
 

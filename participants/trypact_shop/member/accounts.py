@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from sqlalchemy import Engine, func, select
 from sqlalchemy.exc import IntegrityError
 
-from trypact_shop import validation as checks
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.callers import Role
-from trypact_shop.database import insert_numbered
-from trypact_shop.errors import Conflict, Invalid, SignInFailed
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Conflict, Invalid, SignInFailed
 from trypact_shop.member.tables import user_shop, users
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.database import insert_numbered
 
 NAME_CHARACTERS_MAX = 64
 PASSWORD_CHARACTERS_MIN = 8

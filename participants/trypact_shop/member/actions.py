@@ -8,12 +8,12 @@ from sqlalchemy import Connection, bindparam, insert, select, update
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import BATCH_DELAY_S, accepted, decide_each, execute_all
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.business import GoodsRequest
+from trypact_shop.contracts.business import GoodsRequest
+from trypact_shop.contracts.member import AddPointsRequest, TakePointsRequest
 from trypact_shop.member.membership import Extend, Shorten
-from trypact_shop.member.requests import AddPointsRequest, TakePointsRequest
 from trypact_shop.member.tables import member, points_log
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, decide_each, execute_all
+from trypact_shop.runtime.bulk_insert import insert_all
 
 NAME = "member"
 # Delay in seconds before points are taken back that are not added yet.

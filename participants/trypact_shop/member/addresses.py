@@ -2,10 +2,10 @@
 
 from sqlalchemy import Connection, delete, func, select, update
 
-from trypact_shop import validation as checks
-from trypact_shop.database import insert_numbered
-from trypact_shop.errors import NotFound, PreconditionFailed
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import NotFound, PreconditionFailed
 from trypact_shop.member.tables import address, users
+from trypact_shop.runtime.database import insert_numbered
 from trypact_shop.v1 import member_pb2, order_pb2
 
 ADDRESSES_MAX = 20

@@ -2,11 +2,11 @@
 
 from sqlalchemy import Engine, case, func, select
 
-from trypact_shop.callers import Role
-from trypact_shop.database import reading
 from trypact_shop.member import accounts, addresses
 from trypact_shop.member.tables import member, points_log
-from trypact_shop.rpc import answering
+from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.rpc import answering
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
 _ROLES = {

@@ -19,8 +19,8 @@ from sqlalchemy import (
     func,
 )
 
-from trypact_shop.callers import Role
-from trypact_shop.database import COUNTED
+from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.database import COUNTED
 
 metadata = MetaData()
 

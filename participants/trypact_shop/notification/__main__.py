@@ -12,13 +12,13 @@ from sqlalchemy import Engine
 from trypact.outbox import Relay, RelayConfig
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
-from trypact_shop.endpoints import SMS_VARIABLE
 from trypact_shop.notification import actions, queries, tables
 from trypact_shop.notification.jobs import SmsPublisher
-from trypact_shop.providers import open_provider
-from trypact_shop.service import Service, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.endpoints import SMS_VARIABLE
+from trypact_shop.runtime.providers import open_provider
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import notification_pb2_grpc
 
 _RELAY = RelayConfig(publish_timeout=15.0, retry_max=30.0, failures_max=3)

@@ -8,10 +8,10 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.batch_handlers import BATCH_DELAY_S
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.notification.requests import SendRequest
+from trypact_shop.contracts.notification import SendRequest
 from trypact_shop.notification.tables import outbox, sent_log
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
+from trypact_shop.runtime.bulk_insert import insert_all
 
 NAME = "notification"
 

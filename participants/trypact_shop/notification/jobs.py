@@ -5,8 +5,8 @@ from typing import Any
 import grpc.aio
 from trypact.outbox import Delivered, PublishResult
 
-from trypact_shop.providers import TIMEOUT_S, Provider, SentMessage, TextMessage
-from trypact_shop.topic_publisher import TopicPublisher
+from trypact_shop.runtime.providers import TIMEOUT_S, Provider, SentMessage, TextMessage
+from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
 

@@ -2,9 +2,9 @@
 
 from sqlalchemy import Engine, func, select
 
-from trypact_shop.database import reading
 from trypact_shop.notification.tables import sent_log
-from trypact_shop.rpc import answering
+from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.rpc import answering
 from trypact_shop.v1 import notification_pb2, notification_pb2_grpc
 
 

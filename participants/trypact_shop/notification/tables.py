@@ -3,7 +3,7 @@
 from sqlalchemy import BigInteger, Column, DateTime, MetaData, String, Table, func
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.database import COUNTED
+from trypact_shop.runtime.database import COUNTED
 
 metadata = MetaData()
 outbox = Outbox(table=outbox_table(metadata))

@@ -19,17 +19,6 @@ from sqlalchemy import Engine
 from trypact.outbox import Outbox, Relay, RelayConfig
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
-from trypact_shop.endpoints import (
-    ANSWER_WITHIN_VARIABLE,
-    EVENTS_VARIABLE,
-    PAY_WITHIN_VARIABLE,
-    RECEIVED_AFTER_VARIABLE,
-    REDIS,
-    REDIS_VARIABLE,
-    RETURN_WITHIN_VARIABLE,
-    seconds_of,
-)
 from trypact_shop.flows.receive import RETURN_WITHIN_S
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S
 from trypact_shop.flows.ship import RECEIVED_AFTER_S
@@ -43,8 +32,19 @@ from trypact_shop.order.relay import FlowPublisher
 from trypact_shop.order.return_service import ReturnService
 from trypact_shop.order.service import OrderService
 from trypact_shop.order.submit import PAY_WITHIN_S, TIMEOUT_S
-from trypact_shop.service import Service, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.endpoints import (
+    ANSWER_WITHIN_VARIABLE,
+    EVENTS_VARIABLE,
+    PAY_WITHIN_VARIABLE,
+    RECEIVED_AFTER_VARIABLE,
+    REDIS,
+    REDIS_VARIABLE,
+    RETURN_WITHIN_VARIABLE,
+    seconds_of,
+)
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import order_pb2_grpc, rating_pb2_grpc, return_pb2_grpc
 
 # Time limit of a request in seconds; longer than a transaction may stay undecided.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from trypact.outbox import Message, Publisher, PublishResult
 
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.errors import Invalid
 
 if TYPE_CHECKING:
     from aio_pika.abc import AbstractConnection

@@ -4,10 +4,10 @@ from dataclasses import asdict
 
 from sqlalchemy import Connection, select
 
-from trypact_shop.business import STOCK, Business
-from trypact_shop.database import save
-from trypact_shop.errors import Invalid, NotFound
+from trypact_shop.contracts.business import STOCK, Business
+from trypact_shop.contracts.errors import Invalid, NotFound
 from trypact_shop.order.tables import order_business
+from trypact_shop.runtime.database import save
 
 
 def register(connection: Connection, business: Business) -> None:

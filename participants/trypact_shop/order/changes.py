@@ -10,13 +10,18 @@ from sqlalchemy import Engine
 from trypact import Refuse, RetryLater
 from trypact.ids import new_xid
 
-from trypact_shop import callers, flows
-from trypact_shop import validation as checks
-from trypact_shop.business import Delivery, Sale, business_of
-from trypact_shop.database import in_thread
-from trypact_shop.errors import Invalid, NotAnswering, NotFound, PreconditionFailed
-from trypact_shop.flows import Refused
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import Delivery, Sale, business_of
+from trypact_shop.contracts.errors import Invalid, NotAnswering, NotFound, PreconditionFailed
+from trypact_shop.contracts.order import (
+    ORDER_CHANGED,
+    ReceiveRequest,
+    ReturnDueRequest,
+    ShipRequest,
+)
+from trypact_shop.flows import flow as flows
 from trypact_shop.flows.cancel import Cancel
+from trypact_shop.flows.flow import Refused
 from trypact_shop.flows.receive import RETURN_WITHIN_S, Receive
 from trypact_shop.flows.refund_order import (
     REFUND,
@@ -31,9 +36,10 @@ from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
 from trypact_shop.order import queries, refunds, returns
 from trypact_shop.order.deliveries import order_of
 from trypact_shop.order.repricing import reprice
-from trypact_shop.order.requests import ORDER_CHANGED, ReceiveRequest, ReturnDueRequest, ShipRequest
 from trypact_shop.order.submit import PAY_WITHIN_S, end_pending
 from trypact_shop.order.tables import ReturnReason, ReturnState
+from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime.database import in_thread
 from trypact_shop.v1 import order_pb2
 
 # How long a request waits for a refund at the gateway, in seconds.

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from sqlalchemy import Connection, select
 from trypact.outbox import Message
 
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.business import Delivery
+from trypact_shop.contracts.business import Delivery
+from trypact_shop.contracts.validation import ID_MAX
 from trypact_shop.order.shards import by_order, with_shard
 from trypact_shop.order.tables import Status, order_ship, orders, outbox
-from trypact_shop.validation import ID_MAX
+from trypact_shop.runtime.bulk_insert import insert_all
 
 _SECRET_CHARACTERS = 8
 # Without characters that look alike.

@@ -14,8 +14,8 @@ from typing import Any
 from sqlalchemy import Connection
 from trypact.outbox import Message
 
-from trypact_shop.endpoints import EVENTS_VARIABLE
 from trypact_shop.order.tables import Status, Visible, order_event
+from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 
 logger = logging.getLogger(__name__)
 

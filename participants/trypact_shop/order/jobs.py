@@ -11,9 +11,9 @@ from sqlalchemy import Connection, Engine, delete
 from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 
-from trypact_shop.database import in_thread, reading
 from trypact_shop.order import queries, submit
 from trypact_shop.order.tables import order_operate_log
+from trypact_shop.runtime.database import in_thread, reading
 
 logger = logging.getLogger(__name__)
 

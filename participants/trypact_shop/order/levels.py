@@ -1,4 +1,4 @@
-"""The rows of an order in its three levels; see `trypact_shop.prices`.
+"""The rows of an order in its three levels; see `trypact_shop.contracts.prices`.
 
 Below the payment order (level 1) is one order for each shop (level 2), and below that one order for
 each sku (level 3).
@@ -8,11 +8,10 @@ from typing import Any
 
 from trypact import payload
 
-from trypact_shop.business import STOCK
+from trypact_shop.contracts.business import STOCK
+from trypact_shop.contracts.order import ClientType, CreateRequest
+from trypact_shop.contracts.prices import Cart, line_costs
 from trypact_shop.order.order_numbers import suborder_ids
-from trypact_shop.order.requests import CreateRequest
-from trypact_shop.order.tables import ClientType
-from trypact_shop.prices import Cart, line_costs
 
 Rows = list[dict[str, Any]]
 

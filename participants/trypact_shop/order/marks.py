@@ -18,10 +18,8 @@ from sqlalchemy import (
 )
 from trypact import Refuse, RetryLater
 
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import BUSY_RETRY_S, must_change
+from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.order import events
-from trypact_shop.order.requests import ORDER_CHANGED
 from trypact_shop.order.shards import batch_parameters, by_order, in_shard_of_batch
 from trypact_shop.order.tables import (
     Status,
@@ -30,6 +28,8 @@ from trypact_shop.order.tables import (
     order_operate_log,
     orders,
 )
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import BUSY_RETRY_S, must_change
 
 # The columns with the notes of a seller.
 _NOTES = ("seller_comment", "tags", "external_id")

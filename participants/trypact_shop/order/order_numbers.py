@@ -16,10 +16,10 @@ from datetime import date
 from redis.exceptions import RedisError
 from sqlalchemy import Engine, select, update
 
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.errors import NotAnswering
+from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.order.redis_counter import RedisCounter
 from trypact_shop.order.tables import order_number
+from trypact_shop.runtime.bulk_insert import insert_all
 
 logger = logging.getLogger(__name__)
 

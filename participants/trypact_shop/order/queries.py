@@ -23,13 +23,11 @@ from sqlalchemy import (
 )
 from trypact import payload
 
-from trypact_shop import validation as checks
-from trypact_shop.business import STOCK, Business
-from trypact_shop.callers import Caller
-from trypact_shop.database import save, time_s
-from trypact_shop.errors import Invalid, NotFound, PreconditionFailed
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import STOCK, Business
+from trypact_shop.contracts.errors import Invalid, NotFound, PreconditionFailed
+from trypact_shop.contracts.order import CreateRequest, apply_coupons
 from trypact_shop.order.levels import Rows, order_rows
-from trypact_shop.order.requests import CreateRequest, apply_coupons
 from trypact_shop.order.seller_notes import notes_of
 from trypact_shop.order.shards import batch_parameters, by_order, in_shard, in_shard_of_batch
 from trypact_shop.order.submit import PricedOrder, xid_of
@@ -48,6 +46,8 @@ from trypact_shop.order.tables import (
     order_submission,
     orders,
 )
+from trypact_shop.runtime.callers import Caller
+from trypact_shop.runtime.database import save, time_s
 from trypact_shop.v1 import order_pb2, return_pb2
 
 PAGE_SIZE_MAX = 200

@@ -13,7 +13,7 @@ from redis import Redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from trypact_shop.checkout.redis_storage import server_url
+from trypact_shop.runtime.redis_storage import server_url
 
 # Redis is skipped if it takes longer, in seconds.
 _TIMEOUT_S = 0.5

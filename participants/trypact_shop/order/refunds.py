@@ -6,18 +6,18 @@ The result is valid for one version of the order, which the Try compares.
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
-from trypact_shop import validation as checks
-from trypact_shop.business import business_of
-from trypact_shop.errors import Invalid
-from trypact_shop.flows import Refused
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import business_of
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import ORDER_CHANGED, ItemRefund, RefundRequest, SettleRequest
+from trypact_shop.contracts.payment import RecordSettlementRequest
+from trypact_shop.contracts.prices import Refundable, RefundableLine, SoldLine, settle
+from trypact_shop.flows.flow import Refused
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.flows.settle import Settle
-from trypact_shop.inventory.requests import Line
 from trypact_shop.order.deliveries import RULES
-from trypact_shop.order.requests import ORDER_CHANGED, ItemRefund, RefundRequest, SettleRequest
 from trypact_shop.order.tables import Status
-from trypact_shop.payment.requests import RecordSettlementRequest
-from trypact_shop.prices import Refundable, RefundableLine, SoldLine, settle
 from trypact_shop.v1 import order_pb2
 
 _RETURNABLE = (Status.SHIPPED, Status.RECEIVED)

@@ -7,10 +7,10 @@ from typing import Any
 
 from trypact.outbox import Delivered, PublishResult, Sent
 
-from trypact_shop.flows import Refused
+from trypact_shop.flows.flow import Refused
 from trypact_shop.order.changes import OrderChanges
 from trypact_shop.order.queries import shop_order_of
-from trypact_shop.topic_publisher import TopicPublisher
+from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import order_pb2
 
 

@@ -6,14 +6,14 @@ The result is valid for one version of the order, which the Try compares.
 from collections.abc import Iterator
 from dataclasses import replace
 
-from trypact_shop import validation as checks
-from trypact_shop.amounts import yuan
-from trypact_shop.errors import Invalid
-from trypact_shop.flows import Refused
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.order import OrderPrice, RepriceRequest
+from trypact_shop.contracts.prices import Cart, Line, Shop
+from trypact_shop.flows.flow import Refused
 from trypact_shop.flows.reprice import Reprice
 from trypact_shop.order.levels import amounts
-from trypact_shop.order.requests import OrderPrice, RepriceRequest
-from trypact_shop.prices import Cart, Line, Shop
 from trypact_shop.v1 import order_pb2
 
 

@@ -6,15 +6,15 @@ from typing import Any, TypeVar
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
-from trypact_shop import callers
-from trypact_shop import validation as checks
-from trypact_shop.database import reading
-from trypact_shop.errors import Invalid, ShopError
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Invalid, ShopError
 from trypact_shop.order import queries, returns
 from trypact_shop.order.changes import OrderChanges
 from trypact_shop.order.returns import Step
 from trypact_shop.order.tables import ReturnReason, ReturnState
-from trypact_shop.rpc import abort, answering
+from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.rpc import abort, answering
 from trypact_shop.v1 import return_pb2, return_pb2_grpc
 
 _Value = TypeVar("_Value", ReturnReason, ReturnState, Step)

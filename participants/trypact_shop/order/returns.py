@@ -23,11 +23,8 @@ from typing import Any
 from sqlalchemy import Connection, Row, func, select, update
 from trypact.outbox import Message
 
-from trypact_shop import callers
-from trypact_shop import validation as checks
-from trypact_shop.callers import Role
-from trypact_shop.database import insert_numbered
-from trypact_shop.errors import Forbidden, Invalid, NotFound, PreconditionFailed
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Forbidden, Invalid, NotFound, PreconditionFailed
 from trypact_shop.order.marks import lock, with_version
 from trypact_shop.order.queries import return_of
 from trypact_shop.order.shards import by_order
@@ -41,6 +38,9 @@ from trypact_shop.order.tables import (
     orders,
     outbox,
 )
+from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.database import insert_numbered
 
 
 class Step(IntEnum):

@@ -7,12 +7,12 @@ from typing import Any
 
 from sqlalchemy import Connection, and_, select, update
 
-from trypact_shop import validation as checks
-from trypact_shop.callers import Caller
-from trypact_shop.errors import Invalid, NotFound
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Invalid, NotFound
 from trypact_shop.order.marks import Change, logged
 from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import orders
+from trypact_shop.runtime.callers import Caller
 from trypact_shop.v1 import order_pb2
 
 TAGS_MAX = 10

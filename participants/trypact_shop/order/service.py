@@ -11,19 +11,25 @@ from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 from trypact.grouping import Grouped
 
-from trypact_shop import callers
-from trypact_shop.business import Business
-from trypact_shop.database import reading
-from trypact_shop.errors import Conflict, Forbidden, Invalid, NotAnswering, NotFound, ShopError
-from trypact_shop.inventory.requests import Line
+from trypact_shop.contracts.business import Business
+from trypact_shop.contracts.errors import (
+    Conflict,
+    Forbidden,
+    Invalid,
+    NotAnswering,
+    NotFound,
+    ShopError,
+)
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import ClientType, Recipient
 from trypact_shop.order import businesses, queries, seller_notes, snapshots
 from trypact_shop.order import submit as submission
 from trypact_shop.order.changes import Changed, OrderChanges, Terms
 from trypact_shop.order.order_numbers import OrderNumbers
-from trypact_shop.order.requests import Recipient
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submission
-from trypact_shop.order.tables import ClientType
-from trypact_shop.rpc import abort, answering
+from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.rpc import abort, answering
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 

@@ -25,8 +25,8 @@ from sqlalchemy import (
     text,
 )
 
-from trypact_shop import validation as checks
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Invalid
 
 SHARDS_VARIABLE = "TRYPACT_SHOP_SHARDS"
 SHARDS = 2

@@ -11,10 +11,10 @@ from typing import Any
 
 from sqlalchemy import Connection, select
 
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import time_s
-from trypact_shop.errors import PreconditionFailed
+from trypact_shop.contracts.errors import PreconditionFailed
 from trypact_shop.order.tables import order_snapshot
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import time_s
 from trypact_shop.v1 import order_pb2
 
 

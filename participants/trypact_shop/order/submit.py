@@ -15,23 +15,19 @@ import trypact
 from sqlalchemy import Connection, Engine, Row, bindparam, literal, select, update
 from trypact import Branch, message, notice, payload, tcc
 
-from trypact_shop import validation as checks
-from trypact_shop.amounts import yuan
-from trypact_shop.balance.requests import FreezeRequest
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.business import GOODS, STOCK, Business, Delivery, GoodsRequest, Sale
-from trypact_shop.checkout.requests import ClearCartRequest
-from trypact_shop.coupon.requests import UseRequest, UseResult
-from trypact_shop.dispatch.requests import DispatchRequest
-from trypact_shop.errors import Conflict, PreconditionFailed
-from trypact_shop.flows import Refused, labels, refusal
-from trypact_shop.flows.pay import PAID, points
-from trypact_shop.inventory.requests import Line
-from trypact_shop.member.requests import AddPointsRequest
-from trypact_shop.notification.requests import SendRequest
-from trypact_shop.order import events
-from trypact_shop.order.order_numbers import OrderNumbers
-from trypact_shop.order.requests import (
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.balance import FreezeRequest
+from trypact_shop.contracts.business import GOODS, STOCK, Business, Delivery, GoodsRequest, Sale
+from trypact_shop.contracts.checkout import ClearCartRequest
+from trypact_shop.contracts.coupon import UseRequest, UseResult
+from trypact_shop.contracts.dispatch import DispatchRequest
+from trypact_shop.contracts.errors import Conflict, PreconditionFailed
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.member import AddPointsRequest
+from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.order import (
+    ClientType,
     Coupon,
     CreateRequest,
     ExpireRequest,
@@ -40,7 +36,12 @@ from trypact_shop.order.requests import (
     ShippingFee,
     apply_coupons,
 )
-from trypact_shop.order.tables import ClientType, order_submission
+from trypact_shop.flows.flow import Refused, labels, refusal
+from trypact_shop.flows.pay import PAID, points
+from trypact_shop.order import events
+from trypact_shop.order.order_numbers import OrderNumbers
+from trypact_shop.order.tables import order_submission
+from trypact_shop.runtime.bulk_insert import insert_all
 
 TRANSACTION = "order.submit"
 # The topic of unpaid orders with reserved goods. Its subscriber locks them in the warehouse.

@@ -23,8 +23,8 @@ from sqlalchemy import (
 )
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.database import COUNTED, LONG_BYTES, LONG_TEXT
 from trypact_shop.order.shards import divide, shard_column
+from trypact_shop.runtime.database import COUNTED, LONG_BYTES, LONG_TEXT
 
 metadata = MetaData()
 # Its messages request flows of orders; see `relay.py`.
@@ -66,15 +66,6 @@ class Visible(IntEnum):
     DELETED = 1
     DELETED_FOR_EVER = 2
     INITIAL = 99
-
-
-class ClientType(IntEnum):
-    """The column `client_type`: the program with which the buyer has placed the order."""
-
-    UNKNOWN = 0
-    IOS = 1
-    ANDROID = 2
-    WEB = 3
 
 
 class Reverse(IntEnum):
@@ -362,7 +353,7 @@ order_submission = Table(
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
 
-# The registered order types, without that for goods from the stock; see `trypact_shop.business`.
+# The registered order types, except goods from the stock; see `contracts/business.py`.
 order_business = Table(
     "order_business",
     metadata,

@@ -19,14 +19,6 @@ from trypact.fence import SqlAlchemyFence
 from trypact.outbox import Relay, RelayConfig
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
-from trypact_shop.endpoints import (
-    PAYMENT_HTTP,
-    PAYMENT_HTTP_VARIABLE,
-    QUERY_INTERVAL_VARIABLE,
-    seconds_of,
-)
-from trypact_shop.http_server import address_of, bind, serve_http
 from trypact_shop.payment import actions, tables
 from trypact_shop.payment.accounts import open_gateways, payment_links, return_url
 from trypact_shop.payment.cashier import Cashier, now_s
@@ -36,8 +28,16 @@ from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.queries import PaymentService
 from trypact_shop.payment.web import application
-from trypact_shop.service import Service, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.endpoints import (
+    PAYMENT_HTTP,
+    PAYMENT_HTTP_VARIABLE,
+    QUERY_INTERVAL_VARIABLE,
+    seconds_of,
+)
+from trypact_shop.runtime.http_server import address_of, bind, serve_http
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import payment_pb2_grpc
 
 QUERY_INTERVAL_S = 60

@@ -1,6 +1,6 @@
 """The merchant's accounts at the gateways, from environment variables.
 
-    TRYPACT_SHOP_KEYS                the folder with the keys; see `trypact_shop.gateway.keys`
+    TRYPACT_SHOP_KEYS                the folder with the keys; see `runtime/gateway_keys.py`
     TRYPACT_SHOP_NOTIFY_URL          the public URL of /payed/notify
     TRYPACT_SHOP_STOREFRONT          the address of the web pages, to which buyers return
     TRYPACT_SHOP_GATEWAY             the URL of Alipay's API
@@ -18,7 +18,11 @@ from pathlib import Path
 
 import httpx
 
-from trypact_shop.endpoints import (
+from trypact_shop.payment.cashier import now_s
+from trypact_shop.payment.gateways import Gateways, alipay, wechat
+from trypact_shop.payment.links import PaymentLinks
+from trypact_shop.runtime import gateway_keys as keys
+from trypact_shop.runtime.endpoints import (
     GATEWAY_URL,
     GATEWAY_VARIABLE,
     KEYS,
@@ -28,10 +32,6 @@ from trypact_shop.endpoints import (
     WECHAT_URL,
     WECHAT_VARIABLE,
 )
-from trypact_shop.gateway import keys
-from trypact_shop.payment.cashier import now_s
-from trypact_shop.payment.gateways import Gateways, alipay, wechat
-from trypact_shop.payment.links import PaymentLinks
 
 # The merchant at the sandbox.
 _MERCHANT = "trypact-shop"

@@ -12,13 +12,13 @@ from trypact.call import PendingType
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.payment import payments
-from trypact_shop.payment.requests import (
+from trypact_shop.contracts.payment import (
     CloseRequest,
     RecordSettlementRequest,
     RefundOrderRequest,
     RefundRequest,
 )
+from trypact_shop.payment import payments
 from trypact_shop.payment.tables import Party, Status, gateway_request, ledger, pay_flow, refund
 
 NAME = "payment"

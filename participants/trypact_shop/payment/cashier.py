@@ -7,13 +7,13 @@ from sqlalchemy import Engine, Row
 from sqlalchemy.exc import IntegrityError
 from trypact.clock import now_us
 
-from trypact_shop import validation as checks
-from trypact_shop.business import Sale
-from trypact_shop.database import in_thread
-from trypact_shop.errors import NotAnswering, NotFound, PreconditionFailed
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import Sale
+from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import Gateways, Page, choose
 from trypact_shop.payment.payments import Bill
+from trypact_shop.runtime.database import in_thread
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 _TIMEOUT_S = 5.0

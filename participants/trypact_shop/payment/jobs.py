@@ -14,17 +14,17 @@ from trypact.outbox import Delivered, PublishResult, Sent, Unknown
 from trypact.participant.completion import AsyncPendingCompleter
 from trypact.protocol.text import shorten
 
-from trypact_shop import flows
-from trypact_shop.business import Sale
-from trypact_shop.database import in_thread
-from trypact_shop.errors import NotAnswering
+from trypact_shop.contracts.business import Sale
+from trypact_shop.contracts.errors import NotAnswering
+from trypact_shop.flows import flow as flows
 from trypact_shop.flows.pay import Pay
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import Gateways, RefundRefused
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Status, pay_order, refund
-from trypact_shop.topic_publisher import TopicPublisher
+from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.topic_publisher import TopicPublisher
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ visitor could read the amounts of orders and open trades for them.
 
 import hmac
 
-from trypact_shop.errors import Forbidden
+from trypact_shop.contracts.errors import Forbidden
 
 
 class PaymentLinks:

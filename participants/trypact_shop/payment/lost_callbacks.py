@@ -8,11 +8,11 @@ from typing import Any
 from sqlalchemy import Connection, Engine, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from trypact_shop.database import in_thread
-from trypact_shop.errors import NotAnswering
+from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import EXPIRES_AFTER_S, Gateways
 from trypact_shop.payment.tables import Status, pay_order
+from trypact_shop.runtime.database import in_thread
 
 logger = logging.getLogger(__name__)
 

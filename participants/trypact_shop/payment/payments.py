@@ -11,11 +11,11 @@ from sqlalchemy import Connection, Row, func, insert, select, update
 from trypact import Refuse, RetryLater, payload
 from trypact.outbox import Message
 
-from trypact_shop.business import Sale
-from trypact_shop.database import BUSY_RETRY_S, insert_numbered
-from trypact_shop.errors import PreconditionFailed
+from trypact_shop.contracts.business import Sale
+from trypact_shop.contracts.errors import PreconditionFailed
 from trypact_shop.payment.gateways import EXPIRES_AFTER_S, Receipt
 from trypact_shop.payment.tables import Status, outbox, pay_flow, pay_order, refund
+from trypact_shop.runtime.database import BUSY_RETRY_S, insert_numbered
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,16 +6,16 @@ from typing import Any
 from sqlalchemy import Engine, Row, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from trypact_shop import validation as checks
-from trypact_shop.database import reading, time_s
-from trypact_shop.errors import ShopError
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import ShopError
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import Gateways
 from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Party, Status, ledger, pay_flow, pay_order
-from trypact_shop.rpc import abort, answering
+from trypact_shop.runtime.database import reading, time_s
+from trypact_shop.runtime.rpc import abort, answering
 from trypact_shop.v1 import payment_pb2, payment_pb2_grpc
 
 _NEWEST_MAX = 1_000

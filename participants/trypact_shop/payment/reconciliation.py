@@ -6,11 +6,11 @@ from dataclasses import dataclass, replace
 
 from sqlalchemy import Connection, Engine, select
 
-from trypact_shop.database import in_thread
-from trypact_shop.errors import NotAnswering
+from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import BillRow, Gateway, Gateways, Receipt
 from trypact_shop.payment.tables import pay_flow, pay_order
+from trypact_shop.runtime.database import in_thread
 
 # A movement: the trade's number, and the refund's number or an empty text.
 Key = tuple[str, str]

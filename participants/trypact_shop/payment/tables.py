@@ -19,7 +19,7 @@ from sqlalchemy import (
 )
 from trypact.outbox import Outbox, outbox_table
 
-from trypact_shop.database import COUNTED
+from trypact_shop.runtime.database import COUNTED
 
 metadata = MetaData()
 # Requests the flow `order.pay` for a received payment, and `payment.refund` for a refused one.
@@ -65,7 +65,7 @@ pay_order = Table(
     Column("buyer_user_id", BigInteger, nullable=False),
     # The order's price after discounts.
     Column("cost_cents", BigInteger, nullable=False),
-    # The goods and the business of the order (JSON); see `trypact_shop.business`.
+    # The goods and the business of the order (JSON); see `trypact_shop.contracts.business`.
     Column("sale", Text, nullable=False),
     # "alipay" or "wechat".
     Column("gateway", String(16), nullable=False),

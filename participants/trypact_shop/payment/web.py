@@ -15,15 +15,14 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.templating import Jinja2Templates
 
-from trypact_shop.amounts import yuan
-from trypact_shop.errors import Invalid, PreconditionFailed, ShopError
-from trypact_shop.http_server import show_error
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.errors import Invalid, PreconditionFailed, ShopError
 from trypact_shop.payment import payments
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import Gateways, choose
 from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.payment.tables import pay_log
-from trypact_shop.security_headers import SecurityHeaders
+from trypact_shop.runtime.http_server import SecurityHeaders, show_error
 
 logger = logging.getLogger(__name__)
 

@@ -6,9 +6,14 @@ import sys
 
 import click
 
-from trypact_shop.endpoints import CONSOLE_VARIABLE, HTTPS_VARIABLE, PAYMENT_HTTP, STOREFRONT
-from trypact_shop.errors import Invalid
-from trypact_shop.http_server import bind, serve_until_signal
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.runtime.endpoints import (
+    CONSOLE_VARIABLE,
+    HTTPS_VARIABLE,
+    PAYMENT_HTTP,
+    STOREFRONT,
+)
+from trypact_shop.runtime.http_server import bind, serve_until_signal
 from trypact_shop.storefront.app import storefront
 from trypact_shop.storefront.services import Services
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from trypact_shop.amounts import yuan
+from trypact_shop.contracts.amounts import yuan
 
 _PICTURES = {path.stem for path in (Path(__file__).parent / "static/goods").iterdir()}
 _SKU = re.compile(r"\bsku (\d+)")

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from trypact_shop.validation import LINES_MAX, RATING_CHARACTERS_MAX
+from trypact_shop.contracts.validation import LINES_MAX, RATING_CHARACTERS_MAX
 
 # The largest form is a return, with two fields for each line of an order.
 FIELDS_MAX = 2 * LINES_MAX + 20

@@ -4,8 +4,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 from trypact.ids import new_xid
 
-from trypact_shop.amounts import cents
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.amounts import cents
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.storefront import work
 from trypact_shop.storefront.returns import Returns
 from trypact_shop.storefront.services import Rejected

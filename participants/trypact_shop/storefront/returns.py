@@ -5,7 +5,7 @@ import asyncio
 from starlette.responses import Response
 from starlette.routing import Route
 
-from trypact_shop.prices import RefundableLine
+from trypact_shop.contracts.prices import RefundableLine
 from trypact_shop.storefront import work
 from trypact_shop.storefront.site import Access, Site, Visit
 from trypact_shop.v1 import order_pb2, return_pb2

@@ -9,8 +9,8 @@ from typing import Protocol
 from grpc import StatusCode
 from grpc.aio import AioRpcError
 
-from trypact_shop.callers import SendCaller
-from trypact_shop.channels import channel_to
+from trypact_shop.runtime.callers import SendCaller
+from trypact_shop.runtime.rpc import channel_to
 from trypact_shop.storefront.filters import reason_text
 from trypact_shop.v1 import (
     balance_pb2,

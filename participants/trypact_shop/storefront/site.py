@@ -19,7 +19,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
-from trypact_shop.callers import UNRESTRICTED, Caller, Role, acting_for
+from trypact_shop.runtime.callers import UNRESTRICTED, Caller, Role, acting_for
 from trypact_shop.storefront import work
 from trypact_shop.storefront.filters import FILTERS, user_message
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX

@@ -1,7 +1,7 @@
 """`python -m trypact_shop.supplier`: the supplier participant as a process."""
 
-from trypact_shop.service import Service, plain, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.service import Service, plain, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.supplier import actions, tables
 
 

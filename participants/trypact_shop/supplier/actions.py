@@ -6,7 +6,7 @@ from sqlalchemy import Connection, insert
 from trypact import Call, Participant, Refuse, payload
 from trypact.fence import Fence
 
-from trypact_shop.business import GoodsRequest
+from trypact_shop.contracts.business import GoodsRequest
 from trypact_shop.supplier.tables import recharge
 
 NAME = "supplier"

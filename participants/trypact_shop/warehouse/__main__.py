@@ -15,11 +15,11 @@ from sqlalchemy import Engine
 from trypact.outbox import Relay, RelayConfig
 from trypact.participant.server import AddServices
 
-from trypact_shop.channels import channel_to
-from trypact_shop.endpoints import EXPRESS_VARIABLE, SHIP_AFTER_VARIABLE, seconds_of
-from trypact_shop.providers import open_provider
-from trypact_shop.service import Service, run
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.endpoints import EXPRESS_VARIABLE, SHIP_AFTER_VARIABLE, seconds_of
+from trypact_shop.runtime.providers import open_provider
+from trypact_shop.runtime.rpc import channel_to
+from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import warehouse_pb2_grpc
 from trypact_shop.warehouse import actions, tables
 from trypact_shop.warehouse.jobs import OrderPublisher, pack_by_time

@@ -13,17 +13,17 @@ from trypact import Call, Participant, Refuse, RetryLater
 from trypact.clock import now_us
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import BATCH_DELAY_S
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import BUSY_RETRY_S
-from trypact_shop.warehouse import shipments
-from trypact_shop.warehouse.requests import (
+from trypact_shop.contracts.warehouse import (
     OutboundRequest,
     Parcel,
     ParcelsRequest,
     PutBackRequest,
     ShipParcelsRequest,
 )
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import BUSY_RETRY_S
+from trypact_shop.warehouse import shipments
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item
 
 NAME = "warehouse"

@@ -10,9 +10,9 @@ from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 from trypact.outbox import Delivered, PublishResult, Sent
 
-from trypact_shop.database import in_thread
-from trypact_shop.order.requests import ORDER_CHANGED
-from trypact_shop.topic_publisher import TopicPublisher
+from trypact_shop.contracts.order import ORDER_CHANGED
+from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 from trypact_shop.warehouse import shipments
 from trypact_shop.warehouse.packing import Packer

@@ -6,9 +6,9 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Engine, Row, select
 
-from trypact_shop.database import in_thread
-from trypact_shop.errors import NotAnswering, PreconditionFailed
-from trypact_shop.providers import ParcelNumber, ParcelNumberRequest, Provider
+from trypact_shop.contracts.errors import NotAnswering, PreconditionFailed
+from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.providers import ParcelNumber, ParcelNumberRequest, Provider
 from trypact_shop.warehouse import shipments
 from trypact_shop.warehouse.tables import State, shipment
 

@@ -6,10 +6,10 @@ from typing import Any
 from sqlalchemy import Connection, Engine, Row, or_, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from trypact_shop import validation as checks
-from trypact_shop.database import in_thread, reading
-from trypact_shop.errors import ShopError
-from trypact_shop.rpc import abort, answering
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import ShopError
+from trypact_shop.runtime.database import in_thread, reading
+from trypact_shop.runtime.rpc import abort, answering
 from trypact_shop.v1 import warehouse_pb2, warehouse_pb2_grpc
 from trypact_shop.warehouse.packing import Packer
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item

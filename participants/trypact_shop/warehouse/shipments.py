@@ -9,9 +9,9 @@ from sqlalchemy import Column, ColumnElement, Connection, Row, select, update
 from trypact.clock import now_us
 from trypact.outbox import Message
 
-from trypact_shop.database import must_change
-from trypact_shop.errors import NotFound, PreconditionFailed
-from trypact_shop.validation import TEXT_CHARACTERS_MAX
+from trypact_shop.contracts.errors import NotFound, PreconditionFailed
+from trypact_shop.contracts.validation import TEXT_CHARACTERS_MAX
+from trypact_shop.runtime.database import must_change
 from trypact_shop.warehouse.tables import State, local_stock, outbox, shipment, shipment_item
 
 # The changes of each row of the stock, by its key: a sku and a warehouse.

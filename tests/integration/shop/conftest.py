@@ -6,8 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
-from trypact_shop.processes import Children
+from trypact_shop.demo.processes import Children
+from trypact_shop.runtime.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
 from trypact_shop.v1 import member_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer

@@ -9,7 +9,7 @@ from trypact import Decision, Kind, Operation, Participant, RetryLater
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
 from trypact.fence import Fence, SqlAlchemyFence
 from trypact.payload import encode
-from trypact_shop.database import open_database
+from trypact_shop.runtime.database import open_database
 
 # Timestamps and counters, which comparisons ignore.
 _INCIDENTAL = {"update_time", "create_time", "version"}

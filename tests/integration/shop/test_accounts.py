@@ -3,9 +3,9 @@
 from collections.abc import Callable
 
 import pytest
-from trypact_shop.callers import Role
-from trypact_shop.errors import SignInFailed
+from trypact_shop.contracts.errors import SignInFailed
 from trypact_shop.member import accounts
+from trypact_shop.runtime.callers import Role
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

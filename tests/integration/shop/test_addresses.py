@@ -4,8 +4,8 @@ import re
 from collections.abc import Callable
 
 import pytest
+from trypact_shop.contracts.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.member import accounts, addresses
 from trypact_shop.v1 import checkout_pb2, member_pb2, order_pb2
 

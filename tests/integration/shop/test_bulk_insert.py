@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 from sqlalchemy import select
 from sqlalchemy.exc import DataError, IntegrityError
-from trypact_shop.bulk_insert import insert_all
 from trypact_shop.order.tables import blocked_buyer
+from trypact_shop.runtime.bulk_insert import insert_all
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

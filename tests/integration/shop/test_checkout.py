@@ -7,9 +7,9 @@ from typing import Any
 import grpc
 import pytest
 from redis import Redis
-from trypact_shop.checkout.redis_storage import server_url
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.endpoints import REDIS_VARIABLE
+from trypact_shop.runtime.endpoints import REDIS_VARIABLE
+from trypact_shop.runtime.redis_storage import server_url
 from trypact_shop.v1 import checkout_pb2, inventory_pb2, order_pb2
 
 from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer

@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, update
-from trypact_shop.bulk_insert import insert_all
-from trypact_shop.database import open_database
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.inventory.tables import stock
 from trypact_shop.member import accounts
 from trypact_shop.order.tables import order_submission
+from trypact_shop.runtime.bulk_insert import insert_all
+from trypact_shop.runtime.database import open_database
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from sqlalchemy import event
 from trypact import Kind
 from trypact.call import Ok
-from trypact_shop.database import reading
+from trypact_shop.contracts.inventory import Line
 from trypact_shop.dispatch.jobs import find, save
 from trypact_shop.dispatch.splitting import Destination
-from trypact_shop.inventory.requests import Line
+from trypact_shop.runtime.database import reading
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

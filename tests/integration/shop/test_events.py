@@ -18,13 +18,13 @@ from trypact.outbox import (
     Relay,
     RelayConfig,
 )
-from trypact_shop.endpoints import EVENTS_VARIABLE
-from trypact_shop.errors import Invalid
-from trypact_shop.flows import Refused
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.flows.flow import Refused
 from trypact_shop.order.__main__ import publishing_events
 from trypact_shop.order.brokers import UNROUTED, open_broker
 from trypact_shop.order.submit import record_refusal
 from trypact_shop.order.tables import order_event
+from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

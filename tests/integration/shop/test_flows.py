@@ -6,9 +6,9 @@ from unittest import mock
 import pytest
 from trypact import Participant, TransactionCancelled
 from trypact.testing import Environment
-from trypact_shop import flows
+from trypact_shop.contracts.order import ShipRequest
+from trypact_shop.flows import flow as flows
 from trypact_shop.flows.ship import Ship
-from trypact_shop.order.requests import ShipRequest
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

@@ -10,7 +10,7 @@ from trypact_shop import seed
 from trypact_shop.demo import invariants, orders, payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.demo.orders import Answers
-from trypact_shop.processes import Children
+from trypact_shop.demo.processes import Children
 from trypact_shop.v1 import order_pb2, payment_pb2
 
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 import pytest
 from sqlalchemy import select
-from trypact_shop.callers import Caller, Role
+from trypact_shop.contracts.errors import Forbidden, Invalid, NotFound, PreconditionFailed
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.errors import Forbidden, Invalid, NotFound, PreconditionFailed
 from trypact_shop.order import queries, seller_notes, tables
+from trypact_shop.runtime.callers import Caller, Role
 from trypact_shop.v1 import order_pb2
 
 from tests.integration.shop import harnesses

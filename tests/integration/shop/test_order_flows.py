@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 from trypact.testing import Environment
-from trypact_shop import flows
 from trypact_shop.balance.queries import BalanceService
-from trypact_shop.business import GoodsRequest, Sale
+from trypact_shop.contracts.business import GoodsRequest, Sale
+from trypact_shop.contracts.inventory import Line
 from trypact_shop.coupon.queries import CouponService
+from trypact_shop.flows import flow as flows
 from trypact_shop.flows.pay import Pay
 from trypact_shop.inventory.queries import InventoryService
-from trypact_shop.inventory.requests import Line
 from trypact_shop.member.queries import MemberService
 from trypact_shop.notification.queries import NotificationService
 from trypact_shop.order.service import OrderService

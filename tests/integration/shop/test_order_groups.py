@@ -9,14 +9,13 @@ from typing import Any
 import grpc.aio
 import pytest
 from sqlalchemy import Engine
-from trypact_shop.database import open_database
-from trypact_shop.errors import Conflict, NotFound
+from trypact_shop.contracts.errors import Conflict, NotFound
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import Item
 from trypact_shop.inventory.queries import InventoryService
-from trypact_shop.inventory.requests import Line
 from trypact_shop.inventory.tables import metadata as inventory_tables
 from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.price_lookup import GrpcPrices
-from trypact_shop.order.requests import Item
 from trypact_shop.order.submit import (
     Offer,
     OrderRequest,
@@ -25,6 +24,7 @@ from trypact_shop.order.submit import (
     find_many,
     record_many,
 )
+from trypact_shop.runtime.database import open_database
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 from tests.integration.shop import harnesses

@@ -5,15 +5,15 @@ from collections.abc import Iterator
 import pytest
 from redis import Redis
 from trypact_shop import seed
-from trypact_shop.business import Business
+from trypact_shop.contracts.business import Business
 from trypact_shop.demo import money_back
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.endpoints import (
+from trypact_shop.gateway import buyer as browser
+from trypact_shop.runtime.endpoints import (
     EVENTS_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
     RETURN_WITHIN_VARIABLE,
 )
-from trypact_shop.gateway import buyer as browser
 from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2, warehouse_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer

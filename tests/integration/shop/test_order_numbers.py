@@ -11,7 +11,7 @@ from itertools import islice
 import pytest
 from redis import Redis
 from sqlalchemy import Engine, update
-from trypact_shop.errors import NotAnswering
+from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.order.order_numbers import (
     BLOCK,
     NUMBERS_A_DAY_MAX,

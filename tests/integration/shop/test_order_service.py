@@ -11,11 +11,10 @@ import pytest
 import trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment
-from trypact_shop.database import open_database
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import Item
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.inventory.requests import Line
 from trypact_shop.order.price_lookup import GrpcPrices
-from trypact_shop.order.requests import Item
 from trypact_shop.order.service import OrderService
 from trypact_shop.order.submit import (
     OrderRequest,
@@ -25,6 +24,7 @@ from trypact_shop.order.submit import (
     execute,
 )
 from trypact_shop.order.tables import metadata
+from trypact_shop.runtime.database import open_database
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer

@@ -6,13 +6,13 @@ from datetime import date
 import pytest
 from trypact.clock import now_us
 from trypact.testing import Environment
-from trypact_shop.business import Business, Sale
-from trypact_shop.errors import Invalid
-from trypact_shop.flows import Refused
-from trypact_shop.inventory.requests import Line
+from trypact_shop.contracts.business import Business, Sale
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import Item
+from trypact_shop.flows.flow import Refused
 from trypact_shop.member.membership import MONTH_S
 from trypact_shop.order.order_numbers import OrderNumbers
-from trypact_shop.order.requests import Item
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission, execute, record_many
 from trypact_shop.payment.payments import Bill, open_payment
 from trypact_shop.payment.tables import Status

@@ -8,7 +8,7 @@ from sqlalchemy.exc import DBAPIError
 from trypact import Decision, Kind
 from trypact.call import Ok
 from trypact.payload import decode
-from trypact_shop.inventory.requests import ReserveResult
+from trypact_shop.contracts.inventory import ReserveResult
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture

@@ -6,11 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import httpx
 import pytest
+from trypact_shop.contracts.errors import Conflict
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.errors import Conflict
-from trypact_shop.failpoint import VARIABLE as FAILPOINT
 from trypact_shop.gateway import buyer as browser
+from trypact_shop.runtime.failpoint import VARIABLE as FAILPOINT
 from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Payer

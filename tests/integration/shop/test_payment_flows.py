@@ -12,12 +12,12 @@ import pytest
 from trypact import TransactionCancelled, tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
-from trypact_shop import flows
-from trypact_shop.errors import NotAnswering, PreconditionFailed
+from trypact_shop.contracts.errors import NotAnswering, PreconditionFailed
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.contracts.order import ItemRefund, RefundRequest
+from trypact_shop.flows import flow as flows
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
-from trypact_shop.inventory.requests import Line
-from trypact_shop.order.requests import ItemRefund, RefundRequest
 from trypact_shop.order.tables import Status as OrderStatus
 from trypact_shop.payment import payments
 from trypact_shop.payment.cashier import Cashier

@@ -4,8 +4,8 @@ import re
 
 import pytest
 import trypact
+from trypact_shop.contracts.payment import RecordSettlementRequest
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.payment.requests import RecordSettlementRequest
 from trypact_shop.v1 import payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Payer

@@ -12,12 +12,12 @@ import pytest
 from trypact import Kind, Operation
 from trypact.call import FenceRequest
 from trypact.fence import SqlAlchemyFence
-from trypact_shop.database import open_database
-from trypact_shop.endpoints import ENDPOINTS
-from trypact_shop.errors import Invalid
-from trypact_shop.failpoint import Failpoint
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.demo.processes import Child, ChildFailed
 from trypact_shop.inventory.tables import metadata
-from trypact_shop.processes import Child, ChildFailed
+from trypact_shop.runtime.database import open_database
+from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.failpoint import Failpoint
 
 Run = Callable[..., tuple[int, str]]
 

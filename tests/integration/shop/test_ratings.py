@@ -2,10 +2,10 @@
 
 import grpc
 import pytest
-from trypact_shop.callers import Caller, Role
+from trypact_shop.contracts.validation import RATING_CHARACTERS_MAX
 from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.runtime.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, rating_pb2
-from trypact_shop.validation import RATING_CHARACTERS_MAX
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.storefront_user import StorefrontUser

@@ -8,8 +8,7 @@ from sqlalchemy import insert, select
 from trypact import RetryLater, tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
-from trypact_shop.callers import Caller, Role
-from trypact_shop.errors import Invalid, PreconditionFailed
+from trypact_shop.contracts.errors import Invalid, PreconditionFailed
 from trypact_shop.order import queries, ratings, returns
 from trypact_shop.order.changes import Changed, OrderChanges, Terms
 from trypact_shop.order.relay import FlowPublisher
@@ -23,6 +22,7 @@ from trypact_shop.order.tables import (
     rating,
 )
 from trypact_shop.payment.payments import Bill, open_payment
+from trypact_shop.runtime.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, return_pb2
 
 from tests.integration.shop import harnesses

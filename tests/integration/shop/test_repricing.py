@@ -8,11 +8,11 @@ import pytest
 from sqlalchemy import insert, update
 from trypact import payload
 from trypact.testing import Environment
+from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
+from trypact_shop.contracts.order import Coupon, Item
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.gateway import buyer as browser
 from trypact_shop.order import snapshots
-from trypact_shop.order.requests import Coupon, Item
 from trypact_shop.order.submit import PricedOrder
 from trypact_shop.order.tables import order_snapshot, order_submission
 from trypact_shop.payment.tables import Status

@@ -8,9 +8,9 @@ from typing import Any
 import grpc
 import pytest
 from trypact_shop import v1
-from trypact_shop.callers import METHODS, Caller, Role
 from trypact_shop.demo.cluster import ShopCluster
-from trypact_shop.endpoints import ENDPOINTS
+from trypact_shop.runtime.callers import METHODS, Caller, Role
+from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.v1 import inventory_pb2, order_pb2, return_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer

@@ -6,9 +6,9 @@ import pytest
 from click.testing import CliRunner
 from sqlalchemy import MetaData, inspect
 from trypact_shop.cli.schema import schema
-from trypact_shop.database import open_database
-from trypact_shop.endpoints import ENDPOINTS
-from trypact_shop.storage import SqlStorage
+from trypact_shop.runtime.database import open_database
+from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.storage import SqlStorage
 
 from tests.integration.shop.conftest import create_database
 

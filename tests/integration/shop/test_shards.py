@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 from sqlalchemy import text
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.order.shards import SHARDS_VARIABLE, shard_count
 
 from tests.integration.shop import harnesses

@@ -14,13 +14,13 @@ import pytest
 from trypact_coordinator.cli.main import main
 from trypact_shop.cli.errors import CONFLICT
 from trypact_shop.demo.cluster import ShopCluster, wait_for
-from trypact_shop.endpoints import (
+from trypact_shop.demo.processes import Child, Children, find_trypact
+from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
     PAYMENT_HTTP_VARIABLE,
     STOREFRONT_VARIABLE,
     environment_variable,
 )
-from trypact_shop.processes import Child, Children, find_trypact
 from trypact_shop.v1 import balance_pb2, inventory_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer

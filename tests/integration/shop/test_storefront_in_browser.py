@@ -11,8 +11,8 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.processes import Children
 from trypact_shop.gateway import buyer as gateway
-from trypact_shop.processes import Children
 from trypact_shop.v1 import payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer

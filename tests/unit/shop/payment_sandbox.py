@@ -6,9 +6,9 @@ import httpx
 from cryptography.hazmat.primitives.asymmetric import rsa
 from trypact_shop.gateway.app import Gateway
 from trypact_shop.gateway.callbacks import Clock
-from trypact_shop.gateway.keys import GatewayKeys
 from trypact_shop.gateway.trades import Trades
 from trypact_shop.payment.gateways import Gateways, alipay, wechat
+from trypact_shop.runtime.gateway_keys import GatewayKeys
 
 from tests.unit.shop.virtual_clock import VirtualClock
 

@@ -1,8 +1,8 @@
 """Amounts in yuan."""
 
 import pytest
-from trypact_shop import amounts
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts import amounts as amounts
+from trypact_shop.contracts.errors import Invalid
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from trypact_shop.business import STOCK, Business
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.business import STOCK, Business
+from trypact_shop.contracts.errors import Invalid
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from trypact_shop.checkout.cart import (
     read_cart,
     without,
 )
-from trypact_shop.errors import Invalid
-from trypact_shop.validation import LINES_MAX
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.validation import LINES_MAX
 
 
 def test_cart_entries_keep_quantity_and_selection() -> None:

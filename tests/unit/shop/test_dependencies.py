@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 
 sys.modules.update(dict.fromkeys({MISSING}))
-from trypact_shop.endpoints import ENDPOINTS
+from trypact_shop.runtime.endpoints import ENDPOINTS
 
 for name in (*ENDPOINTS, "gateway", "storefront", "demo"):
     import_module(f"trypact_shop.{{name}}.__main__")

@@ -5,7 +5,7 @@ from urllib.parse import parse_qsl
 
 import httpx
 import pytest
-from trypact_shop.gateway import signing
+from trypact_shop.contracts import alipay_signing as signing
 from trypact_shop.gateway.alipay import Alipay
 from trypact_shop.gateway.callbacks import LATE_S
 from trypact_shop.gateway.wechat import WeChatPay

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from trypact_shop.errors import Invalid
-from trypact_shop.gateway.keys import load_key, load_public_key, load_secret
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.runtime.gateway_keys import load_key, load_public_key, load_secret
 
 PEM = serialization.Encoding.PEM
 

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from trypact_shop.errors import Conflict, Invalid, NotFound
+from trypact_shop.contracts.errors import Conflict, Invalid, NotFound
 from trypact_shop.gateway.trade_store import open_trades
 from trypact_shop.gateway.trades import RefundResult, Status, Trade, Trades
 

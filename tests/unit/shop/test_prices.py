@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from trypact import payload
-from trypact_shop.prices import Cart, Line, Refundable, Shop, line_costs, split
+from trypact_shop.contracts.prices import Cart, Line, Refundable, Shop, line_costs, split
 
 EXAMPLES = json.loads(Path(__file__).with_name("prices.json").read_text())
 

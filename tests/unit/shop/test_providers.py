@@ -2,10 +2,10 @@
 
 import httpx
 import pytest
-from trypact_shop.endpoints import SMS_VARIABLE
-from trypact_shop.errors import Invalid, NotAnswering, PreconditionFailed
+from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.gateway import providers
-from trypact_shop.providers import (
+from trypact_shop.runtime.endpoints import SMS_VARIABLE
+from trypact_shop.runtime.providers import (
     ParcelNumber,
     ParcelNumberRequest,
     Provider,

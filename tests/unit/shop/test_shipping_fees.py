@@ -1,8 +1,8 @@
 """The shipping fees of an order, by the terms of its shops."""
 
 import pytest
+from trypact_shop.contracts.order import Item, ShippingFee
 from trypact_shop.order.price_lookup import shipping_fees
-from trypact_shop.order.requests import Item, ShippingFee
 from trypact_shop.v1.inventory_pb2 import Shop
 
 

@@ -5,7 +5,7 @@ import base64
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from trypact_shop.gateway import signing
+from trypact_shop.contracts import alipay_signing as signing
 
 PUBLIC_KEY = (
     "MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEA3SWnxTjgbay/F0NSIaufOT2x4of8IwwShWEgVHD4ap7m"

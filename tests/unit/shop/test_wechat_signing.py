@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
-from trypact_shop.errors import Invalid
-from trypact_shop.gateway import wechat_signing
-from trypact_shop.gateway.wechat_signing import MAX_AGE_S
+from trypact_shop.contracts import wechat_signing as wechat_signing
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.wechat_signing import MAX_AGE_S
 
 NOW = 1_800_000_000
 SECRET = b"0123456789abcdef" * 2

@@ -12,14 +12,7 @@ of one shop, and a refund changes the orders of its items.
 from trypact import Participant
 from trypact.fence import Fence
 
-from trypact_shop.batch_handlers import BATCH_DELAY_S
-from trypact_shop.order.actions.create import Create
-from trypact_shop.order.actions.payment_order import CancelOrder, Pay
-from trypact_shop.order.actions.refund import Refund
-from trypact_shop.order.actions.reprice import Reprice
-from trypact_shop.order.actions.shop_order import Receive, Settle, Ship
-from trypact_shop.order.actions.timers import expire, receive_due, return_due, settle_due
-from trypact_shop.order.requests import (
+from trypact_shop.contracts.order import (
     CreateRequest,
     EndRequest,
     ExpireRequest,
@@ -31,6 +24,13 @@ from trypact_shop.order.requests import (
     SettleRequest,
     ShipRequest,
 )
+from trypact_shop.order.actions.create import Create
+from trypact_shop.order.actions.payment_order import CancelOrder, Pay
+from trypact_shop.order.actions.refund import Refund
+from trypact_shop.order.actions.reprice import Reprice
+from trypact_shop.order.actions.shop_order import Receive, Settle, Ship
+from trypact_shop.order.actions.timers import expire, receive_due, return_due, settle_due
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
 
 NAME = "order"
 

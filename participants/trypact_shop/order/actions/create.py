@@ -6,14 +6,12 @@ from collections.abc import Iterable, Sequence
 from sqlalchemy import Connection, bindparam, func, select
 from trypact import Call, Refuse, batch_handler
 
-from trypact_shop.batch_handlers import accepted, decide_each
-from trypact_shop.bulk_insert import insert_all
+from trypact_shop.contracts.order import CreateRequest
 from trypact_shop.order import deliveries, snapshots
 from trypact_shop.order.deliveries import RULES
 from trypact_shop.order.levels import item_rows, order_rows
 from trypact_shop.order.marks import Change, existing, settle, settling
 from trypact_shop.order.queries import as_placed
-from trypact_shop.order.requests import CreateRequest
 from trypact_shop.order.shards import with_shard
 from trypact_shop.order.tables import (
     Status,
@@ -23,6 +21,8 @@ from trypact_shop.order.tables import (
     item_order_ex,
     orders,
 )
+from trypact_shop.runtime.batch_handlers import accepted, decide_each
+from trypact_shop.runtime.bulk_insert import insert_all
 
 # The maximum number of pieces in one order.
 ORDER_PIECES_MAX = 100

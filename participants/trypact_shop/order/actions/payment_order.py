@@ -6,10 +6,10 @@ from typing import Any, ClassVar
 from sqlalchemy import Connection, Row, and_, func
 from trypact import Call, Refuse
 
-from trypact_shop.amounts import yuan
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.order import EndRequest, PayRequest
 from trypact_shop.order import deliveries
 from trypact_shop.order.marks import Change, illegal, lock, mark, settle, settling
-from trypact_shop.order.requests import EndRequest, PayRequest
 from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Status, StatusEx, orders
 

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, Row, bindparam, insert, select, update
 from trypact import Call
 
-from trypact_shop.database import must_change
+from trypact_shop.contracts.order import RefundRequest
 from trypact_shop.order import returns
 from trypact_shop.order.marks import (
     IN_BATCH,
@@ -23,9 +23,9 @@ from trypact_shop.order.marks import (
     settling,
     with_version,
 )
-from trypact_shop.order.requests import RefundRequest
 from trypact_shop.order.shards import batch_parameters, by_order
 from trypact_shop.order.tables import Status, StatusEx, order_refund, orders
+from trypact_shop.runtime.database import must_change
 
 _MARKED = {"status_ex": StatusEx.REFUNDING}
 _RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IN_BATCH)

@@ -5,7 +5,7 @@ from typing import Any
 from sqlalchemy import Connection, bindparam, update
 from trypact import Call
 
-from trypact_shop.database import must_change
+from trypact_shop.contracts.order import OrderPrice, RepriceRequest
 from trypact_shop.order import queries, snapshots
 from trypact_shop.order.marks import (
     IN_BATCH,
@@ -20,9 +20,9 @@ from trypact_shop.order.marks import (
     settling,
     with_version,
 )
-from trypact_shop.order.requests import OrderPrice, RepriceRequest
 from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Status, StatusEx, orders
+from trypact_shop.runtime.database import must_change
 from trypact_shop.v1.order_pb2 import Order
 
 _MARKED = {"status_ex": StatusEx.REPRICING}

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from sqlalchemy import ColumnElement, Connection, Row, and_, func, insert, or_, select, update
 from trypact import Call, Refuse
 
-from trypact_shop.database import time_s
+from trypact_shop.contracts.order import ORDER_CHANGED, ReceiveRequest, SettleRequest, ShipRequest
 from trypact_shop.order import deliveries
 from trypact_shop.order.marks import (
     IN_BATCH,
@@ -20,9 +20,9 @@ from trypact_shop.order.marks import (
     settle,
     settling,
 )
-from trypact_shop.order.requests import ORDER_CHANGED, ReceiveRequest, SettleRequest, ShipRequest
 from trypact_shop.order.shards import by_order, with_shard
 from trypact_shop.order.tables import Reverse, Status, StatusEx, order_ship, orders
+from trypact_shop.runtime.database import time_s
 
 _LOWEST = select(func.min(orders.c.status)).where(
     by_order(orders.c.payment_order_id, THIS), orders.c.level == 2, orders.c.status != Status.CLOSED

@@ -4,10 +4,10 @@ from sqlalchemy import Connection, update
 from trypact import Call
 from trypact.outbox import Message
 
+from trypact_shop.contracts.order import ExpireRequest, ReceiveRequest, ReturnDueRequest
 from trypact_shop.order import returns
 from trypact_shop.order.actions.shop_order import shop_order_of
 from trypact_shop.order.marks import lock
-from trypact_shop.order.requests import ExpireRequest, ReceiveRequest, ReturnDueRequest
 from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Reverse, Status, orders, outbox
 

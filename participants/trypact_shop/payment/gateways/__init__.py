@@ -12,8 +12,8 @@ from urllib.parse import urlencode
 
 from starlette.responses import Response
 
-from trypact_shop.amounts import cents
-from trypact_shop.errors import Invalid
+from trypact_shop.contracts.amounts import cents
+from trypact_shop.contracts.errors import Invalid
 
 # The time in seconds to pay at a gateway.
 EXPIRES_AFTER_S = 1_800

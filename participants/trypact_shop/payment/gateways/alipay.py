@@ -10,9 +10,9 @@ import httpx
 from cryptography.hazmat.primitives.asymmetric import rsa
 from starlette.responses import PlainTextResponse, Response
 
-from trypact_shop.amounts import cents, yuan
-from trypact_shop.errors import Invalid, NotAnswering
-from trypact_shop.gateway import signing
+from trypact_shop.contracts import alipay_signing as signing
+from trypact_shop.contracts.amounts import cents, yuan
+from trypact_shop.contracts.errors import Invalid, NotAnswering
 from trypact_shop.payment.gateways import (
     EXPIRES_AFTER_S,
     TIMEOUT_S,

@@ -1,0 +1,20 @@
+"""Amounts of money as texts in yuan. Everywhere else they are whole cents."""
+
+import re
+
+from trypact_shop.contracts.errors import Invalid
+
+_YUAN = re.compile(r"(0|[1-9][0-9]{0,9})(?:\.([0-9]{1,2}))?", re.ASCII)
+
+
+def yuan(cents: int) -> str:
+    """Return an amount as forms and gateways write it: 11200 is "112.00"."""
+    return f"{'-' if cents < 0 else ''}{abs(cents) // 100}.{abs(cents) % 100:02}"
+
+
+def cents(field: str, amount: object) -> int:
+    """Read an amount in yuan. Raises Invalid."""
+    found = _YUAN.fullmatch(amount) if isinstance(amount, str) else None
+    if found is None:
+        raise Invalid(field, f"{amount!r} is not an amount", "12 or 12.50")
+    return int(found[1]) * 100 + int((found[2] or "").ljust(2, "0"))

@@ -1,0 +1,398 @@
+"""Payloads of the order participant."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+
+from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.business import Business, Delivery
+from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.prices import Cart, Line, Shop
+
+# The code of a refusal after which the caller reads the order again, and repeats its request.
+ORDER_CHANGED = "order_changed"
+
+
+class ClientType(IntEnum):
+    """The program with which the buyer has placed the order."""
+
+    UNKNOWN = 0
+    IOS = 1
+    ANDROID = 2
+    WEB = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """A quantity of one sku, its shop, and the list price and price of one piece."""
+
+    shop_id: int
+    sku_id: int
+    title: str
+    quantity: int
+    price_cents: int
+    now_price_cents: int
+
+    def __post_init__(self) -> None:
+        checks.identity("shop_id", self.shop_id)
+        checks.identity("sku_id", self.sku_id)
+        checks.text("title", self.title)
+        checks.quantity("quantity", self.quantity)
+        checks.cents("price_cents", self.price_cents, least=0)
+        checks.cents("now_price_cents", self.now_price_cents, 0, self.price_cents)
+
+    @property
+    def line_price_cents(self) -> int:
+        """The price of all pieces."""
+        return self.quantity * self.now_price_cents
+
+
+@dataclass(frozen=True, slots=True)
+class Coupon:
+    """A coupon, the shop whose goods it applies to (0: all shops), and its discount."""
+
+    coupon_id: int
+    shop_id: int
+    discount_cents: int
+
+    def __post_init__(self) -> None:
+        checks.identity("coupon_id", self.coupon_id)
+        checks.whole("shop_id", self.shop_id, 0, checks.ID_MAX)
+        checks.cents("discount_cents", self.discount_cents, least=0)
+
+
+def apply_coupons(items: Sequence[Item], coupons: Sequence[Coupon]) -> list[tuple[Coupon, int]]:
+    """Limit the discount of each coupon to the price of its goods; return both.
+
+    The coupons of shops apply first. A coupon for all shops applies to the price after them.
+    """
+    prices: Counter[int] = Counter()
+    for item in items:
+        prices[item.shop_id] += item.line_price_cents
+    applied = []
+    for coupon in sorted(coupons, key=lambda coupon: coupon.shop_id, reverse=True):
+        price = prices[coupon.shop_id] if coupon.shop_id else prices.total()
+        limited = replace(coupon, discount_cents=min(coupon.discount_cents, price))
+        prices[coupon.shop_id] -= limited.discount_cents
+        applied.append((limited, price))
+    return applied
+
+
+@dataclass(frozen=True, slots=True)
+class ShippingFee:
+    """The shipping fee of a shop."""
+
+    shop_id: int
+    ship_expense_cents: int
+
+    def __post_init__(self) -> None:
+        checks.identity("shop_id", self.shop_id)
+        checks.cents("ship_expense_cents", self.ship_expense_cents)
+
+
+@dataclass(frozen=True, slots=True)
+class Recipient:
+    """The recipient of an order's parcels."""
+
+    name: str
+    mobile: str
+    address: str
+
+    def __post_init__(self) -> None:
+        checks.text("recipient.name", self.name, most=64)
+        checks.text("recipient.mobile", self.mobile, most=32)
+        checks.text("recipient.address", self.address)
+
+
+@dataclass(frozen=True, slots=True)
+class CreateRequest:
+    """Create an order; the amounts must add up."""
+
+    order_id: int
+    buyer_user_id: int
+    items: list[Item]
+    # At most one of each shop, and one for all shops.
+    coupons: list[Coupon]
+    # The amount paid from the balance.
+    money_paid_cents: int
+    coins_paid: int = 0
+    # Shops without a fee are omitted.
+    shipping: list[ShippingFee] = field(default_factory=list)
+    # None for goods from the stock.
+    business: Business | None = None
+    extra: str = ""
+    recipient: Recipient | None = None
+    buyer_comment: str = ""
+    invoice_title: str = ""
+    client_type: ClientType = ClientType.UNKNOWN
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.identity("buyer_user_id", self.buyer_user_id)
+        checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
+        checks.distinct("items.sku_id", [item.sku_id for item in self.items])
+        if len({coupon.shop_id for coupon in self.coupons}) < len(self.coupons):
+            allowed = "one coupon of each shop and one for all shops"
+            raise Invalid("coupons", "they cannot be combined", allowed)
+        checks.cents("money_paid_cents", self.money_paid_cents, least=0)
+        checks.whole("coins_paid", self.coins_paid, 0, checks.CENTS_MAX)
+        checks.distinct("shipping.shop_id", [fee.shop_id for fee in self.shipping])
+        checks.order_total(
+            sum(item.line_price_cents for item in self.items),
+            sum(fee.ship_expense_cents for fee in self.shipping),
+        )
+        shop_ids = {item.shop_id for item in self.items}
+        for fee in self.shipping:
+            if fee.shop_id not in shop_ids:
+                raise Invalid("shipping.shop_id", f"{fee.shop_id} sells no item", "shops of items")
+        discounts = {coupon.shop_id: coupon.discount_cents for coupon in self.coupons}
+        for limited, price in apply_coupons(self.items, self.coupons):
+            if discounts[limited.shop_id] > price:
+                raise Invalid(
+                    "coupons.discount_cents",
+                    f"{discounts[limited.shop_id]} is more than the price of the discounted goods",
+                    f"at most {price}",
+                )
+        if self.pay_amount_cents < 0:
+            raise Invalid(
+                "money_paid_cents",
+                f"coins and balance are {yuan(-self.pay_amount_cents)} yuan more than the price",
+                "at most the price with shipping, less the coupons and the coins",
+            )
+
+    @property
+    def price_cents(self) -> int:
+        """The price of all items after the discounts."""
+        discounts = sum(coupon.discount_cents for coupon in self.coupons)
+        return sum(item.line_price_cents for item in self.items) - discounts
+
+    @property
+    def quantity(self) -> int:
+        """The number of pieces."""
+        return sum(item.quantity for item in self.items)
+
+    @property
+    def delivery(self) -> Delivery:
+        """The kind of delivery."""
+        return Delivery.PARCEL if self.business is None else self.business.delivery
+
+    @property
+    def pay_amount_cents(self) -> int:
+        """The amount that is still to be paid."""
+        shipping = sum(fee.ship_expense_cents for fee in self.shipping)
+        return self.price_cents + shipping - self.coins_paid - self.money_paid_cents
+
+    @property
+    def is_paid(self) -> bool:
+        """Whether coupons, coins and balance pay all of it."""
+        return self.pay_amount_cents == 0
+
+    @property
+    def cart(self) -> Cart:
+        """The prices of the order in three levels."""
+        lines: dict[int, list[Line]] = {}
+        for item in self.items:
+            discount = item.quantity * (item.price_cents - item.now_price_cents)
+            line = Line(item.sku_id, item.quantity, item.price_cents, discount)
+            lines.setdefault(item.shop_id, []).append(line)
+        discounts = {coupon.shop_id: coupon.discount_cents for coupon in self.coupons}
+        fees = {fee.shop_id: fee.ship_expense_cents for fee in self.shipping}
+        return Cart(
+            [
+                Shop(shop_id, lines[shop_id], discounts.get(shop_id, 0), fees.get(shop_id, 0))
+                for shop_id in lines
+            ],
+            platform_discount_cents=discounts.get(0, 0),
+            coins=self.coins_paid,
+            balance_cents=self.money_paid_cents,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class PayRequest:
+    """Record the payment of an order's open amount."""
+
+    order_id: int
+    pay_id: int
+    amount_cents: int
+    # The order's price after discounts, from which the points are calculated.
+    price_cents: int
+    delivery: Delivery = Delivery.PARCEL
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.identity("pay_id", self.pay_id)
+        checks.cents("amount_cents", self.amount_cents)
+
+
+@dataclass(frozen=True, slots=True)
+class OrderPrice:
+    """The amounts of an order of any level; see `orders`."""
+
+    order_id: int
+    price_cents: int
+    promotion_amount_cents: int
+    cost_cents: int
+    ship_expense_cents: int
+    pay_amount_cents: int
+
+    def __post_init__(self) -> None:
+        checks.identity("prices.order_id", self.order_id)
+
+
+@dataclass(frozen=True, slots=True)
+class RepriceRequest:
+    """Change the prices of an unpaid order; they are valid for one version of the order."""
+
+    order_id: int
+    version: int
+    # Of the orders of all levels.
+    prices: list[OrderPrice]
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.distinct("prices.order_id", [price.order_id for price in self.prices])
+
+
+@dataclass(frozen=True, slots=True)
+class ExpireRequest:
+    """Cancel an order if it is not paid yet."""
+
+    order_id: int
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+
+
+@dataclass(frozen=True, slots=True)
+class EndRequest:
+    """Cancel or close an order, with the reason."""
+
+    order_id: int
+    reason: str
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.text("reason", self.reason)
+
+
+@dataclass(frozen=True, slots=True)
+class ItemRefund:
+    """The refund of pieces of one sku."""
+
+    # The order of the sku (level 3), and the order of its shop.
+    order_id: int
+    shop_order_id: int
+    quantity: int
+    cents: int
+    # The shop's shipping fee, with its last piece.
+    ship_expense_cents: int = 0
+
+    def __post_init__(self) -> None:
+        checks.identity("items.order_id", self.order_id)
+        checks.identity("items.shop_order_id", self.shop_order_id)
+        checks.quantity("items.quantity", self.quantity)
+        checks.cents("items.cents", self.cents, least=0)
+        checks.cents("items.ship_expense_cents", self.ship_expense_cents, least=0)
+
+
+@dataclass(frozen=True, slots=True)
+class RefundRequest:
+    """Refund items of a payment order; the amounts are valid for one version of the order."""
+
+    order_id: int
+    version: int
+    reason: str
+    items: list[ItemRefund]
+    # The parts of the refund by means of payment.
+    coins: int
+    money_cents: int
+    pay_amount_cents: int
+    # The number of pieces that the buyer does not have after the refund.
+    taken_back: int
+    # Whether the coupons of the payment order and of the shops' orders go back.
+    coupon_order_ids: list[int] = field(default_factory=list)
+    return_id: int = 0
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.text("reason", self.reason)
+        checks.whole("items (how many)", len(self.items), 1, checks.LINES_MAX)
+        checks.distinct("items.order_id", [item.order_id for item in self.items])
+        for name in ("coins", "money_cents", "pay_amount_cents"):
+            checks.cents(name, getattr(self, name), least=0)
+        if self.cents != self.coins + self.money_cents + self.pay_amount_cents:
+            raise Invalid("items.cents", f"they add up to {self.cents}", "the sum of all parts")
+
+    @property
+    def cents(self) -> int:
+        """The refunded amount."""
+        return sum(item.cents + item.ship_expense_cents for item in self.items)
+
+    @property
+    def quantity(self) -> int:
+        """The number of refunded pieces."""
+        return sum(item.quantity for item in self.items)
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnDueRequest:
+    """Continue a return that has not changed for too long."""
+
+    return_id: int
+    version: int
+
+    def __post_init__(self) -> None:
+        checks.identity("return_id", self.return_id)
+
+
+@dataclass(frozen=True, slots=True)
+class ShipRequest:
+    """Record the parcel of a shop's order; `order_id` is its payment order.
+
+    The seller accepts a booking without a parcel.
+    """
+
+    order_id: int
+    shop_order_id: int
+    express_company: str = ""
+    parcel_number: str = ""
+    has_parcel: bool = True
+    # The number of pieces that the order must still have after its refunds; 0 for any number.
+    pieces: int = 0
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.identity("shop_order_id", self.shop_order_id)
+        least = 1 if self.has_parcel else 0
+        checks.text("express_company", self.express_company, least)
+        checks.text("parcel_number", self.parcel_number, least)
+
+
+@dataclass(frozen=True, slots=True)
+class ReceiveRequest:
+    """Record the receipt of a shop's order; `order_id` is its payment order."""
+
+    order_id: int
+    shop_order_id: int
+    # The code of a voucher or a booking; empty for a parcel.
+    code: str = ""
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.identity("shop_order_id", self.shop_order_id)
+
+
+@dataclass(frozen=True, slots=True)
+class SettleRequest:
+    """Complete a received order of a shop; its amounts are valid for one version of the order."""
+
+    order_id: int
+    shop_order_id: int
+    version: int
+
+    def __post_init__(self) -> None:
+        checks.identity("order_id", self.order_id)
+        checks.identity("shop_order_id", self.shop_order_id)

@@ -1,0 +1,79 @@
+"""Validates requests; an error names the field, the reason and the allowed values."""
+
+from collections.abc import Sequence
+
+from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.errors import Invalid
+
+# Limits of requests to the shop; business rules (such as how many pieces one
+# order may have) are settings of the participant that owns them.
+ID_MAX = 2**53 - 1
+CENTS_MAX = 10**12
+# The goods of an order before coupons, with shipping. It bounds all payments and settlements.
+ORDER_CENTS_MAX = 10**10
+QUANTITY_MAX = 10_000
+# Pieces added to a warehouse at once.
+STOCK_MAX = 10**7
+LINES_MAX = 50
+PARCEL_NUMBER_CHARACTERS_MAX = 32
+RATING_CHARACTERS_MAX = 1_000
+REQUEST_ID_CHARACTERS_MAX = 64
+TEXT_CHARACTERS_MAX = 255
+
+
+def whole(field: str, value: object, least: int, most: int) -> None:
+    """Raise Invalid unless the value is a whole number between `least` and `most`."""
+    allowed = f"a whole number from {least} to {most}"
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise Invalid(field, f"{value!r} is not a whole number", allowed)
+    if not least <= value <= most:
+        raise Invalid(field, f"{value} is out of range", allowed)
+
+
+def identity(field: str, value: object) -> None:
+    """Raise Invalid unless the value can be an id."""
+    whole(field, value, 1, ID_MAX)
+
+
+def cents(field: str, value: int, least: int = 1, most: int = CENTS_MAX) -> None:
+    """Raise Invalid unless the value is an amount of money in cents. The reason is in yuan."""
+    if not least <= value <= most:
+        allowed = f"{yuan(least)} to {yuan(most)} yuan"
+        raise Invalid(field, f"{yuan(value)} yuan is out of range", allowed)
+
+
+def order_total(goods_cents: int, shipping_cents: int) -> None:
+    """Raise Invalid if the goods before coupons and the shipping fees exceed the limit."""
+    cents("total_cents", goods_cents + shipping_cents, 0, ORDER_CENTS_MAX)
+
+
+def quantity(field: str, value: object) -> None:
+    """Raise Invalid unless the value is a number of pieces."""
+    whole(field, value, 1, QUANTITY_MAX)
+
+
+def text(field: str, value: object, least: int = 1, most: int = TEXT_CHARACTERS_MAX) -> None:
+    """Raise Invalid unless the value is a text of `least` to `most` characters."""
+    allowed = f"a text of {least} to {most} characters"
+    if not isinstance(value, str):
+        raise Invalid(field, f"{value!r} is not a text", allowed)
+    if not least <= len(value) <= most:
+        raise Invalid(field, f"{len(value)} characters", allowed)
+    if "\0" in value:
+        raise Invalid(field, "contains a NUL character", allowed)
+
+
+def distinct(field: str, values: Sequence[int]) -> None:
+    """Raise Invalid if the same id is named twice."""
+    seen: set[int] = set()
+    for value in values:
+        if value in seen:
+            raise Invalid(field, f"{value} is named twice", "each id once")
+        seen.add(value)
+
+
+def request_id(value: str) -> None:
+    """Raise Invalid unless the value can be the idempotency key of a request."""
+    text("request_id", value, most=REQUEST_ID_CHARACTERS_MAX)
+    if not (value.isascii() and value.isprintable()) or value.isspace():
+        raise Invalid("request_id", repr(value), "visible ASCII characters")

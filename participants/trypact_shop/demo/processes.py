@@ -1,0 +1,328 @@
+"""Starts, watches and stops the shop's processes.
+
+Each child writes its log to a file and is ready once the log contains "listening on HOST:PORT".
+The kernel kills a child when the thread that started it ends.
+"""
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from queue import SimpleQueue
+from types import TracebackType
+
+from trypact_shop.runtime.endpoints import (
+    EXPRESS_VARIABLE,
+    GATEWAY_VARIABLE,
+    KEYS_VARIABLE,
+    PAYMENT_HTTP_VARIABLE,
+    REDIS_VARIABLE,
+    SMS_VARIABLE,
+    WECHAT_VARIABLE,
+)
+from trypact_shop.runtime.exit_with_parent import exit_with_parent
+
+_READY = "listening on "
+# Limits for a child's start and for its end after SIGTERM, in seconds.
+START_TIMEOUT_S = 60.0
+# The participants that share a process, which saves memory and time to start.
+SHARING = ("member", "notification", "dispatch", "warehouse", "supplier")
+STOP_TIMEOUT_S = 10.0
+
+
+class ChildFailed(Exception):
+    """A child process failed."""
+
+
+class Child:
+    """One process, which can be restarted.
+
+    Args:
+        name: its log file is NAME.log.
+        command: the command line; `--listen` is appended.
+        listen: the address to serve on; empty for a process that serves none.
+        logs: the folder for its log.
+        ended: called with the name when the process ends.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        listen: str,
+        logs: Path,
+        ended: Callable[[str], None] = lambda name: None,
+    ) -> None:
+        self.name = name
+        self._ended = ended
+        self.listen = listen
+        self.command = [*command, *(["--listen", listen] if listen else [])]
+        self.log = logs / f"{name}.log"
+        self.endpoint = ""
+        self._process: subprocess.Popen[str] | None = None
+        self._reader: threading.Thread | None = None
+        self._ready = threading.Event()
+
+    def start(self, environment: Mapping[str, str] | None = None) -> None:
+        """Start it and wait until it listens. Raises ChildFailed."""
+        self.launch(environment)
+        self.wait_ready()
+
+    def launch(self, environment: Mapping[str, str] | None = None) -> None:
+        """Start it; `wait_ready` waits until it listens."""
+        # The old reader ends first, so that its output is not taken for the new run's.
+        if self._reader is not None:
+            self._reader.join()
+        self._ready.clear()
+        self.endpoint = ""
+        self._process = subprocess.Popen(
+            exit_with_parent(self.command),
+            env=_child_environment() | dict(environment or {}),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            # Its own session: Ctrl-C reaches only this process, which stops all children.
+            start_new_session=True,
+        )
+        self._reader = threading.Thread(target=self._read, args=(self._process,), daemon=True)
+        self._reader.start()
+
+    def wait_ready(self) -> None:
+        """Wait until the process listens, even if it ends right after that.
+
+        Raises ChildFailed if it ends earlier, or after START_TIMEOUT_S.
+        """
+        in_time = self._ready.wait(START_TIMEOUT_S)
+        if not self.endpoint:
+            why = f"it {self.describe_exit()}" if in_time else "it did not listen in time"
+            raise ChildFailed(f"{self.name} did not start: {why}; see {self.log}\n{self.tail()}")
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit code, negative for a signal; None while it runs."""
+        return None if self._process is None else self._process.poll()
+
+    def describe_exit(self) -> str:
+        """Return how the process ended, such as "was killed by signal 9"."""
+        code = self.returncode or 0
+        return f"was killed by signal {-code}" if code < 0 else f"ended with {code}"
+
+    def wait_killed(self, timeout: float) -> None:
+        """Wait until SIGKILL has ended it. Raises ChildFailed if it ends in another way."""
+        if self._process is None:
+            raise ChildFailed(f"{self.name} was not started")
+        try:
+            code = self._process.wait(timeout)
+        except subprocess.TimeoutExpired:
+            raise ChildFailed(
+                f"{self.name} should have been killed by now; see {self.log}"
+            ) from None
+        if code != -signal.SIGKILL:
+            raise ChildFailed(f"{self.name} ended with {code}, not by SIGKILL; see {self.log}")
+
+    def restart_command(self, environment: Mapping[str, str]) -> str:
+        """Return the shell command that restarts it at the same address."""
+        command = [*self.command]
+        if self.listen and self.endpoint:
+            command[-1] = self.endpoint
+        settings = [f"{key}={shlex.quote(value)}" for key, value in environment.items()]
+        return " ".join([*settings, shlex.join(command)])
+
+    def kill(self) -> None:
+        """Kill it with SIGKILL."""
+        if self._process is not None:
+            self._process.kill()
+            self._end()
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Suspend the process within the block."""
+        if self._process is None:
+            raise ChildFailed(f"{self.name} was not started")
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
+    def stop(self) -> None:
+        """Send SIGTERM; kill it after STOP_TIMEOUT_S."""
+        if self._process is None:
+            return
+        self._process.terminate()
+        try:
+            self._process.wait(STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+        self._end()
+
+    def terminate(self) -> None:
+        """Send SIGTERM without waiting."""
+        if self._process is not None and self._process.poll() is None:
+            self._process.terminate()
+
+    def tail(self, lines: int = 15) -> str:
+        """Return the last lines of its log."""
+        if not self.log.exists():
+            return ""
+        return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
+
+    def _end(self) -> None:
+        if self._process is not None:
+            self._process.wait()
+        if self._reader is not None:
+            self._reader.join()
+
+    def _read(self, process: "subprocess.Popen[str]") -> None:
+        if process.stderr is None:
+            return
+        with process.stderr as lines, self.log.open("a") as log:
+            for line in lines:
+                log.write(line)
+                log.flush()
+                if not self._ready.is_set() and _READY in line:
+                    self.endpoint = line.rpartition(_READY)[2].strip()
+                    self._ready.set()
+        process.wait()
+        self._ready.set()
+        self._ended(self.name)
+
+
+def _child_environment() -> dict[str, str]:
+    """Return the environment without trypact's settings, which children get as flags."""
+    return {key: value for key, value in os.environ.items() if not key.startswith("TRYPACT_")}
+
+
+class Children:
+    """All processes of one run; leaving the block stops every one of them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.logs = folder / "logs"
+        self.logs.mkdir(parents=True, exist_ok=True)
+        self.all: dict[str, Child] = {}
+        self._ends: SimpleQueue[str] = SimpleQueue()
+
+    def wait_any(self) -> str:
+        """Wait until a child ends; return its name. Each end is returned once, in order."""
+        return self._ends.get()
+
+    def add(self, name: str, command: Sequence[str], listen: str) -> Child:
+        """Add a child without starting it."""
+        self.all[name] = Child(name, command, listen, self.logs, self._ends.put)
+        return self.all[name]
+
+    def add_coordinator(self, listen: str) -> Child:
+        """Add a coordinator for development; its journal is in the folder."""
+        journal = f"sqlite:///{self.folder / 'journal.db'}"
+        return self.add("coordinator", [find_trypact(), "dev", "--journal", journal], listen)
+
+    def add_participants(
+        self,
+        endpoints: Mapping[str, str],
+        coordinator: str,
+        database_of: Callable[[str], str] = lambda name: "",
+    ) -> dict[str, Child]:
+        """Add participants of the shop at the given addresses; return the process of each.
+
+        An empty URL of a database means an embedded one in the folder.
+        """
+        options = ["--coordinator", coordinator, "--data", str(self.folder)]
+        children = {}
+        for name, endpoint in endpoints.items():
+            if name not in SHARING:
+                command = [sys.executable, "-m", f"trypact_shop.{name}", *options]
+                if database := database_of(name):
+                    command += ["--database", database]
+                children[name] = self.add(name, command, endpoint)
+        command = [sys.executable, "-m", "trypact_shop.runtime.serve", *SHARING, *options]
+        for name in SHARING:
+            if database := database_of(name):
+                command += ["--database", f"{name}={database}"]
+        return children | dict.fromkeys(SHARING, self.add("shared", command, ""))
+
+    def endpoint_of(self, participant: str) -> str:
+        """Return the address at which a participant listens."""
+        if participant in SHARING:
+            return self.all["shared"].endpoint.split()[SHARING.index(participant)]
+        return self.all[participant].endpoint
+
+    def add_gateway(self, listen: str, speed: int) -> Child:
+        """Add the sandbox of the payment gateways; `speed` divides the delays of its callbacks."""
+        command = [sys.executable, "-m", "trypact_shop.gateway", "--speed", str(speed)]
+        command += ["--keys", str(self._keys), "--data", str(self.folder)]
+        return self.add("gateway", command, listen)
+
+    def add_storefront(
+        self, listen: str, payment_http: str, *, sample_accounts: bool = False
+    ) -> Child:
+        """Add the web pages, which lead buyers to the payment participant's HTTP address."""
+        command = [sys.executable, "-m", "trypact_shop.storefront"]
+        if sample_accounts:
+            command.append("--sample-accounts")
+        return self.add("storefront", [*command, "--payment-url", f"http://{payment_http}"], listen)
+
+    def payment_environment(self, gateway: str, http: str) -> dict[str, str]:
+        """Return the settings of the payment participant.
+
+        Args:
+            gateway: the address of the sandbox.
+            http: the address for the participant's own HTTP endpoints.
+        """
+        return {
+            GATEWAY_VARIABLE: f"http://{gateway}/gateway.do",
+            WECHAT_VARIABLE: f"http://{gateway}",
+            PAYMENT_HTTP_VARIABLE: http,
+            KEYS_VARIABLE: str(self._keys),
+        }
+
+    def redis_environment(self, url: str = "") -> dict[str, str]:
+        """Return the setting of the order participant for the Redis server of `checkout`.
+
+        An empty URL means the embedded server in the folder.
+        """
+        return {REDIS_VARIABLE: url or f"embedded:{self.folder / 'checkout'}"}
+
+    @property
+    def _keys(self) -> Path:
+        return self.folder / "keys"
+
+    def stop(self) -> None:
+        """Stop all children, the last one first; kill those that do not end in time."""
+        for child in self.all.values():
+            child.terminate()
+        for child in reversed(self.all.values()):
+            child.stop()
+
+    def __enter__(self) -> "Children":
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.stop()
+
+
+def find_trypact() -> str:
+    """Return the path of the command `trypact`. Raises ChildFailed."""
+    beside = Path(sys.executable).with_name("trypact")
+    found = str(beside) if beside.exists() else shutil.which("trypact")
+    if found is None:
+        raise ChildFailed("the command `trypact` is not installed: pip install trypact[shop]")
+    return found
+
+
+def provider_environment(gateway: str) -> dict[str, str]:
+    """Return the settings for text messages and parcel numbers of the sandbox at an address."""
+    return {SMS_VARIABLE: f"http://{gateway}/sms", EXPRESS_VARIABLE: f"http://{gateway}/express"}

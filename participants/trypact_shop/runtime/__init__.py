@@ -1,0 +1,1 @@
+"""The infrastructure of all services: processes, databases, gRPC and HTTP. No business rules."""

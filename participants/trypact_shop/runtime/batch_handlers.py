@@ -1,0 +1,72 @@
+"""Helpers for batch handlers: decide each call in memory, write all rows at once.
+
+A batch handler locks the rows of all its calls in one order, decides the calls one after another
+in memory, and writes the result. Each decision sees the changes of the calls before it, so two
+orders for the last piece get the same answers in one batch as in two transactions.
+
+The actions that most orders call have `batch=True`. Their handlers allow it, because they change no
+settings of the connection, call no other service, and run at READ COMMITTED.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection, CursorResult, Executable
+from trypact import Call, Refuse
+
+from trypact_shop.runtime.database import must_change
+
+RequestT = TypeVar("RequestT")
+ResultT = TypeVar("ResultT")
+
+# Under load, a batch collects calls for at most this many seconds.
+BATCH_DELAY_S = 0.05
+
+
+def decide_each(
+    calls: Sequence[Call[RequestT]], decide: Callable[[RequestT], ResultT]
+) -> list[ResultT | Refuse]:
+    """Return what `decide` returns for each request, or the Refuse that it raises."""
+    results: list[ResultT | Refuse] = []
+    for call in calls:
+        try:
+            results.append(decide(call.request))
+        except Refuse as refusal:
+            results.append(refusal)
+    return results
+
+
+def accepted(
+    calls: Sequence[Call[RequestT]], results: Sequence[ResultT | Refuse]
+) -> list[tuple[RequestT, ResultT]]:
+    """Return the requests that were not refused, with their results."""
+    return [
+        (call.request, result)
+        for call, result in zip(calls, results, strict=True)
+        if not isinstance(result, Refuse)
+    ]
+
+
+def execute_all(
+    connection: Connection, statement: Executable, rows: Iterable[dict[str, Any]]
+) -> CursorResult[Any] | None:
+    """Run a statement for each of the rows, in one round trip; nothing for none."""
+    parameters = list(rows)
+    return connection.execute(statement, parameters) if parameters else None
+
+
+def change_all(
+    connection: Connection,
+    statement: Executable,
+    rows: Iterable[dict[str, Any]],
+    what: Callable[[dict[str, Any]], str],
+) -> None:
+    """Run an update that must change one row for each set of parameters.
+
+    `what` describes such a row. Raises Refuse if a row is missing: the batch is rolled back, and
+    each of its calls runs individually.
+    """
+    parameters = list(rows)
+    if parameters:
+        changed = connection.execute(statement, parameters)
+        must_change(changed, len(parameters), ", ".join(map(what, parameters)))

@@ -1,0 +1,180 @@
+"""The user for whom a service is called, and the methods that this user may call.
+
+The storefront sends the role and the shops of a signed-in seller or platform user as metadata of
+its calls. Each service rejects other methods, and checks the shop of each order, return and sku.
+Calls without this metadata are unrestricted: they come from other services and from operators.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+import grpc
+import grpc.aio
+from trypact.participant.server import AddServices
+
+from trypact_shop.contracts.errors import Forbidden
+from trypact_shop.runtime.rpc import abort
+
+_ROLE_KEY = "trypact-shop-role"
+_SHOPS_KEY = "trypact-shop-shops"
+_PACKAGE = "trypact_shop.v1."
+
+
+class Role(StrEnum):
+    """The role of a user."""
+
+    BUYER = "buyer"
+    # Ships the orders of its shops, changes their prices and stock, and answers their returns.
+    SELLER = "seller"
+    # Decides appeals, and compares payments with the bills of the gateways.
+    PLATFORM = "platform"
+
+
+_GOODS = {"InventoryService.GetGoods", "InventoryService.GetShops", "InventoryService.GetStock"}
+_RETURNS = {"ReturnService.ListReturns", "ReturnService.ChangeReturn"}
+# All other methods are rejected.
+METHODS: Mapping[Role, frozenset[str]] = {
+    Role.SELLER: frozenset(
+        _GOODS
+        | _RETURNS
+        | {
+            "InventoryService.AddStock",
+            "OrderService.GetOrder",
+            "OrderService.ListOrders",
+            "OrderService.ListOrderSnapshots",
+            "OrderService.RedeemCode",
+            "OrderService.RepriceOrder",
+            "OrderService.SetSellerNotes",
+            "OrderService.ShipOrder",
+            "RatingService.AnswerRating",
+            "RatingService.ListRatings",
+        }
+    ),
+    Role.PLATFORM: frozenset(
+        _GOODS
+        | _RETURNS
+        | {
+            "OrderService.GetOrder",
+            "OrderService.ListOrderSnapshots",
+            "PaymentService.ListFlows",
+            "PaymentService.ListPayments",
+            "PaymentService.ListSettlements",
+            "PaymentService.Reconcile",
+        }
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The role of a user, and the shops of a seller. Without a role, all calls are allowed."""
+
+    role: Role | None = None
+    shop_ids: frozenset[int] = frozenset()
+
+    @property
+    def is_seller(self) -> bool:
+        """Whether the user may work for `shop_ids` only."""
+        return self.role is Role.SELLER
+
+    @property
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """The metadata of calls for this user."""
+        if self.role is None:
+            return ()
+        return (_ROLE_KEY, self.role), (_SHOPS_KEY, ",".join(map(str, sorted(self.shop_ids))))
+
+    @classmethod
+    def of(cls, metadata: Mapping[str, str]) -> "Caller":
+        """Return the caller that the metadata of a call names. Raises Forbidden."""
+        role = metadata.get(_ROLE_KEY)
+        if role is None:
+            return cls()
+        if role not in METHODS:
+            raise Forbidden(f"the role {role!r} is unknown; allowed: {', '.join(METHODS)}")
+        shops = metadata.get(_SHOPS_KEY, "").split(",")
+        return cls(Role(role), frozenset(int(each) for each in shops if each.isdecimal()))
+
+    def check_method(self, method: str) -> None:
+        """Raise Forbidden unless the role allows a method, such as "OrderService.ShipOrder"."""
+        if self.role is not None and method not in METHODS[self.role]:
+            raise Forbidden(f"{method} is not allowed for the role {self.role}")
+
+    def check_shop(self, shop_id: int, what: str) -> None:
+        """Raise Forbidden if the user is a seller of other shops; `what` belongs to the shop."""
+        if self.is_seller and shop_id not in self.shop_ids:
+            own = ", ".join(map(str, sorted(self.shop_ids))) or "none"
+            raise Forbidden(f"{what} belongs to shop {shop_id}; the seller's shops: {own}")
+
+
+UNRESTRICTED = Caller()
+_caller: ContextVar[Caller] = ContextVar("caller", default=UNRESTRICTED)
+
+
+def current() -> Caller:
+    """Return the caller of the running request."""
+    return _caller.get()
+
+
+@contextmanager
+def acting_for(caller: Caller) -> Iterator[None]:
+    """Make all calls in this context for a user."""
+    token = _caller.set(caller)
+    try:
+        yield
+    finally:
+        _caller.reset(token)
+
+
+class SendCaller(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
+    """Adds the metadata of the current caller to each call of a channel."""
+
+    async def intercept_unary_unary(
+        self, continuation: Callable[..., Any], client_call_details: Any, request: Any
+    ) -> Any:
+        """Continue the call with its metadata."""
+        metadata = grpc.aio.Metadata(*(client_call_details.metadata or ()), *current().metadata)
+        return await continuation(client_call_details._replace(metadata=metadata), request)
+
+
+def guarded(add_services: AddServices) -> AddServices:
+    """Return a function that adds the same services, and rejects calls that are not allowed."""
+    return lambda server: add_services(_GuardedServer(server))  # type: ignore[arg-type]
+
+
+class _GuardedServer:
+    """A server whose methods check their callers."""
+
+    def __init__(self, server: Any) -> None:
+        self._server = server
+
+    def add_generic_rpc_handlers(self, handlers: object) -> None:
+        """Do nothing: the methods are registered too."""
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
+        """Add the methods of a service."""
+        name = service.removeprefix(_PACKAGE)
+        checked = {key: _checked(f"{name}.{key}", method) for key, method in handlers.items()}
+        self._server.add_registered_method_handlers(service, checked)
+
+
+def _checked(name: str, method: Any) -> Any:
+    """Return the method with a check of its caller."""
+    answer: Callable[[Any, Any], Awaitable[Any]] = method.unary_unary
+
+    async def check(request: Any, context: Any) -> Any:
+        try:
+            caller = Caller.of(dict(context.invocation_metadata()))
+            caller.check_method(name)
+        except Forbidden as error:
+            await abort(context, error)
+        with acting_for(caller):
+            return await answer(request, context)
+
+    return grpc.unary_unary_rpc_method_handler(
+        check, method.request_deserializer, method.response_serializer
+    )

@@ -1,0 +1,56 @@
+"""The database of a service, with the fence in which its handlers run.
+
+The services import only their own kind of storage, so that a process loads one database driver.
+"""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+from sqlalchemy import Engine, MetaData
+from trypact.fence import Fence, SqlAlchemyFence
+
+from trypact_shop.runtime.database import open_database
+
+
+class Storage(Protocol):
+    """Opens a service's database."""
+
+    @property
+    def urls(self) -> str:
+        """The supported databases, for the help text."""
+        ...
+
+    def embedded(self, folder: Path, name: str) -> str:
+        """Return the URL of the embedded database of the service `name`."""
+        ...
+
+    def open(self, url: str) -> AbstractContextManager[tuple[Any, Fence]]:
+        """Open the database; provide it for the service's queries, and the fence.
+
+        Raises Invalid for an unsupported URL.
+        """
+        ...
+
+
+@dataclass(frozen=True)
+class SqlStorage:
+    """SQLite, PostgreSQL or MariaDB, with the given tables."""
+
+    tables: MetaData
+    urls: str = "SQLite, PostgreSQL or MariaDB"
+
+    def embedded(self, folder: Path, name: str) -> str:
+        """See `Storage`."""
+        return f"sqlite:///{folder / name}.db"
+
+    @contextmanager
+    def open(self, url: str) -> Iterator[tuple[Engine, Fence]]:
+        """See `Storage`. Raises SQLAlchemyError if the database cannot be reached."""
+        engine = open_database(url, self.tables)
+        fence = SqlAlchemyFence(engine)
+        fence.create_tables()
+        yield engine, fence
+        engine.dispose()

@@ -1,0 +1,38 @@
+"""A publisher of outbox messages that has a function for each topic."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import trypact
+from grpc.aio import AioRpcError
+from sqlalchemy.exc import SQLAlchemyError
+from trypact.outbox import Failed, Message, PublishResult, Unknown
+
+from trypact_shop.contracts.errors import NotAnswering, ShopError
+
+logger = logging.getLogger(__name__)
+
+_UNCERTAIN = (NotAnswering, SQLAlchemyError, trypact.TrypactError)
+
+
+class TopicPublisher:
+    """Handles each message by the function of its topic."""
+
+    topics: dict[str, Callable[[Any], Awaitable[PublishResult]]]
+
+    async def publish(self, messages: Sequence[Message], /) -> list[PublishResult]:
+        """Handle the messages concurrently."""
+        return list(await asyncio.gather(*map(self._publish, messages)))
+
+    async def _publish(self, message: Message) -> PublishResult:
+        try:
+            return await self.topics[message.topic](message.read())
+        except AioRpcError as error:
+            return Unknown(f"{error.code().name}: {error.details()}")
+        except _UNCERTAIN as error:
+            logger.warning("%s is repeated later: %s", message.topic, error)
+            return Unknown(str(error))
+        except ShopError as error:
+            return Failed(str(error))
