@@ -8,7 +8,6 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 
 import grpc
-from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
 from trypact.client import _requests
 from trypact.client._propagation import Metadata, require_incoming
@@ -269,7 +268,8 @@ def _require_gevent_support() -> None:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("socket"):
         return
-    if not getattr(cygrpc, "g_gevent_activated", True):
+    # gRPC has no public flag for this. If a version renames the private flag, the check passes.
+    if not getattr(sys.modules.get("grpc._cython.cygrpc"), "g_gevent_activated", True):
         raise InvalidRequest(
             "gevent has patched this process, so a call would block all greenlets; call "
             "grpc.experimental.gevent.init_gevent() after gevent.monkey.patch_all()"
