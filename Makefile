@@ -18,10 +18,12 @@ help: ## List all commands
 
 # ---------------------------------------------------------------- setup
 
-.venv/.shop: requirements/shop.txt requirements/build.txt pyproject.toml
+PROJECTS := pyproject.toml participants/pyproject.toml
+
+.venv/.shop: requirements/shop.txt $(PROJECTS)
 	@tools/setup.sh $$([ -e .venv/.dev ] && echo dev || echo shop)
 
-.venv/.dev: requirements/dev.txt requirements/build.txt pyproject.toml
+.venv/.dev: requirements/dev.txt $(PROJECTS)
 	@tools/setup.sh dev
 
 .PHONY: setup
@@ -69,7 +71,6 @@ verify: .venv/.dev ## Check that generated files are up to date
 	$(PYTHON_IN_VENV) tools/command_reference.py --check
 	$(PYTHON_IN_VENV) tools/sdk_reference.py --check
 	$(PYTHON_IN_VENV) tools/protocol_reference.py --check
-	$(PYTHON_IN_VENV) tools/requirements.py --check
 
 .PHONY: model
 model: .venv/.dev ## Check the protocol model with 4 branches
@@ -129,9 +130,19 @@ docs: .venv/.dev ## Generate diagrams and reference pages from the code
 	$(PYTHON_IN_VENV) tools/sdk_reference.py
 	$(PYTHON_IN_VENV) tools/protocol_reference.py
 
+PIN := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
+	--no-annotate --no-emit-package trypact --no-emit-package trypact-shop \
+	--custom-compile-command "make requirements"
+
 .PHONY: requirements
 requirements: .venv/.dev ## Pin all dependencies; newest versions: ARGS=--upgrade
-	$(PYTHON_IN_VENV) tools/requirements.py $(ARGS)
+	$(PIN) --group dev --output-file requirements/dev.txt $(ARGS)
+	$(PIN) --group shop --constraint requirements/dev.txt --output-file requirements/shop.txt
+
+.PHONY: dist
+dist: .venv/.dev ## Build both distributions, and try their wheels in empty environments
+	$(BIN)/uv build --quiet --all-packages --clear --no-create-gitignore
+	@tools/try_wheels.sh
 
 .PHONY: clean
 clean: ## Remove generated and cached files, including .venv

@@ -1,18 +1,18 @@
 # The coordinator, the command line and the sample shop, run as an unprivileged user.
 #   docker build -f deploy/Dockerfile -t trypact .
-FROM python:3.11-slim-bookworm AS build
+FROM python:3.14-slim-trixie AS build
 WORKDIR /src
 COPY requirements requirements
 RUN python -m venv /opt/trypact \
     && /opt/trypact/bin/pip install --no-cache-dir --require-hashes --only-binary :all: \
-        -r requirements/build.txt -r requirements/shop.txt
+        -r requirements/shop.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY sdk sdk
 COPY coordinator coordinator
 COPY participants participants
-RUN /opt/trypact/bin/pip install --no-cache-dir --no-deps --no-build-isolation .
+RUN /opt/trypact/bin/pip install --no-cache-dir --no-deps --no-build-isolation . ./participants
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 RUN groupadd --system --gid 7000 trypact \
     && useradd --system --uid 7000 --gid 7000 --home-dir /var/lib/trypact trypact \
     && install --directory --owner=trypact --group=trypact --mode=0750 /var/lib/trypact

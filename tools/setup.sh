@@ -1,21 +1,24 @@
 #!/usr/bin/env bash
-# Creates .venv and installs trypact into it: `tools/setup.sh shop|dev`.
-# `shop` has the dependencies of the sample application; `dev` adds those of tests, linters and
-# generators. All are pinned by version and hash in requirements/. trypact is installed editable.
+# Creates .venv with trypact and its sample application, both editable: `tools/setup.sh shop|dev`.
+# The dependency group `shop` has what the sample application needs, and `dev` adds the tools for
+# tests, linters and generators. All packages are pinned by version and hash in requirements/.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-extra="${1:?shop or dev}"
+group="${1:?shop or dev}"
 venv=.venv
 
 info() { printf '\033[1m==>\033[0m %s\n' "$*" >&2; }
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
+# The versions for which all pinned packages have wheels.
+is_supported() {
+    "$1" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null
+}
 
 find_python() {
     local candidate
-    for candidate in ${PYTHON:-} python3 python3.13 python3.12 python3.11 /usr/bin/python3; do
-        if command -v "$candidate" >/dev/null && new_enough "$candidate"; then
+    for candidate in ${PYTHON:-} python3 python3.{14,13,12,11} /usr/bin/python3; do
+        if command -v "$candidate" >/dev/null && is_supported "$candidate"; then
             command -v "$candidate"
             return
         fi
@@ -32,10 +35,10 @@ apt_install() {
     apt-get install -y -qq --no-install-recommends "$@" >/dev/null
 }
 
-if ! [ -x "$venv/bin/python" ] || ! new_enough "$venv/bin/python"; then
+if ! [ -x "$venv/bin/python" ] || ! is_supported "$venv/bin/python"; then
     if ! python="$(find_python)"; then
         apt_install python3 python3-venv
-        python="$(find_python)" || die "trypact needs Python 3.11 or newer; set PYTHON=/path/to/it"
+        python="$(find_python)" || die "trypact needs Python 3.11 to 3.14; set PYTHON=/path/to/it"
     fi
     if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
         minor="$("$python" -c 'import sys; print(sys.version_info[1])')"
@@ -47,10 +50,9 @@ if ! [ -x "$venv/bin/python" ] || ! new_enough "$venv/bin/python"; then
 fi
 
 pip() { "$venv/bin/python" -m pip --disable-pip-version-check --no-input "$@"; }
-info "installing the pinned packages of requirements/$extra.txt"
-pip install --quiet --require-hashes --only-binary :all: \
-    -r requirements/build.txt -r "requirements/$extra.txt"
-info "installing trypact (editable)"
-pip install --quiet --no-deps --no-build-isolation --editable .
+info "installing the pinned packages of requirements/$group.txt"
+pip install --quiet --require-hashes --only-binary :all: -r "requirements/$group.txt"
+info "installing trypact and trypact-shop (editable)"
+pip install --quiet --no-deps --no-build-isolation --editable . --editable participants
 touch "$venv/.shop"
-[ "$extra" != dev ] || touch "$venv/.dev"
+[ "$group" != dev ] || touch "$venv/.dev"

@@ -1,38 +1,18 @@
-"""Repository-wide checks: rules, import layers, dependencies, generated files."""
+"""Repository-wide checks: rules, import layers, generated files."""
 
 import ast
-import importlib.metadata
+import importlib
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 
 from tests.repo_rules.__main__ import complaints
-from tests.repo_rules.repository import PACKAGES, ROOT, files, python
+from tests.repo_rules.repository import ROOT, files, python
 
 BIN = Path(sys.executable).parent
-# Extras of pyproject.toml that each package may import, in addition to the dependencies.
-EXTRAS_OF = {
-    "trypact": (
-        "django",
-        "msgspec",
-        "nats",
-        "otel",
-        "psycopg",
-        "rabbitmq",
-        "redis",
-        "server",
-        "sqlalchemy",
-        "testing",
-    ),
-    "trypact_coordinator": ("server",),
-    "trypact_shop": ("nats", "rabbitmq", "redis", "sqlalchemy", "server", "shop"),
-}
 
 
 @pytest.mark.long
@@ -57,27 +37,6 @@ def test_top_level_folders_have_no_init_module() -> None:
     assert wrong == []
 
 
-def test_imports_are_declared_in_pyproject() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    providers = importlib.metadata.packages_distributions()
-    undeclared = []
-    for package, folder in PACKAGES.items():
-        lines = list(project["dependencies"])
-        for extra in EXTRAS_OF[package]:
-            lines += project["optional-dependencies"][extra]
-        declared = {canonicalize_name(Requirement(line).name) for line in lines}
-        for source in python():
-            if not source.path.startswith(f"{folder}/"):
-                continue
-            foreign = imported_modules(source.tree) - set(sys.stdlib_module_names) - set(PACKAGES)
-            for module in foreign:
-                names = {canonicalize_name(name) for name in providers.get(module, ["nothing"])}
-                if not names & declared:
-                    undeclared.append(f"{source.path}: imports {module} of {sorted(names)}")
-
-    assert not undeclared, "\n".join(["", *undeclared])
-
-
 def test_grpc_options_exist_in_the_library() -> None:
     """gRPC ignores unknown options. Their names often differ from those of its C macros."""
     library = Path(importlib.import_module("grpc._cython.cygrpc").__file__ or "").read_bytes()
@@ -93,17 +52,6 @@ def test_grpc_options_exist_in_the_library() -> None:
     assert {name for name in options if str(name).encode() not in library} == set()
 
 
-def imported_modules(tree: ast.Module) -> set[str]:
-    """Return the top-level names of the modules that a module imports."""
-    found = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            found |= {alias.name.partition(".")[0] for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            found.add(node.module.partition(".")[0])
-    return found
-
-
 @pytest.mark.parametrize(
     "tool",
     [
@@ -113,7 +61,6 @@ def imported_modules(tree: ast.Module) -> set[str]:
         "command_reference",
         "sdk_reference",
         "protocol_reference",
-        "requirements",
     ],
 )
 @pytest.mark.long

@@ -319,7 +319,7 @@ def find_trypact() -> str:
     beside = Path(sys.executable).with_name("trypact")
     found = str(beside) if beside.exists() else shutil.which("trypact")
     if found is None:
-        raise ChildFailed("the command `trypact` is not installed: pip install trypact[shop]")
+        raise ChildFailed("the command `trypact` is not installed: pip install 'trypact[server]'")
     return found
 
 
