@@ -123,7 +123,7 @@ class Network:
             and faults.happens(faults.confirm_refused)
         ):
             return Refused("not today")
-        answer = self.site.handle(call, call.branch)
+        answer = self.site.handle(call)
         if type(answer) is Pending:
             self._spawn(self._complete(call))
         return answer
@@ -138,7 +138,7 @@ class Network:
     async def _complete(self, call: Call) -> None:
         await self.faults.pause(400_000)
         key = (call.xid, call.branch_id)
-        answer = self.site.complete(key, call.branch.kind)
+        answer = self.site.complete(call)
         if isinstance(answer, Ok | Refused) and not self.faults.happens(0.3):
             await self.report(*key, answer)
 

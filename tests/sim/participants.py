@@ -1,43 +1,23 @@
 """The participants of the simulation: an account behind a fence.
 
-Each call is atomic. The fence keeps the first result, stores a row for a Cancel without a Try, and
-refuses a Try after its Cancel. The oracle checks every effect.
+Each call is atomic. The fence is a dict, to which the SDK's own rules are applied, so a bug in
+these rules reaches the oracle, which checks every effect.
 """
 
-from enum import Enum
-from typing import NamedTuple
-
-from msgspec.structs import replace
+import trypact
+from trypact import call as sdk
+from trypact.fence import rules
+from trypact.fence.rules import CallOutcome, Key, Row, Status
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
+from trypact_coordinator.core.transaction import Decision, Kind, Operation
 
 from tests.sim.oracle import Oracle
 
-Key = tuple[str, str]
 # An expiring reservation lasts this long for each reserved item.
 BRIEF_US = 150_000
 
-
-class Status(Enum):
-    """The status of a fence row."""
-
-    PENDING = "pending"
-    TRIED = "tried"
-    REFUSED = "refused"
-    CONFIRMED = "confirmed"
-    CANCELLED = "cancelled"
-    DELIVERED = "delivered"
-
-
-class Row(NamedTuple):
-    """One fence row."""
-
-    status: Status
-    amount: int
-    result: bytes = b""
-    # The end of the reservation; 0 if it does not expire.
-    ends_at: int = 0
+HandlerResult = bytes | sdk.PendingType | trypact.Refuse
 
 
 class Account:
@@ -70,126 +50,132 @@ class Site:
         self.oracle = oracle
         self.account = Account(total)
         self.fence: dict[Key, Row] = {}
-        self.deliveries: dict[Key, Row] = {}
-        self.results = 0
+        # The items that each successful Try has taken.
+        self.taken: dict[Key, int] = {}
         self.refused_once: set[Key] = set()
         self.up = True
 
-    def handle(self, call: Call, branch: BranchSpec) -> Answer:
+    # ------------------------------------------------------------ the fence
+
+    def handle(self, call: Call) -> Answer:
         """Process one call atomically."""
-        key = (call.xid, call.branch_id)
-        if call.operation is Operation.TRY and call.decision is Decision.CONFIRM:
-            return self.on_retriable_try(key, branch)
-        answer = getattr(self, f"on_{call.operation.name.lower()}")(key, branch)
-        self.oracle.check(self.account.conserved, "I1", f"{self.name} lost or created items")
+        request = _request_of(call)
+        key = rules.key_of(request)
+        row = self.fence.get(key)
+        if row is None and self._refuses_once(key, call):
+            return Refused("no paper")
+        self._note_disorder(call, row)
+        inserted = row is None and call.operation is not Operation.CONFIRM
+        outcome = rules.resolve(request, row, inserted=inserted, now_us=0)
+        if outcome is None:
+            result = self._run_handler(key, call)
+            outcome = rules.outcome_of_handler(request, result, is_done=inserted)
+        if inserted and not outcome.rolled_back:
+            new = rules.new_row(request, now_us=0)
+            self.fence[key] = Row(new.action, new.kind, Status(new.status), new.result, new.reason)
+        answer = self._commit(key, outcome)
+        if call.operation in (Operation.CONFIRM, Operation.CANCEL):
+            self.oracle.check(answer == Ok(), "I4", f"{call.operation.name} of {key} met {row}")
         return answer
 
-    # ------------------------------------------------------------ operations
+    def complete(self, call: Call) -> Answer | None:
+        """Complete a PENDING Try, unless it was cancelled or completed meanwhile."""
+        request = _request_of(call)
+        key = rules.key_of(request)
+        try:
+            rules.require_pending(key, self.fence.get(key), request.operation)
+        except (trypact.errors.NotPending, trypact.errors.CancelledBeforeCompletion):
+            return None
+        result = self._reserve(key, call)
+        return self._commit(key, rules.outcome_of_handler(request, result, is_done=False))
 
-    def on_try(self, key: Key, branch: BranchSpec) -> Answer:
-        row = self.fence.get(key)
-        if row is None:
-            return self.first_try(key, branch)
-        if row.status is Status.REFUSED:
-            return Refused("no")
-        if row.status is Status.CANCELLED:
-            return self.late_try(key, branch)
-        if row.status is Status.PENDING:
-            return Pending()
-        return self.repeated_try(key, row)
+    def _commit(self, key: Key, outcome: CallOutcome) -> Answer:
+        """Update the fence row, and return the answer as the coordinator receives it."""
+        self.oracle.check(self.account.conserved, "I1", f"{self.name} lost or created items")
+        if update := outcome.update:
+            row = self.fence[key]
+            self.fence[key] = row._replace(
+                status=update.status,
+                result=update.result or row.result,
+                reason=update.reason or row.reason,
+            )
+        match outcome.answer:
+            case sdk.Ok(result) if result:
+                return Ok(result, self.oracle.reservation_ends_at.get(key, 0))
+            case sdk.Ok():
+                return Ok()
+            case sdk.Refused(reason):
+                return Refused(reason)
+            case sdk.Pending():
+                return Pending()
+        raise outcome.answer
 
-    def on_retriable_try(self, key: Key, branch: BranchSpec) -> Answer:
-        """Process the Try of a step after the pivot. A planned refusal occurs only once."""
-        row = self.fence.get(key)
-        if row is None and branch.payload.endswith(b":refused") and key not in self.refused_once:
-            self.refused_once.add(key)
-            return Refused("no paper")
-        return self.on_try(key, replace(branch, payload=branch.payload.replace(b"refused", b"ok")))
+    def _refuses_once(self, key: Key, call: Call) -> bool:
+        """Whether a step after the pivot is refused now. The fence does not store this refusal."""
+        is_retriable = call.operation is Operation.TRY and call.decision is Decision.CONFIRM
+        if not is_retriable or _plan_of(call)[1] != "refused" or key in self.refused_once:
+            return False
+        self.refused_once.add(key)
+        return True
 
-    def first_try(self, key: Key, branch: BranchSpec) -> Answer:
-        amount_text, _, outcome = branch.payload.decode().partition(":")
-        amount = int(amount_text)
-        if outcome == "refused" or self.account.available < amount:
-            self.fence[key] = Row(Status.REFUSED, 0)
-            return Refused("no")
-        if outcome == "pending":
-            self.fence[key] = Row(Status.PENDING, amount)
-            return Pending()
-        held_us = amount * BRIEF_US if outcome == "brief" else 0
-        return self.reserve(key, branch.kind, amount, held_us)
+    def _note_disorder(self, call: Call, row: Row | None) -> None:
+        subject = f"{self.name}: {call.operation.name} {call.xid}/{call.branch_id}"
+        if call.operation is Operation.CANCEL and row is None:
+            self.oracle.note(f"{subject} comes before its Try")
+        elif call.operation is Operation.TRY and row and row.status is Status.CANCELLED:
+            self.oracle.note(f"{subject} comes after its Cancel")
 
-    def late_try(self, key: Key, branch: BranchSpec) -> Answer:
-        self.oracle.note(f"{self.name}: TRY {key[0]}/{key[1]} comes after its Cancel")
-        return Refused("already cancelled")
+    # ------------------------------------------------------------ the handlers
 
-    def repeated_try(self, key: Key, row: Row) -> Answer:
-        return Ok(row.result, row.ends_at)
+    def _run_handler(self, key: Key, call: Call) -> HandlerResult:
+        if call.operation is Operation.TRY:
+            return self._try(key, call)
+        # The Cancel of a PENDING Try has nothing to release.
+        if call.operation is Operation.CANCEL and key not in self.taken:
+            return b""
+        self.oracle.on_effect(self.name, key, call.operation)
+        amount, account = self.taken.get(key, 0), self.account
+        if call.branch.kind is Kind.TCC:
+            account.reserved -= amount
+        else:
+            account.consumed -= amount
+        if call.operation is Operation.CONFIRM:
+            account.consumed += amount
+        else:
+            account.available += amount
+        return b""
 
-    def reserve(self, key: Key, kind: Kind, amount: int, held_us: int = 0) -> Answer:
+    def _try(self, key: Key, call: Call) -> HandlerResult:
+        amount, outcome = _plan_of(call)
+        if outcome == "refused" and call.decision is not Decision.CONFIRM:
+            return trypact.Refuse("no")
+        if outcome == "pending" and amount <= self.account.available:
+            return trypact.PENDING
+        return self._reserve(key, call)
+
+    def _reserve(self, key: Key, call: Call) -> HandlerResult:
+        amount, outcome = _plan_of(call)
+        if self.account.available < amount:
+            return trypact.Refuse("no")
         self.oracle.on_effect(self.name, key, Operation.TRY)
+        self.taken[key] = amount
         self.account.available -= amount
-        if kind is Kind.TCC:
+        if call.branch.kind is Kind.TCC:
             self.account.reserved += amount
         else:
             self.account.consumed += amount
-        self.results += 1
-        result = f"{self.name}-{self.results}".encode()
-        ends_at = self.oracle.store.now_us() + held_us if held_us else 0
-        self.fence[key] = Row(Status.TRIED, amount, result, ends_at)
-        self.oracle.first_results[key] = result
-        if ends_at:
+        if held_us := amount * BRIEF_US if outcome == "brief" else 0:
             self.oracle.note(f"{self.name}: holds {key[0]}/{key[1]} for {held_us / 1e6:g} s")
-            self.oracle.reservation_ends_at[key] = ends_at
-        return Ok(result, ends_at)
+            self.oracle.reservation_ends_at[key] = self.oracle.store.now_us() + held_us
+        result = self.oracle.first_results[key] = f"{self.name}-{len(self.taken)}".encode()
+        return result
 
-    def complete(self, key: Key, kind: Kind) -> Answer | None:
-        """Complete a PENDING Try, unless it was cancelled meanwhile."""
-        row = self.fence.get(key)
-        if row is None or row.status is not Status.PENDING:
-            return None
-        if self.account.available < row.amount:
-            self.fence[key] = Row(Status.REFUSED, 0)
-            return Refused("no")
-        return self.reserve(key, kind, row.amount)
 
-    def on_confirm(self, key: Key, branch: BranchSpec) -> Answer:
-        row = self.fence.get(key)
-        legal = row is not None and row.status in (Status.TRIED, Status.CONFIRMED)
-        self.oracle.check(legal, "I4", f"Confirm of {key} met {row}")
-        assert row is not None
-        if row.status is Status.TRIED:
-            self.oracle.on_effect(self.name, key, Operation.CONFIRM)
-            self.account.reserved -= row.amount
-            self.account.consumed += row.amount
-            self.fence[key] = row._replace(status=Status.CONFIRMED)
-        return Ok()
+def _plan_of(call: Call) -> tuple[int, str]:
+    amount, _, outcome = call.branch.payload.decode().partition(":")
+    return int(amount), outcome
 
-    def on_cancel(self, key: Key, branch: BranchSpec) -> Answer:
-        row = self.fence.get(key)
-        if row is None:
-            self.empty_cancel(key)
-            return Ok()
-        self.oracle.check(
-            row.status is not Status.CONFIRMED, "I4", f"Cancel of {key} after Confirm"
-        )
-        if row.status is Status.TRIED:
-            self.oracle.on_effect(self.name, key, Operation.CANCEL)
-            if branch.kind is Kind.TCC:
-                self.account.reserved -= row.amount
-            else:
-                self.account.consumed -= row.amount
-            self.account.available += row.amount
-        if row.status in (Status.TRIED, Status.PENDING):
-            self.fence[key] = row._replace(status=Status.CANCELLED)
-        return Ok()
 
-    def empty_cancel(self, key: Key) -> None:
-        self.oracle.note(f"{self.name}: CANCEL {key[0]}/{key[1]} comes before its Try")
-        self.fence[key] = Row(Status.CANCELLED, 0)
-
-    def on_deliver(self, key: Key, branch: BranchSpec) -> Answer:
-        row = self.deliveries.get(key)
-        if row is None:
-            self.oracle.on_effect(self.name, key, Operation.DELIVER)
-            row = self.deliveries[key] = Row(Status.DELIVERED, 0)
-        return Ok(row.result)
+def _request_of(call: Call) -> sdk.FenceRequest:
+    kind, operation = trypact.Kind[call.branch.kind.name], trypact.Operation[call.operation.name]
+    return sdk.FenceRequest(call.xid, call.branch_id, call.branch.action, kind, operation)

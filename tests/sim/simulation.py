@@ -11,6 +11,7 @@ import random
 from typing import Any
 
 import structlog
+from trypact.fence import Status
 from trypact.testing.crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core.errors import (
@@ -42,7 +43,7 @@ from trypact_coordinator.runtime.wait_conditions import DecisionStatus, WaitUnti
 from tests.sim.chaos import BUSY_US, Chaos
 from tests.sim.faults import Faults, FaultyJournal, Network
 from tests.sim.oracle import Oracle, OracleFailed
-from tests.sim.participants import Site, Status
+from tests.sim.participants import Site
 from tests.sim.process import POLICY, SETTINGS, Process
 from tests.sim.workload import SITES, SUBSCRIBERS, TOPIC, Job, draw_jobs, draw_repeated_runs
 
@@ -425,7 +426,7 @@ class Simulation:
             for key, row in checked.items():
                 self.oracle.check(key[0] in known, "L2", f"{key} is not in the journal")
                 tcc = self._kind_of(key) is Kind.TCC
-                open_row = row.status is Status.PENDING or (tcc and row.status is Status.TRIED)
+                open_row = row.status is Status.TRY_PENDING or (tcc and row.status is Status.TRIED)
                 self.oracle.check(
                     not open_row, "L2", f"{site.name} still has a reservation of {key}"
                 )

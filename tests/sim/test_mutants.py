@@ -8,15 +8,17 @@ from functools import partial
 from typing import Any
 
 import pytest
+import trypact
 from msgspec.structs import replace
+from trypact.fence import rules
+from trypact.fence.rules import Resolution, RowUpdate, Status
 from trypact_coordinator.core import draft, step
 from trypact_coordinator.core.draft import Draft
-from trypact_coordinator.core.events import Answer, Ok
+from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.state_machine import BRANCH, BranchTrigger
 from trypact_coordinator.core.transaction import (
     IN_FLIGHT,
     NO_TIMER,
-    BranchSpec,
     BranchState,
     Decision,
     Operation,
@@ -31,7 +33,8 @@ from trypact_coordinator.runtime.sweeper import Sweeper
 
 from tests.sim.faults import FaultyJournal, Network
 from tests.sim.mutants import assert_detected, patch_recovery
-from tests.sim.participants import Key, Row, Site, Status
+
+TRY, DELIVER = trypact.Operation.TRY, trypact.Operation.DELIVER
 
 
 def test_simulator_detects_calls_before_the_record_is_durable(monkeypatch: pytest.MonkeyPatch):
@@ -47,54 +50,50 @@ def test_simulator_detects_calls_before_the_record_is_durable(monkeypatch: pytes
 
 
 def test_simulator_detects_try_accepted_after_cancel(monkeypatch: pytest.MonkeyPatch):
-    def late_try(self: Site, key: Key, branch: BranchSpec) -> Answer:
-        return self.first_try(key, branch)
-
-    monkeypatch.setattr(Site, "late_try", late_try)
+    monkeypatch.setitem(rules.RESOLUTIONS, (TRY, Status.CANCELLED), Resolution.RUN)
     assert_detected("I6|I2|L2")
 
 
 def test_simulator_detects_cancel_without_fence_row(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Site, "empty_cancel", lambda self, key: None)
+    resolve = rules.resolve
+
+    def forgets(call: Any, row: Any, *, inserted: bool, now_us: int) -> Any:
+        outcome = resolve(call, row, inserted=inserted, now_us=now_us)
+        return outcome and outcome._replace(rolled_back=inserted)
+
+    monkeypatch.setattr(rules, "resolve", forgets)
     assert_detected("I2|L2|I3")
 
 
 def test_simulator_detects_fence_row_removed_too_early(monkeypatch: pytest.MonkeyPatch):
-    cancel = Site.on_cancel
+    resolve = rules.resolve
 
-    def collects(self: Site, key: Key, branch: BranchSpec) -> Answer:
-        answer = cancel(self, key, branch)
-        self.fence.pop(key)
-        return answer
+    def ignores(call: Any, row: Any, *, inserted: bool, now_us: int) -> Any:
+        is_removed = row is not None and row.status is Status.CANCELLED
+        return resolve(call, row, inserted=inserted or is_removed, now_us=now_us)
 
-    monkeypatch.setattr(Site, "on_cancel", collects)
+    monkeypatch.setattr(rules, "resolve", ignores)
     assert_detected("I6|I2|L2|I5")
 
 
 def test_simulator_detects_duplicate_try_run_twice(monkeypatch: pytest.MonkeyPatch):
-    def again(self: Site, key: Key, row: Row) -> Answer:
-        self.oracle.on_effect(self.name, key, Operation.TRY)
-        return Ok(row.result)
-
-    monkeypatch.setattr(Site, "repeated_try", again)
+    monkeypatch.setitem(rules.RESOLUTIONS, (TRY, Status.TRIED), Resolution.RUN)
     assert_detected("I5")
 
 
 def test_simulator_detects_duplicate_try_with_another_result(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Site, "repeated_try", lambda self, key, row: Ok(b""))
+    monkeypatch.setattr(rules, "RowUpdate", lambda status, *lost: RowUpdate(status))
     assert_detected("I5: .* another result")
 
 
 def test_simulator_detects_pending_work_completed_after_cancel(monkeypatch: pytest.MonkeyPatch):
-    complete = Site.complete
+    require_pending = rules.require_pending
 
-    def completes(self: Site, key: Key, kind: Any) -> Answer | None:
-        row = self.fence.get(key)
-        if row is not None and row.status is Status.CANCELLED and row.amount:
-            self.fence[key] = row._replace(status=Status.PENDING)
-        return complete(self, key, kind)
+    def allows(key: Any, row: Any, operation: Any) -> None:
+        if row.status is not Status.CANCELLED:
+            require_pending(key, row, operation)
 
-    monkeypatch.setattr(Site, "complete", completes)
+    monkeypatch.setattr(rules, "require_pending", allows)
     assert_detected("I6|I2|L2|I3")
 
 
@@ -226,11 +225,7 @@ def test_simulator_detects_delivery_lost_by_a_crash(monkeypatch: pytest.MonkeyPa
 
 
 def test_simulator_detects_duplicate_delivery(monkeypatch: pytest.MonkeyPatch):
-    def deliver(self: Site, key: Key, branch: BranchSpec) -> Answer:
-        self.oracle.on_effect(self.name, key, Operation.DELIVER)
-        return Ok()
-
-    monkeypatch.setattr(Site, "on_deliver", deliver)
+    monkeypatch.setitem(rules.RESOLUTIONS, (DELIVER, Status.DELIVERED), Resolution.RUN)
     assert_detected("I5")
 
 

@@ -16,10 +16,8 @@ from trypact._result_encoding import encode_checked
 from trypact.call import Answer, FenceRequest, Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import (
-    CancelledBeforeCompletion,
     FenceUnavailable,
     InvalidRequest,
-    NotPending,
     Refuse,
 )
 from trypact.fence import rules
@@ -337,17 +335,7 @@ class LocalFence:
     ) -> None:
         """Lock a row. Raises NotPending unless the operation is pending."""
         transaction.lock(key, self.now())
-        row = transaction.read(key)
-        if row and row.status is rules.PENDING_STATUS[operation]:
-            return
-        xid, branch_id = key
-        if row and row.status in rules.CANCEL_BEGUN and operation is Operation.TRY:
-            raise CancelledBeforeCompletion(xid, branch_id, completed=False)
-        status = row.status if row else "unknown to this fence"
-        raise NotPending(
-            f"the {operation} of branch {branch_id!r} of transaction {xid} is not pending; the "
-            f"branch is {status}"
-        )
+        rules.require_pending(key, transaction.read(key), operation)
 
     def _write_completion(
         self, transaction: LocalTransaction, key: Key, operation: Operation, answer: Ok | Refused

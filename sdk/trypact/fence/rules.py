@@ -9,7 +9,13 @@ from typing import NamedTuple
 
 from trypact.call import Answer, FenceRequest, Ok, Pending, PendingType, Refused
 from trypact.enums import Kind, Operation
-from trypact.errors import FenceUnavailable, Refuse, TryTooLate
+from trypact.errors import (
+    CancelledBeforeCompletion,
+    FenceUnavailable,
+    NotPending,
+    Refuse,
+    TryTooLate,
+)
 
 
 class Status(StrEnum):
@@ -257,6 +263,20 @@ def outcome_of_handler(
 def refused_try(refused: Refused) -> RowUpdate:
     """Return the row of a branch whose Try was refused."""
     return RowUpdate(Status.REFUSED, _FAILED if refused.failed else b"", refused.reason)
+
+
+def require_pending(key: Key, row: Row | None, operation: Operation) -> None:
+    """Raise NotPending or CancelledBeforeCompletion unless an operation can be completed."""
+    if row and row.status is PENDING_STATUS[operation]:
+        return
+    xid, branch_id = key
+    if row and row.status in CANCEL_BEGUN and operation is Operation.TRY:
+        raise CancelledBeforeCompletion(xid, branch_id, completed=False)
+    status = row.status if row else "unknown to this fence"
+    raise NotPending(
+        f"the {operation} of branch {branch_id!r} of transaction {xid} is not pending; the "
+        f"branch is {status}"
+    )
 
 
 def try_too_late(call: FenceRequest, now_us: int) -> TryTooLate | None:
