@@ -125,12 +125,6 @@ def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: 
     assert len(rows) == 3
 
 
-def _redeem_voucher(sandbox: Sandbox, commands: list[str]) -> None:
-    (code,) = re.findall(r"^  code (.*)$", sandbox.run(commands[0]), re.MULTILINE)
-    assert "  shipped  " in sandbox.run(commands[1])
-    assert "  received  " in sandbox.run(f"trypact shop redeem {code}")
-
-
 @pytest.mark.long
 async def test_sample_application_page_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/how-to/sample-application.md")
@@ -143,10 +137,9 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     (up,) = page["Start the shop"]
     shop = sandbox.terminal(up.text, "Ctrl-C stops all")
 
-    place, cart, show = (block.text.splitlines() for block in page["Place orders"])
+    place, show = (block.text.splitlines() for block in page["Place orders"])
     assert "balance 186.50 = to pay 0.00" in sandbox.run(place[0])
     assert "refused by inventory: out_of_stock" in sandbox.run_unchecked(place[1]).stdout
-    assert "  paid  " in "".join(map(sandbox.run, cart))
     listed = "".join(map(sandbox.run, show))
     assert [word in listed for word in ("paid", "teapot", "186.50", "used")] == [True] * 4
 
@@ -156,7 +149,8 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
         assert "balance 8.00 = to pay 14.00" in order
         assert "  paid  " in sandbox.run(f"trypact shop pay {order.split()[1]} --callback {fault}")
 
-    _redeem_voucher(sandbox, page["Vouchers, codes and bookings"][0].text.splitlines())
+    (voucher,) = page["Vouchers, codes and bookings"]
+    assert re.search(r"(?s)  shipped  .*\n  code \S", sandbox.run(voucher.text))
 
     (sold,) = (block.text.splitlines() for block in page["Order types"])
     assert ["  received  " in sandbox.run(line) for line in sold] == [True, True]

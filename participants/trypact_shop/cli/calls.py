@@ -10,7 +10,7 @@ from trypact_shop.runtime.endpoints import endpoint_of
 TIMEOUT_S = 60.0
 
 
-def call(participant: str, method: str, request: Any, what: str, service: str = "") -> Any:
+def call(participant: str, method: str, request: Any, what: str) -> Any:
     """Call one method of a participant's own service.
 
     Args:
@@ -18,7 +18,6 @@ def call(participant: str, method: str, request: Any, what: str, service: str = 
         method: "GetOrder".
         request: its request.
         what: what did not work if it fails, as "order 17 cannot be shown".
-        service: "return" for ReturnService, if it is not the participant's.
 
     Raises Failure.
     """
@@ -26,7 +25,7 @@ def call(participant: str, method: str, request: Any, what: str, service: str = 
 
     endpoint = endpoint_of(participant)
     with grpc.insecure_channel(endpoint) as channel:
-        send: Callable[..., Any] = getattr(_stub(service or participant, channel), method)
+        send: Callable[..., Any] = getattr(_stub(participant, channel), method)
         try:
             return send(request, timeout=TIMEOUT_S)
         except grpc.RpcError as error:

@@ -68,15 +68,6 @@ def from_refusal(order_id: int, participant: str, code: str, reason: str) -> Fai
     )
 
 
-def from_refused_change(order_id: int, what: str, participant: str, reason: str) -> Failure:
-    """Return the failure for a change of an order that was refused."""
-    return Failure(
-        what,
-        f"{participant} refused: {reason}",
-        f"`trypact shop show {order_id}` shows the order's status.",
-    )
-
-
 def from_rpc_error(
     error: "grpc.RpcError", what: str, participant: str, endpoint: str, request_id: str = ""
 ) -> Failure:
@@ -86,16 +77,11 @@ def from_rpc_error(
     if status == "INVALID_ARGUMENT":
         return Failure(what, details, "Correct the value and try again.", USAGE)
     if status == "NOT_FOUND":
-        fix = (
-            "`trypact shop list`, `stock`, `parcels` and `returns` show the valid numbers. "
-            "`trypact shop show ORDER` shows those of its shop orders."
-        )
+        fix = "`trypact shop list`, `stock` and `parcels` show the valid numbers."
         return Failure(what, details, fix, NOT_FOUND)
     if status == "FAILED_PRECONDITION":
         fix = "`trypact shop list` shows the orders and their status."
-        if participant == "checkout":
-            fix = "`trypact shop cart` shows and changes the cart."
-        elif participant == "warehouse":
+        if participant == "warehouse":
             fix = "`trypact shop parcels --state open` lists the parcels that can be packed."
         return Failure(what, details, fix)
     if status == "ALREADY_EXISTS":

@@ -1,6 +1,5 @@
 """Options that several commands share."""
 
-import functools
 import re
 from collections.abc import Callable
 from typing import Any
@@ -49,48 +48,13 @@ def output(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def details(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the options for an order's texts; it receives `details`."""
-
-    @functools.wraps(command)
-    def with_details(extra: str, note: str, invoice: str, client: str, **others: Any) -> Any:
-        texts = {"extra": extra, "buyer_comment": note, "invoice_title": invoice}
-        client_type = f"CLIENT_TYPE_{client.upper()}" if client else None
-        return command(details=texts | {"client_type": client_type}, **others)
-
-    for option in (
-        click.option(
-            "--client",
-            type=click.Choice(["", "ios", "android", "web"]),
-            default="",
-            help="The program that places the order.",
-        ),
-        click.option("--invoice", default="", help="The name on the invoice."),
-        click.option("--note", default="", help="Note to the sellers."),
-        click.option("--extra", default="", help="Text that the order type needs."),
-    ):
-        with_details = option(with_details)
-    return with_details
-
-
-def coupons(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command `--coupon`, which may be repeated; it receives `coupon_ids`."""
-    return click.option(
-        "--coupon",
-        "coupon_ids",
-        type=NUMBER,
-        multiple=True,
-        help="Coupon to use; repeat it for one of each shop and one for all shops.",
-    )(command)
-
-
 def repeatable(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command `--request-id`; it receives the given idempotency key or a new one."""
 
     def given_or_new(context: click.Context, option: click.Parameter, given: str | None) -> str:
         from trypact.ids import new_xid
 
-        from trypact_shop.contracts import validation as validation
+        from trypact_shop.contracts import validation
         from trypact_shop.contracts.errors import Invalid
 
         if given is None:

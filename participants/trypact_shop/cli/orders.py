@@ -1,14 +1,13 @@
-"""Commands about orders: from place to settle, without payments and returns."""
+"""Commands about orders: place, cancel, show, list, delete, block."""
 
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 
 import click
 
 from trypact_shop.cli.calls import call
-from trypact_shop.cli.errors import from_refusal, from_refused_change
-from trypact_shop.cli.options import AMOUNT, NUMBER, coupons, details, output, repeatable
+from trypact_shop.cli.errors import Failure, from_refusal
+from trypact_shop.cli.options import AMOUNT, NUMBER, output, repeatable
 from trypact_shop.cli.output import show_json, show_table, word
 from trypact_shop.contracts.amounts import yuan
 
@@ -31,12 +30,25 @@ def item(text: str) -> tuple[int, int]:
 @click.command()
 @click.argument("items", nargs=-1, required=True, type=item)
 @click.option("--buyer", type=NUMBER, required=True, help="User id of the buyer.")
-@coupons
+@click.option(
+    "--coupon",
+    "coupon_ids",
+    type=NUMBER,
+    multiple=True,
+    help="Coupon to use; repeat it for one of each shop and one for all shops.",
+)
 @click.option(
     "--balance", type=AMOUNT, help="Yuan from the balance, such as 8.00. [default the rest]"
 )
 @click.option("--coins", type=NUMBER, default=0, help="Coins to pay with, 0.01 yuan each.")
-@details
+@click.option("--extra", default="", help="Text that the order type needs.")
+@click.option("--note", default="", help="Note to the sellers.")
+@click.option("--invoice", default="", help="The name on the invoice.")
+@click.option(
+    "--client",
+    type=click.Choice(["ios", "android", "web"]),
+    help="The program that places the order.",
+)
 @click.option("--ship-to", nargs=3, metavar="NAME PHONE ADDRESS", help="Recipient of the parcels.")
 @repeatable
 @click.option("--interactive", is_flag=True, help="One Try after the other.")
@@ -47,7 +59,10 @@ def place(
     coupon_ids: tuple[int, ...],
     balance: int | None,
     coins: int,
-    details: dict[str, Any],
+    extra: str,
+    note: str,
+    invoice: str,
+    client: str | None,
     ship_to: tuple[str, str, str] | None,
     request_id: str,
     interactive: bool,
@@ -64,7 +79,10 @@ def place(
         money_paid_cents=balance,
         coins_paid=coins,
         form=form,
-        **details,
+        extra=extra,
+        buyer_comment=note,
+        invoice_title=invoice,
+        client_type=f"CLIENT_TYPE_{client.upper()}" if client else None,
     )
     if ship_to:
         name, mobile, address = ship_to
@@ -89,127 +107,14 @@ def cancel(order_id: int, reason: str, as_json: bool) -> None:
 
     what = f"order {order_id} was not cancelled"
     request = order_pb2.CancelOrderRequest(order_id=order_id, reason=reason)
-    _show_change(call("order", "CancelOrder", request, what), what, as_json)
-
-
-@click.command()
-@click.argument("shop_order_id", type=NUMBER)
-@click.option("--discount", type=AMOUNT, required=True, help="The shop's whole discount: 5.00.")
-@click.option("--shipping", type=AMOUNT, help="The shipping fee; unchanged if not given.")
-@output
-def reprice(shop_order_id: int, discount: int, shipping: int | None, as_json: bool) -> None:
-    """Change the price of an unpaid order of one shop."""
-    from trypact_shop.v1 import order_pb2
-
-    what = f"the price of order {shop_order_id} was not changed"
-    request = order_pb2.RepriceOrderRequest(
-        shop_order_id=shop_order_id, shop_discount_cents=discount, ship_expense_cents=shipping
-    )
-    _show_change(call("order", "RepriceOrder", request, what), what, as_json)
-
-
-@click.command()
-@click.argument("shop_order_id", type=NUMBER)
-@click.option("--comment", default="", help="A text.")
-@click.option("--tag", "tags", multiple=True, help="A tag; may be repeated.")
-@click.option("--external-id", default="", help="The order's number in another system.")
-def note(shop_order_id: int, comment: str, tags: tuple[str, ...], external_id: str) -> None:
-    """Replace the seller's notes about the order of one shop."""
-    from trypact_shop.v1 import order_pb2
-
-    notes = order_pb2.SellerNotes(comment=comment, tags=tags, external_id=external_id)
-    request = order_pb2.SetSellerNotesRequest(shop_order_id=shop_order_id, notes=notes)
-    call("order", "SetSellerNotes", request, f"order {shop_order_id} was not changed")
-
-
-@click.command()
-@click.argument("shop_order_id", type=NUMBER)
-@click.option("--carrier", default="", help="Carrier of the parcel, such as SF Express.")
-@click.option("--parcel", default="", help="The number of the parcel.")
-@output
-def ship(shop_order_id: int, carrier: str, parcel: str, as_json: bool) -> None:
-    """Ship the paid order of one shop; `trypact shop show` prints its number.
-
-    A booking has no parcel: without the options, its seller accepts it.
-    """
-    from trypact_shop.v1 import order_pb2
-
-    what = f"order {shop_order_id} was not shipped"
-    request = order_pb2.ShipOrderRequest(
-        shop_order_id=shop_order_id, express_company=carrier, parcel_number=parcel
-    )
-    _show_change(call("order", "ShipOrder", request, what), what, as_json)
-
-
-@click.command()
-@click.argument("shop_order_id", type=NUMBER)
-@output
-def receive(shop_order_id: int, as_json: bool) -> None:
-    """Record that the buyer has received the shipped order of one shop."""
-    from trypact_shop.v1 import order_pb2
-
-    what = f"order {shop_order_id} was not received"
-    request = order_pb2.ReceiveOrderRequest(shop_order_id=shop_order_id)
-    _show_change(call("order", "ReceiveOrder", request, what), what, as_json)
-
-
-@click.command()
-@click.argument("code")
-@output
-def redeem(code: str, as_json: bool) -> None:
-    """Redeem the CODE of a voucher, or check in the buyer of a booking.
-
-    `trypact shop show` prints the code.
-    """
-    from trypact_shop.v1 import order_pb2
-
-    what = f"the code {code} was not redeemed"
-    _show_change(
-        call("order", "RedeemCode", order_pb2.RedeemCodeRequest(code=code), what), what, as_json
-    )
-
-
-@click.command()
-@click.argument("order_id", type=NUMBER)
-@click.option(
-    "--item",
-    "items",
-    multiple=True,
-    type=item,
-    help="SKU or SKU:QUANTITY; all pieces that are left if not given.",
-)
-@click.option("--reason", default="by the buyer", show_default=True, help="Why.")
-@click.option("--shortage", is_flag=True, help="The pieces are missing in the warehouse.")
-@output
-def refund(
-    order_id: int, items: tuple[tuple[int, int], ...], reason: str, shortage: bool, as_json: bool
-) -> None:
-    """Refund a paid order that is not shipped, or some of its pieces."""
-    from trypact_shop.v1 import order_pb2
-
-    what = f"order {order_id} was not refunded"
-    request = order_pb2.RefundOrderRequest(order_id=order_id, reason=reason, shortage=shortage)
-    if items:
-        query = order_pb2.GetOrderRequest(order_id=order_id)
-        order = call("order", "GetOrder", query, what).order
-        request.version = order.version
-        request.items.extend(pieces(order.shops, items))
-    _show_change(call("order", "RefundOrder", request, what), what, as_json)
-
-
-def pieces(shops: Iterable[Any], items: Iterable[tuple[int, int]]) -> list[Any]:
-    """Return the orders of skus with their pieces. Raises click.BadParameter for an unknown sku."""
-    from trypact_shop.v1 import order_pb2
-
-    order_ids = {each.sku_id: each.order_id for shop in shops for each in shop.items}
-    for sku_id, _ in items:
-        if sku_id not in order_ids:
-            known = ", ".join(map(str, order_ids)) or "none"
-            raise click.BadParameter(f"the order has no sku {sku_id}; its skus: {known}")
-    return [
-        order_pb2.ItemPieces(order_id=order_ids[sku_id], quantity=quantity)
-        for sku_id, quantity in items
-    ]
+    answer = call("order", "CancelOrder", request, what)
+    print_order(answer.order, as_json)
+    if answer.HasField("refusal"):
+        raise Failure(
+            what,
+            f"{answer.refusal.participant} refused: {answer.refusal.reason}",
+            f"`trypact shop show {order_id}` shows the order's status.",
+        )
 
 
 @click.command()
@@ -298,14 +203,6 @@ def block(user_id: int, reason: str) -> None:
     request = order_pb2.BlockBuyerRequest(user_id=user_id, reason=reason)
     call("order", "BlockBuyer", request, f"user {user_id} was not blocked")
     click.echo(f"user {user_id} is blocked", err=True)
-
-
-def _show_change(answer: Any, what: str, as_json: bool) -> None:
-    """Show the order after a change; raise Failure if the change was refused."""
-    print_order(answer.order, as_json)
-    if answer.HasField("refusal"):
-        refusal = answer.refusal
-        raise from_refused_change(answer.order.order_id, what, refusal.participant, refusal.reason)
 
 
 def print_order(order: Any, as_json: bool) -> None:

@@ -1,4 +1,4 @@
-"""Commands about payments: pay, payments, reconcile."""
+"""Commands about payments: pay, reconcile."""
 
 import threading
 import time
@@ -10,7 +10,7 @@ from trypact_shop.cli.calls import TIMEOUT_S, call
 from trypact_shop.cli.errors import Failure
 from trypact_shop.cli.options import NUMBER, output
 from trypact_shop.cli.orders import print_order
-from trypact_shop.cli.output import show_json, show_table, word
+from trypact_shop.cli.output import show_json, show_table
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.gateway.faults import CallbackFault
 
@@ -59,59 +59,6 @@ def pay(order_id: int, callback: str, gateway: str, as_json: bool) -> None:
             f"the payment was refused: {payment.reason}",
             "The gateway refunds the money; no further action is needed.",
         )
-
-
-@click.command("payments")
-@click.argument("order_id", type=NUMBER, default=0, metavar="[ORDER_ID]")
-@output
-def list_payments(order_id: int, as_json: bool) -> None:
-    """List the payments of an order or of all orders, oldest first."""
-    from trypact_shop.v1 import payment_pb2
-
-    request = payment_pb2.ListPaymentsRequest(order_id=order_id)
-    answer = call("payment", "ListPayments", request, "the payments cannot be listed")
-    if as_json:
-        show_json(answer)
-        return
-    rows = [
-        (
-            payment.out_trade_no,
-            payment.gateway,
-            payment.order_id,
-            word(payment_pb2.PaymentStatus, payment.status),
-            yuan(payment.amount_cents),
-            yuan(payment.paid_cents),
-            payment.reason,
-        )
-        for payment in answer.payments
-    ]
-    amounts = ("amount", "received")
-    show_table(("trade", "gateway", "order", "status", *amounts, "reason"), rows, right=amounts)
-
-
-@click.command("settlements")
-@output
-def list_settlements(as_json: bool) -> None:
-    """List how the money of each settled order is divided, oldest first."""
-    from trypact_shop.v1 import payment_pb2
-
-    request = payment_pb2.ListSettlementsRequest()
-    answer = call("payment", "ListSettlements", request, "the settlements cannot be listed")
-    if as_json:
-        show_json(answer)
-        return
-    rows = [
-        (
-            each.shop_order_id,
-            each.shop_id,
-            yuan(-each.buyer_cents),
-            yuan(each.seller_cents),
-            yuan(each.platform_cents),
-        )
-        for each in answer.settlements
-    ]
-    amounts = ("paid by the buyer", "seller", "platform")
-    show_table(("order", "shop", *amounts), rows, right=amounts)
 
 
 @click.command()

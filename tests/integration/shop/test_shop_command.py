@@ -21,7 +21,7 @@ from trypact_shop.runtime.endpoints import (
     STOREFRONT_VARIABLE,
     environment_variable,
 )
-from trypact_shop.v1 import balance_pb2, inventory_pb2
+from trypact_shop.v1 import balance_pb2, inventory_pb2, order_pb2, payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.conftest import create_database
@@ -87,7 +87,9 @@ def test_shop_command_prints_json(buyer: Buyer, run: Run) -> None:
     assert "ship to Ada Chen, 138, Harbour Road 12\nnote: Ring twice\n" in shown
     assert "invoice to Ada Ltd\nplaced with ios\n" in shown
     number = order["shops"][0]["order_id"]
-    assert run("note", number, "--tag", "gift", "--external-id", "ERP-9")[0] == 0
+    notes = order_pb2.SellerNotes(tags=["gift"], external_id="ERP-9")
+    change = order_pb2.SetSellerNotesRequest(shop_order_id=number, notes=notes)
+    buyer.cluster.order.SetSellerNotes(change, timeout=TIMEOUT)
     assert "  seller's notes: gift | ERP-9\n" in run("show", number)[1]
     assert order["status"] == "created"
     assert (order["price_cents"], order["money_paid_cents"]) == (800, 100)
@@ -142,10 +144,14 @@ def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run) -> None:
     assert f"cause: order {cancelled} is CANCELLED; allowed: CREATED" in err
 
 
-def test_shop_command_changes_the_price_of_an_order(buyer: Buyer, run: Run) -> None:
+def test_shop_command_shows_the_snapshots_of_a_repriced_order(buyer: Buyer, run: Run) -> None:
     words = ("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "0.00", "-o", "json")
     number = json.loads(run(*words)[1])["shops"][0]["order_id"]
-    code, out, _ = run("reprice", number, "--discount", "1.00", "--shipping", "2.50")
+    change = order_pb2.RepriceOrderRequest(
+        shop_order_id=number, shop_discount_cents=100, ship_expense_cents=250
+    )
+    buyer.cluster.order.RepriceOrder(change, timeout=TIMEOUT)
+    code, out, _ = run("show", number)
     assert (code, "- discount 1.00 = 7.00, shipping 2.50" in out) == (0, True)
     assert "= to pay 9.50" in out
 
@@ -154,15 +160,16 @@ def test_shop_command_changes_the_price_of_an_order(buyer: Buyer, run: Run) -> N
     assert [line.split()[-1] for line in out.splitlines() if "= to pay" in line] == ["8.00", "9.50"]
 
 
-def test_shop_command_ships_and_receives_orders(buyer: Buyer, run: Run) -> None:
+def test_shop_command_shows_the_parcel_of_a_shipped_order(buyer: Buyer, run: Run) -> None:
     _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "-o", "json")
     number = json.loads(out)["shops"][0]["order_id"]
-    code, _, err = run("receive", number)
-    assert (code, len(err.splitlines())) == (1, 3)
-    assert f"cause: order refused: illegal_receive: order {number} is PAID" in err
-    code, out, _ = run("ship", number, "--carrier", "SF Express", "--parcel", "SF1")
+    change = order_pb2.ShipOrderRequest(
+        shop_order_id=number, express_company="SF Express", parcel_number="SF1"
+    )
+    buyer.cluster.order.ShipOrder(change, timeout=TIMEOUT)
+
+    code, out, _ = run("show", number)
     assert (code, "  shipped  " in out, "  parcel SF1, SF Express" in out) == (0, True, True)
-    assert "  received  " in run("receive", number)[1]
 
 
 def test_shop_command_reports_a_refunded_payment(buyer: Buyer, run: Run) -> None:
@@ -172,13 +179,12 @@ def test_shop_command_reports_a_refunded_payment(buyer: Buyer, run: Run) -> None
     assert (code, "  created  " in out) == (1, True)
     assert f"cause: the payment was refused: wrong_amount: order {order_id}" in err
     assert "  paid  " in run("pay", order_id, "--callback", "lost", "--gateway", "wechat")[1]
-    _, listed, _ = run("payments", order_id)
-    _, first, second = (line.split() for line in listed.splitlines())
-    assert first[:5] == [f"{order_id}_1", "alipay", order_id, "refunded", "5.00"]
-    assert first[5:7] == ["5.01", "wrong_amount:"]
-    assert second == [f"{order_id}_2", "wechat", order_id, "accepted", "5.00", "5.00"]
-    answer = json.loads(run("payments", order_id, "-o", "json")[1])
-    assert [payment["paid_cents"] for payment in answer["payments"]] == [501, 500]
+    query = payment_pb2.ListPaymentsRequest(order_id=int(order_id))
+    payments = buyer.cluster.payment.ListPayments(query, timeout=TIMEOUT).payments
+    assert [(each.gateway, each.paid_cents) for each in payments] == [
+        ("alipay", 501),
+        ("wechat", 500),
+    ]
 
 
 def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> None:
@@ -195,7 +201,6 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
     ("words", "code", "expected"),
     [
         (("show", 17), 4, "there is no order 17"),
-        (("receive", 17), 4, "`trypact shop show ORDER` shows those of its shop orders"),
         (("show", 10**40), 2, "is not in the range"),
         (("place", 123456, "--buyer", 1), 4, "123456"),
         (("place", "tea", "--buyer", 1), 2, "'tea' is neither SKU nor SKU:QUANTITY"),
@@ -208,7 +213,6 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
         (("place", 1, "--buyer", 1, "--request-id", "é"), 2, "visible ASCII"),
         (("list", "--limit", 0), 2, "--limit"),
         (("stock", "0"), 2, "0 is not in the range"),
-        (("reprice", 1, "--discount", 5), 2, "yuan with two decimals, such as 5.00"),
         (("save-shop", 1, "--name", "x", "--commission", 5), 2, "'5' is not a percentage with two"),
         (("deposit", 1, "1.005"), 2, "'1.005' is not an amount in yuan with two decimals"),
         (("issue-coupon", 1, "--owner", 1, "--worth", "0.00"), 2, "0.01 to 10000000000.00 yuan"),
@@ -225,19 +229,13 @@ def test_shop_command_prints_error_cause_and_fix(
     assert out == ""
 
 
-def test_shop_command_adds_a_seller_with_an_address(run: Run) -> None:
+def test_shop_command_adds_the_account_of_a_seller(run: Run) -> None:
     words = ("add-user", "new seller", "--role", "seller", "--password", "long enough")
     code, _, err = run(*words)
     assert (code, "shop_ids: 0 shops; allowed: the shops of a seller" in err) == (2, True)
     code, _, err = run(*words, "--shop", 11)
     assert (code, "can sign in as new seller" in err) == (0, True)
-    user_id = err.split()[1]
     assert run(*words, "--shop", 12)[0] == 5
-
-    assert run("save-address", user_id, "Ada Chen", "138", "Kiln Street 3")[0] == 0
-
-    (row,) = run("addresses", user_id)[1].splitlines()[1:]
-    assert row.split(maxsplit=1)[1] == "Ada Chen  138    Kiln Street 3"
 
 
 def test_shop_command_saves_and_lists_shops(run: Run) -> None:
@@ -355,27 +353,6 @@ def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run) ->
     assert (code, "  received  " in out, "Top-up  13800000001" in out) == (0, True, True)
 
 
-def test_shop_command_orders_the_selected_items_of_a_cart(buyer: Buyer, run: Run) -> None:
-    code, out, _ = run("cart", f"{buyer.sku_id}:2", "--buyer", buyer.user_id)
-    assert code == 0
-    assert out.splitlines()[-1].split() == [str(buyer.sku_id), "2", "yes"]
-
-    buyer.save_address()
-    words = ("checkout", "--buyer", buyer.user_id, "--balance", "1.00")
-    code, out, err = run(*words)
-    assert (code, out) == (1, "")
-    assert "16.00, of which the balance pays 1.00. Order it?" in err
-
-    code, out, _ = run(*words, "--yes")
-    assert code == 0
-    assert "to pay 15.00" in out
-
-    run("cart", f"{buyer.sku_id}:0", "--buyer", buyer.user_id)
-    code, _, err = run(*words, "--yes")
-    assert code == 1
-    assert "cause: no item of the cart is selected" in err
-
-
 def test_shop_command_reconciles_payments(buyer: Buyer, run: Run) -> None:
     _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "0.00")
     assert run("pay", out.split()[1])[0] == 0
@@ -393,7 +370,7 @@ def test_shop_command_reports_unavailable_services(
 ) -> None:
     for name in ENDPOINTS:
         monkeypatch.setenv(environment_variable(name), "127.0.0.1:1")
-    for words in (("list",), ("payments",), ("stock",), ("accounts",), ("coupons",), ("seed",)):
+    for words in (("list",), ("stock",), ("accounts",), ("coupons",), ("seed",)):
         code, out, err = run(*words)
         assert (code, out) == (1, "")
         assert len(err.splitlines()) == 3
