@@ -34,11 +34,10 @@ if TYPE_CHECKING:
         AsyncSqlAlchemyFence,
     )
     from trypact.fence.django import DjangoFence
-    from trypact.fence.postgresql import postgresql_engine
+    from trypact.fence.engines import async_sqlite_engine, postgresql_engine, sqlite_engine
     from trypact.fence.psycopg import PsycopgFence
     from trypact.fence.redis import RedisFence
     from trypact.fence.sql import SqlAlchemyFence
-    from trypact.fence.sqlite import async_sqlite_engine, sqlite_engine
     from trypact.fence.table import fence_table
 
 __all__ = [
@@ -73,9 +72,9 @@ __getattr__ = lazy_exports(
         "PsycopgFence": "psycopg",
         "RedisFence": "redis",
         "SqlAlchemyFence": "sql",
-        "async_sqlite_engine": "sqlite",
+        "async_sqlite_engine": "engines",
         "fence_table": "table",
-        "postgresql_engine": "postgresql",
-        "sqlite_engine": "sqlite",
+        "postgresql_engine": "engines",
+        "sqlite_engine": "engines",
     },
 )

@@ -13,11 +13,11 @@ from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.clock import now_us
 from trypact.fence import rules
 from trypact.fence.batch import run_in_batches
+from trypact.fence.engines import require_file
 from trypact.fence.local import LocalFence, Sleep
 from trypact.fence.one_round_trip import PARAMETER_STYLES, OneRoundTrip
 from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, CallResult, StatementCall
 from trypact.fence.rows import FenceTable
-from trypact.fence.sqlite import require_file
 from trypact.fence.table import fence_table
 
 logger = logging.getLogger("trypact.fence")

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, NullPool, Table, event, insert, text
 from sqlalchemy.exc import DBAPIError
-from trypact.fence import postgresql, postgresql_engine
+from trypact.fence import engines, postgresql_engine
 
 from tests.servers.postgres import PostgresServer
 
@@ -45,7 +45,7 @@ def test_postgresql_engine_replaces_idle_connections_after_restart(
     with engine.connect(), engine.connect():
         pass
     terminate_sessions(postgres_server, engine)
-    monkeypatch.setattr(postgresql, "TESTED_AFTER_S", 0.0)
+    monkeypatch.setattr(engines, "TESTED_AFTER_S", 0.0)
 
     with engine.connect() as one, engine.connect() as other:
         assert [one.scalar(text("SELECT 1")), other.scalar(text("SELECT 1"))] == [1, 1]
@@ -54,7 +54,7 @@ def test_postgresql_engine_replaces_idle_connections_after_restart(
 def test_postgresql_engine_does_not_test_connections_in_use(
     engine: Engine, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(postgresql, "TESTED_AFTER_S", 60.0)
+    monkeypatch.setattr(engines, "TESTED_AFTER_S", 60.0)
     with engine.connect():
         pass
     terminate_sessions(postgres_server, engine)
