@@ -82,7 +82,7 @@ def place(
         extra=extra,
         buyer_comment=note,
         invoice_title=invoice,
-        client_type=f"CLIENT_TYPE_{client.upper()}" if client else None,
+        client_type=order_pb2.ClientType.Value(f"CLIENT_TYPE_{(client or 'unspecified').upper()}"),
     )
     if ship_to:
         name, mobile, address = ship_to
