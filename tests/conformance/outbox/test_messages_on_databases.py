@@ -509,6 +509,8 @@ def _create(outbox: Outbox, url: str) -> None:
 
 def test_outbox_notifies_through_a_pool_with_the_address_of_a_disposed_one(tmp_path: Path) -> None:
     outbox, notified, engines = Outbox(), [], []
+    # Otherwise each collection would visit the objects of all earlier tests.
+    gc.freeze()
     with outbox.subscribe(lambda: notified.append(True)):
         for _ in range(100):
             engines.append(create_engine(f"sqlite:///{tmp_path / 'shop.db'}"))

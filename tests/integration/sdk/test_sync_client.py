@@ -130,7 +130,7 @@ async def test_sync_client_close_during_execute_raises_outcome_unknown() -> None
 async def test_sync_client_closed_in_a_block_does_not_hide_the_exception(world: World) -> None:
     def work() -> None:
         client = trypact.SyncClient(world.endpoint, request_timeout=5.0)
-        with pytest.raises(KeyError), client.transaction("order", timeout=1.0) as tx:
+        with pytest.raises(KeyError), client.transaction("order") as tx:
             tx.try_("bank.freeze", freeze(1))
             client.close()
             raise KeyError("price")
