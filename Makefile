@@ -35,35 +35,31 @@ demo: .venv/.shop ## Run the sample application with crashes and recovery
 
 # ---------------------------------------------------------------- checks
 
-.PHONY: test
-test: .venv/.dev ## Run all but the long tests; installs missing servers (needs root)
-	@tools/servers.sh
-	@$(BIN)/pytest -n $(JOBS) --dist worksteal -m "not long" $(ARGS)
+PYTEST = $(BIN)/pytest -n $(JOBS) --dist worksteal
 
-.PHONY: test-long
-test-long: .venv/.dev ## Run the long tests; CI and `make soak` include them
+.PHONY: test
+test: .venv/.dev ## Run the tests that need only Python
+	@$(PYTEST) -m quick $(ARGS)
+	@echo "\`make test-all\` adds the tests with PostgreSQL, MariaDB, Redis, brokers, a browser and Node,"
+	@echo "those that start or kill processes, and the long simulations. \`make lint\` checks the files."
+
+.PHONY: test-all
+test-all: .venv/.dev ## Run all tests; as root it installs the missing servers first
 	@tools/servers.sh
-	@$(BIN)/pytest -n $(JOBS) --dist worksteal -m long
+	@$(PYTEST) $(ARGS)
 
 .PHONY: test-jitter
-test-jitter: ## Run the tests with random delays, to find those that depend on timing
-	@PYTHONPATH=$(CURDIR)/tests/jitter $(MAKE) --no-print-directory test
-
-.PHONY: test-unit
-test-unit: .venv/.dev ## Run only tests without servers and processes
-	@$(BIN)/pytest tests/unit tests/scenarios tests/repo_rules $(ARGS)
+test-jitter: ## Run tests with random delays, to find those that depend on timing
+	@PYTHONPATH=$(CURDIR)/tests/jitter $(MAKE) --no-print-directory test-all
 
 .PHONY: lint
-lint: .venv/.dev ## Check format, style, types, layers and .proto files
+lint: .venv/.dev ## Check style, types, layers, links, manifests and generated files
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
 	$(PYTHON_IN_VENV) -m tests.repo_rules
 	cd proto && ../$(BIN)/buf lint
-
-.PHONY: verify
-verify: .venv/.dev ## Check that generated files are up to date
 	$(PYTHON_IN_VENV) tools/stubs.py --check
 	$(PYTHON_IN_VENV) tools/diagrams.py --check
 	$(PYTHON_IN_VENV) tools/flow_diagrams.py --check
@@ -71,6 +67,7 @@ verify: .venv/.dev ## Check that generated files are up to date
 	$(PYTHON_IN_VENV) tools/command_reference.py --check
 	$(PYTHON_IN_VENV) tools/sdk_reference.py --check
 	$(PYTHON_IN_VENV) tools/protocol_reference.py --check
+	$(BIN)/pytest -q -m lint
 
 .PHONY: model
 model: .venv/.dev ## Check the protocol model with 4 branches
@@ -90,7 +87,8 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 	@$(PYTHON_IN_VENV) -m tests.bench $(ARGS)
 
 .PHONY: soak
-soak: test-long ## Run load and faults for ten minutes each, and 4,000 seeds of the simulator
+soak: .venv/.dev ## Run load and faults for ten minutes each, and 4,000 seeds of the simulator
+	@tools/servers.sh
 	@$(PYTHON_IN_VENV) -m tests.sim --count 4000
 	@$(PYTHON_IN_VENV) -m tests.sim --cluster --count 1000
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600

@@ -16,6 +16,8 @@ from tests.servers.postgres import PostgresServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 
+pytest_plugins = ["tests.tiers"]
+
 # The tests start about a thousand Python processes. With this variable, each of them would compile
 # the modules again, and pytest would rewrite the assertions of all tests in each run.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -66,7 +66,7 @@ def collected() -> BenchmarkResults:
 @pytest.mark.parametrize(
     ("case", "records"), [("tcc", 3), ("saga", 2), ("rollback", 3), ("interactive", 6)]
 )
-@pytest.mark.long
+@pytest.mark.linux
 def test_load_counts_journal_records_and_commits(
     processes: Processes, collected: BenchmarkResults, case: str, records: int
 ) -> None:
@@ -85,8 +85,9 @@ def test_load_counts_journal_records_and_commits(
     assert load.journal_bytes > 0
 
 
-@pytest.mark.long
+@pytest.mark.linux
 @pytest.mark.parametrize("handler", HANDLERS)
+@pytest.mark.postgres
 def test_transfer_measures_and_audits_every_load(
     processes: Processes, collected: BenchmarkResults, handler: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,7 +130,7 @@ def test_pages_show_the_saved_transfer_results(name: str) -> None:
     assert "| plain | 90 | 90 | 90 | 90 | 54 |" in transfer_tables.with_figures(page, EXAMPLE)
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_recovery_closes_all_transactions_after_restart(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -142,7 +143,7 @@ def test_recovery_closes_all_transactions_after_restart(
     assert one.idle_mib > 0
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_slowdown_settles_all_transactions(
     processes: Processes, collected: BenchmarkResults
 ) -> None:
@@ -155,7 +156,7 @@ def test_slowdown_settles_all_transactions(
     assert one.settled_s > 0
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_turns_compare_loads_with_and_without_tokens_and_consoles(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,7 +169,8 @@ def test_turns_compare_loads_with_and_without_tokens_and_consoles(
     assert all(float(cpu_us) > 0 for *_, cpu_us in rows)
 
 
-@pytest.mark.long
+@pytest.mark.linux
+@pytest.mark.postgres
 def test_coordinators_of_one_journal_are_loaded_together(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,7 +184,7 @@ def test_coordinators_of_one_journal_are_loaded_together(
     assert float(rate.replace(",", "")) > 0
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_soak_records_coordinator_memory(processes: Processes, collected: BenchmarkResults) -> None:
     for step in soak(TINY):
         step.run(processes, collected)
@@ -191,7 +193,7 @@ def test_soak_records_coordinator_memory(processes: Processes, collected: Benchm
     assert [moment.coordinator_mib > 0 for moment in one.samples] == [True]
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkResults) -> None:
     for step in shop(TINY):
         step.run(processes, collected)
@@ -203,7 +205,7 @@ def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkRe
     assert load.records > 2
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_overload_ends_with_twice_the_capacity(
     processes: Processes, collected: BenchmarkResults
 ) -> None:

@@ -10,6 +10,8 @@ import pytest
 
 from tests.cluster.run import running_orders
 
+pytestmark = [pytest.mark.postgres, pytest.mark.linux]
+
 FAULTS = (
     "coordinator killed",
     "coordinator paused beyond its lease",

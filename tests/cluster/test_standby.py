@@ -3,10 +3,13 @@
 import asyncio
 import contextlib
 
+import pytest
 import trypact
 
 from tests.cluster.database import ReplicatedDatabase
 from tests.servers.process import start_coordinator
+
+pytestmark = pytest.mark.postgres
 
 
 async def test_coordinator_follows_the_primary_to_another_host() -> None:

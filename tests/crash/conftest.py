@@ -9,7 +9,7 @@ import pytest
 from tests.servers.process import ServerProcess, free_address, start_coordinator
 
 
-@pytest.fixture(params=[pytest.param("sqlite", marks=pytest.mark.long), "postgresql"])
+@pytest.fixture(params=["sqlite", "postgresql"])
 def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """Return the URL of an empty journal."""
     if request.param == "sqlite":
@@ -43,7 +43,7 @@ class Coordinators:
 
 
 @pytest.fixture
-async def coordinators(journal: str) -> AsyncIterator[Coordinators]:
+async def coordinators(journal: str, processes: None) -> AsyncIterator[Coordinators]:
     """Yield the coordinators of the journal."""
     made = Coordinators(journal)
     yield made

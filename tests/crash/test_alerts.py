@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import pytest
 from trypact.v1 import (
     admin_pb2,
     admin_pb2_grpc,
@@ -49,6 +50,7 @@ async def execute_until_stuck(address: str, endpoint: str, reason: str) -> None:
             pass
 
 
+@pytest.mark.processes
 async def test_restart_after_a_crash_repeats_no_notification(tmp_path: Path) -> None:
     journal = f"sqlite:///{tmp_path}/journal.db"
 

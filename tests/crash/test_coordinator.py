@@ -137,6 +137,7 @@ async def _decided_and_delivered_at(address: str, xid: str) -> tuple[int, int]:
     return at["decided confirm"], at["deliver ok"]
 
 
+@pytest.mark.smoke
 async def test_100_transactions_in_flight_settle_after_a_coordinator_crash(
     coordinators: Coordinators, tmp_path: Path
 ) -> None:

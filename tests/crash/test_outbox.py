@@ -15,6 +15,8 @@ from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess
 from tests.servers.redis import RedisServer
 
+pytestmark = pytest.mark.processes
+
 KILLED = -9
 
 

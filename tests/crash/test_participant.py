@@ -13,6 +13,8 @@ from tests.crash.counting_participant import TOTAL, Account
 from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess
 
+pytestmark = pytest.mark.processes
+
 KILLED = -9
 
 

@@ -2,9 +2,7 @@
 
 import json
 import re
-import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +11,9 @@ from ruamel.yaml import YAML
 
 from tests.repo_rules.commands import usage_error
 from tests.repo_rules.repository import ROOT
+from tests.servers.programs import require
+
+pytestmark = pytest.mark.reads_repository
 
 FOLDER = ROOT / "deploy/prometheus"
 ALERTS = FOLDER / "alerts.yml"
@@ -154,10 +155,7 @@ def rules() -> dict[str, dict[str, Any]]:
 
 
 def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    program = shutil.which(
-        "promtool", path=f"{Path(sys.executable).parent}:/usr/bin:/usr/local/bin"
-    )
-    assert program, "promtool is missing; `tools/servers.sh` fetches it, or says what to do"
+    (program,) = require("promtool")
     return subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
 
 
@@ -213,6 +211,7 @@ def run_promtool_test(folder: Path, changes: Series, fires: dict[str, str]) -> s
     return "" if result.returncode == 0 else result.stdout + result.stderr
 
 
+@pytest.mark.promtool
 def test_promtool_accepts_alerts_and_scrape_config() -> None:
     for arguments in (("rules", ALERTS), ("config", FOLDER / "prometheus.yml")):
         result = promtool("check", *arguments)
@@ -236,18 +235,21 @@ def test_monitor_page_lists_each_alert_under_its_severity() -> None:
     assert listed == {name: rule["labels"]["severity"] for name, rule in rules().items()}
 
 
+@pytest.mark.promtool
 def test_no_alert_fires_for_healthy_coordinator(tmp_path: Path) -> None:
     assert run_promtool_test(tmp_path, {}, {}) == ""
 
 
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.long
+@pytest.mark.promtool
 def test_alert_fires_only_for_its_own_fault(tmp_path: Path, name: str) -> None:
     changes, summary = FAULTS[name]
 
     assert run_promtool_test(tmp_path, changes, {name: summary}) == ""
 
 
+@pytest.mark.promtool
 def test_missing_alert_is_reported(tmp_path: Path) -> None:
     assert "TrypactStuck" in run_promtool_test(tmp_path, {}, {"TrypactStuck": "2 transactions"})
 

@@ -15,6 +15,8 @@ from trypact_shop.runtime.endpoints import ENDPOINTS
 from tests.repo_rules.commands import usage_error
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.reads_repository
+
 COMPOSE = ROOT / "deploy/compose.yaml"
 CHECK = [
     Path(sys.executable).parent / "check-jsonschema",
@@ -41,14 +43,6 @@ def test_compose_file_matches_its_schema() -> None:
     result = subprocess.run([*CHECK, COMPOSE], capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_compose_schema_detects_mistakes(tmp_path: Path) -> None:
-    bad = tmp_path / "compose.yaml"
-    bad.write_text(COMPOSE.read_text().replace("depends_on:", "depend_on:"))
-    result = subprocess.run([*CHECK, bad], capture_output=True, text=True, check=False)
-
-    assert result.returncode != 0
 
 
 def test_compose_file_has_all_services() -> None:

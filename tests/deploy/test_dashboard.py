@@ -11,6 +11,8 @@ from trypact_coordinator.server.monitoring.metric_definitions import METRICS, Me
 from tests.deploy.test_alerts import promtool, rules
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.reads_repository
+
 DASHBOARD = ROOT / "deploy/grafana/trypact.json"
 # Variables that Grafana replaces.
 VARIABLES = {"$__rate_interval": "5m", "$job": "trypact", "$instance": ".*"}
@@ -67,6 +69,7 @@ def test_dashboard_shows_every_metric() -> None:
     assert missing == set()
 
 
+@pytest.mark.promtool
 def test_promtool_accepts_dashboard_expressions(tmp_path: Path) -> None:
     filled = []
     for expression in expressions():

@@ -13,6 +13,8 @@ from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
 
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def health() -> Iterator[tuple[HealthServicer, str]]:

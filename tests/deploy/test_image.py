@@ -12,6 +12,8 @@ import pytest
 from tests.repo_rules.commands import usage_error
 from tests.repo_rules.repository import ROOT, files
 
+pytestmark = pytest.mark.reads_repository
+
 DOCKERFILE = ROOT / "deploy/Dockerfile"
 HADOLINT = Path(sys.executable).parent / "hadolint"
 
@@ -36,14 +38,6 @@ def test_hadolint_accepts_dockerfile() -> None:
     )
 
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_hadolint_detects_mistakes(tmp_path: Path) -> None:
-    bad = tmp_path / "Dockerfile"
-    bad.write_text("FROM debian\nRUN cd /tmp && apt-get install curl\n")
-    result = subprocess.run([HADOLINT, bad], capture_output=True, text=True, check=False)
-
-    assert result.returncode != 0
 
 
 def test_image_runs_as_unprivileged_user() -> None:

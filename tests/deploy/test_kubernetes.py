@@ -9,6 +9,8 @@ from trypact_coordinator.settings import FIELDS, load_settings, variable_of
 
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.reads_repository
+
 MANIFESTS = sorted((ROOT / "deploy/kubernetes").glob("*.yaml"))
 API_VERSION = "1.34"
 
@@ -29,14 +31,6 @@ def container_of(name: str) -> tuple[dict[str, Any], dict[str, Any]]:
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
 def test_kubernetes_manifests_are_valid(path: Any) -> None:
     for document in documents(path.name):
-        kubernetes_validate.validate(document, API_VERSION, strict=True)
-
-
-def test_kubernetes_schema_rejects_a_misspelled_field() -> None:
-    document = documents("coordinator.yaml")[0]
-    document["spec"]["replica"] = document["spec"].pop("replicas")
-
-    with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(document, API_VERSION, strict=True)
 
 

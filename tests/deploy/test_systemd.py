@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +12,9 @@ from trypact_coordinator.settings import load_settings
 from tests.deploy.unit_file import BadUnit, parse
 from tests.repo_rules.commands import usage_error
 from tests.repo_rules.repository import ROOT
+from tests.servers.programs import require
+
+pytestmark = pytest.mark.reads_repository
 
 UNIT = ROOT / "deploy/systemd/trypact.service"
 CONFIG = ROOT / "deploy/coordinator.toml"
@@ -74,10 +76,9 @@ def test_unit_is_sandboxed() -> None:
     assert service["SystemCallFilter"][0] == "@system-service"
 
 
+@pytest.mark.systemd
 def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
-    systemd_analyze = shutil.which("systemd-analyze")
-    if systemd_analyze is None:
-        return  # `parse` has checked the same file
+    (systemd_analyze,) = require("systemd")
     copy = tmp_path / UNIT.name
     # The program is not installed at the path in the unit.
     copy.write_text(UNIT.read_text().replace("/opt/trypact/bin/trypact", "/bin/true"))

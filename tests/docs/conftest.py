@@ -85,7 +85,7 @@ class Sandbox:
 
 
 @pytest.fixture
-def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
+def sandbox(tmp_path: Path, processes: None) -> Iterator[Sandbox]:
     """A sandbox in a temporary folder."""
     sandbox = Sandbox(tmp_path)
     yield sandbox

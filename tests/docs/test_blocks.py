@@ -11,6 +11,8 @@ import pytest
 from tests.docs.pages import Block, sections
 from tests.repo_rules.repository import ROOT, texts
 
+pytestmark = pytest.mark.reads_repository
+
 
 def shown() -> Iterator[tuple[str, Block]]:
     """Yield the Python blocks of all pages except the generated ones."""

@@ -6,6 +6,8 @@ import pytest
 
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.reads_repository
+
 PAGE = ROOT / "docs/explanation/failure-modes.md"
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.reads_repository
+
 PAGE = ROOT / "docs/explanation/protocol.md"
 RULES = re.findall(r"^\* (.+?)(?=\n\n|\n\* |\Z)", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 

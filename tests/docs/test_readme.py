@@ -10,6 +10,7 @@ from tests.docs.pages import sections
 
 
 @pytest.mark.parametrize("handler", ["statement", "plain"])
+@pytest.mark.smoke
 def test_readme_quick_start_prints_shown_output(sandbox: Sandbox, handler: str) -> None:
     _, start, program, run, output, plain, _ = sections("README.md")["Quick start"]
     assert start.text == "trypact dev\n"

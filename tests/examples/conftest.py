@@ -70,7 +70,7 @@ class Terminal:
 
 
 @pytest.fixture(scope="module")
-def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def coordinator(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[str]:
     """The address of a coordinator, run by `trypact dev`."""
     command: list[str | Path] = [
         BIN / "trypact",

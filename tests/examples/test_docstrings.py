@@ -31,6 +31,7 @@ from tests.examples.conftest import NATS_SHOWN, POSTGRES_SHOWN, RABBITMQ_SHOWN, 
 from tests.examples.services import participants, serving
 from tests.repo_rules.repository import ROOT
 from tests.servers.nats import NatsServer
+from tests.servers.programs import PROGRAMS
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 
@@ -170,7 +171,16 @@ async def opened(coordinator: str) -> trypact.Client:
     return trypact.Client(coordinator)
 
 
-@pytest.mark.parametrize("documented_name", [*documented()], ids=lambda name: name.name)
+def with_markers(each: Documented) -> Any:
+    """Return a parameter with the markers of the servers that its examples use."""
+    servers = (
+        fixture.removesuffix("_url") for shown, fixture in SERVERS.items() if shown in each.doc
+    )
+    marks = [getattr(pytest.mark, server) for server in servers if server in PROGRAMS]
+    return pytest.param(each, id=each.name, marks=marks)
+
+
+@pytest.mark.parametrize("documented_name", [with_markers(each) for each in documented()])
 def test_docstring_examples_print_the_shown_output(
     documented_name: Documented, runner: asyncio.Runner, request: pytest.FixtureRequest
 ) -> None:

@@ -8,6 +8,8 @@ import pytest
 from tests.repo_rules.commands import command_error, make_targets, shell_commands, usage_error
 from tests.repo_rules.repository import ROOT, Source, read, texts
 
+pytestmark = pytest.mark.reads_repository
+
 # Entry pages of the repository.
 ENTRY_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs/README.md")
 

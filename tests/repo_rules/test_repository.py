@@ -1,33 +1,15 @@
-"""Repository-wide checks: rules, import layers, generated files."""
+"""Repository-wide checks: top-level folders and gRPC options."""
 
 import ast
 import importlib
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.repo_rules.__main__ import complaints
-from tests.repo_rules.repository import ROOT, files, python
+from tests.repo_rules.repository import files, python
 
-BIN = Path(sys.executable).parent
-
-
-@pytest.mark.long
-def test_repository_follows_its_rules() -> None:
-    found = complaints()
-
-    assert not found, "\n".join(["", *found])
-
-
-def test_import_layers_hold() -> None:
-    ran = subprocess.run(
-        [BIN / "lint-imports", "--no-logo"], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+pytestmark = pytest.mark.reads_repository
 
 
 def test_top_level_folders_have_no_init_module() -> None:
@@ -50,22 +32,3 @@ def test_grpc_options_exist_in_the_library() -> None:
 
     assert "grpc.keepalive_time_ms" in options
     assert {name for name in options if str(name).encode() not in library} == set()
-
-
-@pytest.mark.parametrize(
-    "tool",
-    [
-        "stubs",
-        "diagrams",
-        "reference",
-        "command_reference",
-        "sdk_reference",
-        "protocol_reference",
-    ],
-)
-@pytest.mark.long
-def test_generated_files_are_fresh(tool: str) -> None:
-    command = [sys.executable, f"tools/{tool}.py", "--check"]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-
-    assert ran.returncode == 0, ran.stdout + ran.stderr

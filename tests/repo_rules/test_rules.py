@@ -9,6 +9,8 @@ from tests.repo_rules import rules
 from tests.repo_rules.commits import long_subjects
 from tests.repo_rules.repository import Source
 
+pytestmark = pytest.mark.reads_repository
+
 PRODUCT = "coordinator/trypact_coordinator/runtime/example.py"
 IN_CORE = "coordinator/trypact_coordinator/core/example.py"
 IN_TESTS = "tests/unit/test_example.py"

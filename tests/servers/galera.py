@@ -6,10 +6,10 @@ fails.
 
 from pathlib import Path
 
-from tests.servers.mariadb import MariaDbNotFound, MariaDbServer
+from tests.servers.mariadb import MariaDbServer
 from tests.servers.process import free_port
+from tests.servers.programs import require
 
-_PROVIDERS = (Path("/usr/lib/galera/libgalera_smm.so"), Path("/usr/lib64/galera/libgalera_smm.so"))
 # The state file of a node that has left the group. It avoids a full state transfer at the start.
 _STATE = "# GALERA saved state\nversion: 2.1\nuuid: {uuid}\nseqno: {seqno}\nsafe_to_bootstrap: 0\n"
 
@@ -18,9 +18,7 @@ class GaleraCluster:
     """Two nodes. `urls` are the URLs of the same empty database on each node."""
 
     def __init__(self) -> None:
-        provider = next(filter(Path.exists, _PROVIDERS), None)
-        if provider is None:
-            raise MariaDbNotFound("no Galera library; install it (apt-get install galera-4)")
+        (provider,) = require("galera")
         port = free_port()
         self._first = MariaDbServer(_settings(provider, "gcomm://", port))
         status = dict(self._first.execute("SHOW STATUS LIKE 'wsrep_%'"))

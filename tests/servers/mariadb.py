@@ -6,8 +6,6 @@ as another user.
 """
 
 import itertools
-import os
-import pwd
 import shutil
 import subprocess
 import tempfile
@@ -16,7 +14,14 @@ from pathlib import Path
 
 import pymysql
 
-from tests.servers.process import DIE_WITH_PARENT, OutputNotFound, ServerProcess, free_port
+from tests.servers.process import (
+    OutputNotFound,
+    ServerProcess,
+    command_prefix,
+    free_port,
+    give_to_server,
+)
+from tests.servers.programs import require
 
 _SETTINGS = {
     "bind-address": "127.0.0.1",
@@ -32,20 +37,6 @@ _SETTINGS = {
 }
 _FLAGS = ("--skip-grant-tables", "--skip-name-resolve", "--skip-log-bin")
 _STARTS_MAX = 5
-
-
-class MariaDbNotFound(Exception):
-    """No MariaDB binaries: install Debian's `mariadb-server`, or put `mariadbd` on PATH."""
-
-
-def find_binary(name: str) -> Path:
-    """Return the path of one of MariaDB's programs. Raises MariaDbNotFound."""
-    found = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-    if found is None:
-        raise MariaDbNotFound(
-            f"no {name} on PATH or in /usr/sbin; install it (apt-get install mariadb-server)"
-        )
-    return Path(found)
 
 
 class MariaDbServer:
@@ -65,16 +56,10 @@ class MariaDbServer:
     ) -> None:
         self._settings = {**_SETTINGS, **(settings or {})}
         self._ready = ready
-        server, install = find_binary("mariadbd"), find_binary("mariadb-install-db")
+        server, install = require("mariadb")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-mariadb-"))
-        self._folder.chmod(0o755)
-        self._as_user: tuple[str, ...] = ()
-        if os.geteuid() == 0:
-            user = _unprivileged_user()
-            os.chown(self._folder, user.pw_uid, user.pw_gid)
-            # Changing the user resets the parent-death signal, so it is set again afterwards.
-            user_options = (f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups")
-            self._as_user = (DIE_WITH_PARENT[0], *user_options, *DIE_WITH_PARENT[1:])
+        # Changing the user resets the parent-death signal, so this prefix sets it again.
+        self._as_user = command_prefix(user=give_to_server(self._folder, "mysql"))
         self._command = (str(server), "--no-defaults", f"--datadir={self._folder / 'data'}")
         self._numbers = itertools.count(1)
         self._process: ServerProcess | None = None
@@ -143,12 +128,3 @@ class MariaDbServer:
                 self._process.kill()
                 failure = str(error)
         raise RuntimeError(f"MariaDB did not start: {failure}")
-
-
-def _unprivileged_user() -> pwd.struct_passwd:
-    for name in ("mysql", "nobody"):
-        try:
-            return pwd.getpwnam(name)
-        except KeyError:
-            continue
-    raise RuntimeError("MariaDB does not run as root, and no other user was found")

@@ -9,20 +9,14 @@ import tempfile
 from pathlib import Path
 
 from tests.servers.process import ServerProcess, start_on_port
-
-
-class NatsNotFound(Exception):
-    """No NATS: install Debian's `nats-server`, or put it on PATH."""
+from tests.servers.programs import require
 
 
 class NatsServer:
     """A server with its own data folder."""
 
     def __init__(self) -> None:
-        found = shutil.which("nats-server")
-        if found is None:
-            raise NatsNotFound("no nats-server on PATH; install it (apt-get install nats-server)")
-        self._program = found
+        (self._program,) = require("nats")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-nats-"))
         self._process: ServerProcess | None = None
         self.port = 0

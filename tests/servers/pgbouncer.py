@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from tests.servers.process import ServerProcess, start_on_port
+from tests.servers.programs import require
 
 _CONFIGURATION = """\
 [databases]
@@ -32,10 +33,6 @@ log_disconnections = 0
 _READY = "process up"
 
 
-class PgBouncerNotFound(Exception):
-    """PgBouncer is not installed: install Debian's `pgbouncer`, or put it on PATH."""
-
-
 class PgBouncer:
     """One PgBouncer.
 
@@ -46,10 +43,7 @@ class PgBouncer:
     """
 
     def __init__(self, server_port: int, mode: str, pool_size: int = 5) -> None:
-        binary = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-        if binary is None:
-            raise PgBouncerNotFound("no pgbouncer on PATH; install it (apt-get install pgbouncer)")
-        self._binary = binary
+        (self._binary,) = require("pgbouncer")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-pgbouncer-"))
         self._folder.chmod(0o755)
         (self._folder / "users.txt").write_text('"postgres" ""\n')

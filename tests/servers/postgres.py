@@ -7,7 +7,6 @@ another user.
 
 import itertools
 import os
-import pwd
 import shutil
 import signal
 import subprocess
@@ -20,7 +19,8 @@ from pathlib import Path
 
 import psycopg
 
-from tests.servers.process import free_port
+from tests.servers.process import command_prefix, free_port, give_to_server
+from tests.servers.programs import require
 
 _SETTINGS = {
     "listen_addresses": "127.0.0.1",
@@ -58,28 +58,6 @@ END $$
 _READY = "database system is ready to accept"
 _STARTS_MAX = 5
 _START_SECONDS_MAX = 30
-# The server must end with a killed test run. An alternative to preexec_fn and the user argument of
-# subprocess: Python code between fork and exec sometimes crashes when gRPC has threads.
-_DIE_WITH_PARENT = ("--pdeathsig", "QUIT", "--")
-
-
-class PostgresNotFound(Exception):
-    """No PostgreSQL binaries: install Debian's `postgresql` package, or put them on PATH."""
-
-
-def find_binaries() -> Path:
-    """Return the folder that holds `initdb` and `postgres`. Raises PostgresNotFound."""
-    on_path = shutil.which("initdb")
-    folders = [Path(on_path).resolve().parent] if on_path else []
-    installed = Path("/usr/lib/postgresql").glob("*/bin")
-    folders += sorted(installed, key=lambda folder: int(folder.parent.name), reverse=True)
-    for folder in folders:
-        if (folder / "initdb").exists() and (folder / "postgres").exists():
-            return folder
-    raise PostgresNotFound(
-        "no PostgreSQL binaries on PATH or in /usr/lib/postgresql/*/bin; "
-        "install them (apt-get install postgresql) or put them on PATH"
-    )
 
 
 class PostgresServer:
@@ -95,10 +73,10 @@ class PostgresServer:
         settings: Mapping[str, str] | None = None,
         primary: "PostgresServer | None" = None,
     ) -> None:
-        self._binaries = find_binaries()
+        self._binaries = require("postgres")[0].resolve().parent
         self._settings = {**_SETTINGS, **(settings or {})}
-        self._command_prefix: tuple[str, ...] = ("setpriv", *_DIE_WITH_PARENT)
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-pg-"))
+        self._command_prefix = command_prefix("QUIT", give_to_server(self._folder, "postgres"))
         self._data = self._folder / "data"
         self._process: subprocess.Popen[str] | None = None
         self._log: deque[str] = deque(maxlen=200)
@@ -209,12 +187,6 @@ class PostgresServer:
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _create_data(self, primary: "PostgresServer | None") -> None:
-        self._folder.chmod(0o755)
-        if os.geteuid() == 0:
-            user = _unprivileged_user()
-            os.chown(self._folder, user.pw_uid, user.pw_gid)
-            ids = (f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups")
-            self._command_prefix = ("setpriv", *ids, *_DIE_WITH_PARENT)
         if primary is None:
             self._run("initdb", "-U", "postgres", "-A", "trust", "--no-locale", "-E", "UTF8")
         else:
@@ -277,15 +249,6 @@ class PostgresServer:
             self._process.send_signal(with_signal)
             self._process.wait()
             self._process = None
-
-
-def _unprivileged_user() -> pwd.struct_passwd:
-    for name in ("postgres", "nobody"):
-        try:
-            return pwd.getpwnam(name)
-        except KeyError:
-            continue
-    raise RuntimeError("PostgreSQL does not run as root, and no other user was found")
 
 
 def _signal_all(pids: list[str], sent: signal.Signals) -> None:

@@ -1,11 +1,13 @@
 """Starts processes under test, waits for lines of their output, and stops or kills them.
 
-A process ends with the test run that started it. Tests wait for output or for the process's end,
-never for a fixed time.
+On Linux a process ends with the test run that started it. Tests wait for output or for the
+process's end, never for a fixed time.
 """
 
 import os
+import pwd
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -28,9 +30,32 @@ SECONDS_MAX = 30.0
 _STARTS_MAX = 5
 # Below the ports of the shop's demo and those that the kernel assigns.
 _PORT_BLOCKS = range(10_000, 20_000, 200)
-# An alternative to preexec_fn: Python code between fork and exec sometimes crashes when gRPC has
-# threads.
-DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
+
+
+def command_prefix(signal_name: str = "KILL", user: pwd.struct_passwd | None = None) -> list[str]:
+    """Return the start of a command that runs as `user` and gets a signal when its parent ends.
+
+    `setpriv` replaces preexec_fn and the user argument of subprocess, because Python code between
+    fork and exec sometimes crashes when gRPC has threads. Only Linux has it; elsewhere the
+    processes of a killed test run stay.
+    """
+    if user is None and shutil.which("setpriv") is None:
+        return []
+    ids = [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups"] if user else []
+    return ["setpriv", *ids, "--pdeathsig", signal_name, "--"]
+
+
+def give_to_server(folder: Path, user_name: str) -> pwd.struct_passwd | None:
+    """As root, give a folder to an unprivileged user and return that user; otherwise None."""
+    folder.chmod(0o755)
+    if os.geteuid() != 0:
+        return None
+    try:
+        user = pwd.getpwnam(user_name)
+    except KeyError:
+        user = pwd.getpwnam("nobody")
+    os.chown(folder, user.pw_uid, user.pw_gid)
+    return user
 
 
 class OutputNotFound(Exception):
@@ -56,7 +81,7 @@ class ServerProcess:
         self._output_changed = threading.Condition()
         self._ended = False
         self._process = subprocess.Popen(
-            [*DIE_WITH_PARENT, *command],
+            [*command_prefix(), *command],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

@@ -9,25 +9,14 @@ import tempfile
 from pathlib import Path
 
 from tests.servers.process import ServerProcess, free_port, start_on_port
-
-# Debian's program on PATH runs only as the user `rabbitmq`.
-_FOLDERS = "/usr/lib/rabbitmq/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
-
-
-class RabbitMqNotFound(Exception):
-    """No RabbitMQ: install Debian's `rabbitmq-server`."""
+from tests.servers.programs import require
 
 
 class RabbitMqServer:
     """A server with its own data folder and its own Erlang port mapper (epmd)."""
 
     def __init__(self) -> None:
-        found = shutil.which("rabbitmq-server", path=_FOLDERS)
-        if found is None:
-            raise RabbitMqNotFound(
-                "no rabbitmq-server; install it (apt-get install rabbitmq-server)"
-            )
-        self._program = found
+        (self._program,) = require("rabbitmq")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-rabbitmq-"))
         # Otherwise the server starts a port mapper that outlives it.
         self._mapper, self._mapper_port = start_on_port(

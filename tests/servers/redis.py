@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tests.servers.process import ServerProcess, start_on_port
+from tests.servers.programs import require
 
 _SETTINGS = {
     "bind": "127.0.0.1",
@@ -20,18 +21,11 @@ _SETTINGS = {
 }
 
 
-class RedisNotFound(Exception):
-    """No Redis: install Debian's `redis-server`, or put it on PATH."""
-
-
 class RedisServer:
     """A server with its own data folder. `settings` change the settings for tests."""
 
     def __init__(self, **settings: str) -> None:
-        if shutil.which("redis-server") is None:
-            raise RedisNotFound(
-                "no redis-server on PATH; install it (apt-get install redis-server)"
-            )
+        (self._program,) = require("redis")
         self._settings = {**_SETTINGS, **settings}
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-redis-"))
         self._process: ServerProcess | None = None
@@ -56,7 +50,7 @@ class RedisServer:
     def _command(self, port: int) -> list[str | Path]:
         settings = {**self._settings, "port": str(port), "dir": str(self._folder)}
         options = [word for name, value in settings.items() for word in (f"--{name}", value)]
-        return ["redis-server", *options]
+        return [self._program, *options]
 
     def wait_for_log(self, pattern: str) -> None:
         """Wait until a line of the running server's log matches. Raises OutputNotFound."""

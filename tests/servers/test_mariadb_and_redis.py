@@ -1,6 +1,7 @@
 """Tests of the temporary MariaDB and Redis servers."""
 
 import pymysql
+import pytest
 import redis
 
 from tests.servers.mariadb import MariaDbServer
@@ -20,6 +21,7 @@ def test_mariadb_databases_are_empty_and_separate(mariadb_server: MariaDbServer)
         mariadb_server.drop_database(url)
 
 
+@pytest.mark.redis
 def test_redis_keeps_acknowledged_writes_after_kill() -> None:
     server = RedisServer()
     try:

@@ -3,7 +3,9 @@
 import psycopg
 import pytest
 
-from tests.servers.postgres import PostgresServer, find_binaries
+from tests.servers.postgres import PostgresServer
+
+pytestmark = pytest.mark.postgres
 
 
 def test_postgres_databases_are_empty_and_separate(postgres_server: PostgresServer) -> None:
@@ -44,7 +46,3 @@ def test_promoted_standby_has_all_commits() -> None:
     finally:
         primary.remove()
         standby.remove()
-
-
-def test_find_binaries_finds_postgres() -> None:
-    assert (find_binaries() / "postgres").exists()

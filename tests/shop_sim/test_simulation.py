@@ -18,6 +18,7 @@ def test_shop_keeps_its_invariants_under_random_faults(simulated: Simulator, see
 
 
 @pytest.mark.long
+@pytest.mark.processes
 def test_seed_has_the_same_trace_in_another_process() -> None:
     # Not in this process: threads of earlier tests may use its random generator.
     command = (sys.executable, "-m", "tests.shop_sim", "--seed", "3", "--verbose")

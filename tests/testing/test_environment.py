@@ -346,6 +346,7 @@ async def test_environment_validates_requests_like_a_coordinator(env: Environmen
         await env.execute("x" * 1000, [RESERVE])
 
 
+@pytest.mark.processes
 def test_sdk_import_does_not_import_the_testing_package() -> None:
     check = (
         "import sys, trypact; print([m for m in sys.modules if m.startswith('trypact.testing')])"

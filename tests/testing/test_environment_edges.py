@@ -280,6 +280,7 @@ async def test_environment_closes_when_a_handler_thread_hangs(
     assert "a handler of warehouse does not return; its thread is abandoned" in caplog.text
 
 
+@pytest.mark.processes
 def test_testing_import_error_names_the_missing_extra() -> None:
     check = (
         "import sys; sys.modules['msgspec'] = None\n"

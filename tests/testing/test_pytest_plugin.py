@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 TESTS = """
 import pytest, trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
@@ -30,6 +32,7 @@ async def test_that_fails(trypact_env, shop):
 """
 
 
+@pytest.mark.processes
 def test_pytest_report_of_a_failed_test_has_its_timelines(
     tmp_path: Path,
 ) -> None:

@@ -40,6 +40,7 @@ def test_classic_poller_keeps_existing_grpc_experiments() -> None:
     assert environment == {"GRPC_EXPERIMENTS": "tcp_frame_size_tuning"}
 
 
+@pytest.mark.processes
 def test_classic_poller_is_selected_before_grpc_import() -> None:
     ran = subprocess.run([sys.executable, "-c", SERVER], capture_output=True, text=True)
 

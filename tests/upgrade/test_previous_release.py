@@ -2,10 +2,13 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.repo_rules.test_rules import git
 from tests.upgrade.previous_release import newest_release_tag
 
 
+@pytest.mark.processes
 def test_previous_release_is_the_highest_tag_before_the_current_commit(tmp_path: Path) -> None:
     git(tmp_path, "init", "--quiet")
     found = []

@@ -26,6 +26,7 @@ def previous_release(tmp_path: Path) -> dict[str, str]:
     return extract_release(tag, tmp_path / "previous")
 
 
+@pytest.mark.processes
 def test_previous_release_keeps_every_field_of_a_transaction(
     previous_release: dict[str, str],
 ) -> None:
@@ -53,6 +54,7 @@ def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
 async def test_coordinators_are_upgraded_one_after_the_other(
     tmp_path: Path, previous_release: dict[str, str]
 ) -> None:

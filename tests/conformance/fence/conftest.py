@@ -57,18 +57,12 @@ LOCKING = (*BATCHING, *ASYNC, *DJANGO)
 DATABASES = (*LOCKING, "redis")
 # Also fences for external effects, which roll back nothing.
 ALL_FENCES = (*DATABASES, "external", "async external")
-# Other drivers and settings of the fences above; `make test-long` runs them.
-VARIANTS = (*SQLITE[1:], "psycopg pool", "psycopg, async", "asyncmy", *DJANGO[1:])
 
 
 def in_all_modes(stores: Sequence[str]) -> list[Any]:
     """Every store, in every mode that its fence supports."""
     return [
-        pytest.param(
-            (store, mode),
-            id=f"{store}, {mode}",
-            marks=[pytest.mark.long] if store in VARIANTS else [],
-        )
+        pytest.param((store, mode), id=f"{store}, {mode}")
         for store in stores
         for mode in (MODES if store in BATCHING else MODES[:1])
     ]

@@ -13,6 +13,8 @@ from tests.conformance.fence.conftest import Shop
 from tests.conformance.fence.databases import SqlAlchemyStock
 from tests.servers.galera import GaleraCluster
 
+pytestmark = [pytest.mark.mariadb, pytest.mark.galera]
+
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
 

@@ -32,7 +32,6 @@ from tests.conformance.fence.conftest import (
     IN_BATCH,
     INDIVIDUALLY,
     LOCKING,
-    VARIANTS,
     Shop,
     open_store,
 )
@@ -111,11 +110,7 @@ class Runner:
 def on(stores: tuple[str, ...], *components: str) -> pytest.MarkDecorator:
     """Run a test with each of these components, by default all, on each of these stores."""
     cases = [
-        pytest.param(
-            (store, component),
-            id=f"{component}, {store}",
-            marks=[pytest.mark.long] if store in VARIANTS else [],
-        )
+        pytest.param((store, component), id=f"{component}, {store}")
         for component in components or COMPONENTS
         for store in COMPONENTS[component]
         if store in stores

@@ -168,6 +168,7 @@ def test_redis_fence_stores_binary_results_with_decoding_client(
     shop.close()
 
 
+@pytest.mark.redis
 def test_redis_fence_raises_unavailable_when_server_is_unreachable(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -184,6 +185,7 @@ def test_redis_fence_raises_unavailable_when_server_is_unreachable(
     server.remove()
 
 
+@pytest.mark.redis
 def test_redis_fence_keeps_answers_after_crash_of_durable_server() -> None:
     server = RedisServer()
     try:

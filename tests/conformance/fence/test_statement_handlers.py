@@ -22,7 +22,7 @@ from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.payload import encode
 from trypact.testing import conformance
 
-from tests.conformance.fence.conftest import DJANGO, LOCKING, VARIANTS, open_store
+from tests.conformance.fence.conftest import DJANGO, LOCKING, open_store
 from tests.conformance.fence.databases import SqlAlchemyStock, execute, update
 from tests.conformance.fence.test_guard import POSTGRES
 
@@ -94,8 +94,7 @@ def call(
 
 
 def on(stores: Any) -> pytest.MarkDecorator:
-    cases = [pytest.param(s, marks=[pytest.mark.long] if s in VARIANTS else []) for s in stores]
-    return pytest.mark.parametrize("inventory", cases, indirect=True)
+    return pytest.mark.parametrize("inventory", stores, indirect=True)
 
 
 @pytest.fixture

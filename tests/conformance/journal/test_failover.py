@@ -13,6 +13,8 @@ from tests.conformance.journal.sample_transactions import created, decided, writ
 from tests.servers.postgres import PostgresServer
 from tests.servers.proxy import Proxy
 
+pytestmark = pytest.mark.postgres
+
 
 class Database:
     """A primary with an asynchronous standby."""

@@ -149,6 +149,7 @@ async def test_lock_is_restored_after_reconnect(
         await prune(postgres_url, "me", 0)
 
 
+@pytest.mark.postgres
 async def test_server_crash_loses_no_records() -> None:
     server = PostgresServer()
     try:
@@ -627,6 +628,7 @@ async def test_invalid_postgres_url_is_rejected() -> None:
         await PostgresJournal("postgresql://127.0.0.1:port/x").open("me")
 
 
+@pytest.mark.postgres
 async def test_journal_continues_on_the_promoted_server_of_its_url() -> None:
     primary = PostgresServer()
     url = primary.create_database()

@@ -184,6 +184,7 @@ async def test_other_sqlite_schema_version_is_rejected(
     assert advice in message
 
 
+@pytest.mark.processes
 async def test_read_only_file_is_reported(path: Path) -> None:
     """Root can write read-only files, so the test runs in a process of another user."""
     journal = SqliteJournal(path)
@@ -196,6 +197,7 @@ async def test_read_only_file_is_reported(path: Path) -> None:
     assert "read-only" in outcome["message"]
 
 
+@pytest.mark.processes
 async def test_read_only_folder_is_reported(path: Path) -> None:
     outcome = open_as_unprivileged_user(path)
     assert outcome["error"] == "JournalUnavailable"
@@ -223,6 +225,7 @@ asyncio.run(main())
     return run_program(program)
 
 
+@pytest.mark.processes
 async def test_lock_names_owner_and_ends_with_its_process(path: Path) -> None:
     program = f"""
 import asyncio, pathlib, sys
@@ -298,6 +301,7 @@ async def test_sqlite_batch_is_atomic_when_file_size_limit_is_reached(
     await journal.close()
 
 
+@pytest.mark.processes
 async def test_journal_recovers_when_operating_system_rejects_write(path: Path) -> None:
     """RLIMIT_FSIZE makes a write fail in the middle of a commit."""
     program = f"""

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import shutil
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
@@ -18,6 +17,7 @@ from trypact_coordinator.console.app import console
 
 from tests.integration.console.conftest import execute_until_stuck
 from tests.integration.server.harness import Harness, branch, run_harness
+from tests.servers.programs import require
 
 # One coordinator and one browser serve all tests.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -62,7 +62,7 @@ async def address(coordinator: Harness) -> AsyncIterator[str]:
 async def chromium() -> AsyncIterator[Browser]:
     """A browser without windows."""
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        browser = await playwright.chromium.launch(executable_path=require("chromium")[0])
         yield browser
         await browser.close()
 

@@ -17,6 +17,8 @@ from trypact.outbox import outbox_table
 from tests.repo_rules.repository import ROOT
 from tests.servers.mariadb import MariaDbServer
 
+pytestmark = pytest.mark.processes
+
 PACKAGE = "tests.integration.django_app"
 
 

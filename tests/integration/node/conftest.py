@@ -1,7 +1,6 @@
 """A coordinator and a Node participant as processes, and a Python participant in the test."""
 
 import asyncio
-import shutil
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess, start_coordinator
+from tests.servers.programs import require
 
 HERE = Path(__file__).parent
 QUICK = ("--backoff-base", "10ms", "--backoff-cap", "50ms", "--shutdown-grace", "1ms")
@@ -54,8 +54,7 @@ class Pay:
 
 def start_stalls(folder: Path, coordinator: str) -> ServerProcess:
     """Start the Node participant, which keeps its file in the folder."""
-    node = shutil.which("node")
-    assert node, "Node is missing; `tools/servers.sh` installs it, or says what to do"
+    node, _ = require("node")
     assert (HERE / "node_modules").is_dir(), "its packages are missing: run tools/servers.sh"
     return ServerProcess(
         [node, HERE / "stalls.js", coordinator, folder / "stalls.log", ROOT / "proto"]
@@ -93,7 +92,7 @@ class Setup:
 
 
 @pytest.fixture
-async def setup(tmp_path: Path) -> AsyncIterator[Setup]:
+async def setup(tmp_path: Path, node: None) -> AsyncIterator[Setup]:
     coordinator, address = await asyncio.to_thread(
         start_coordinator,
         f"sqlite:///{tmp_path}/journal.db",

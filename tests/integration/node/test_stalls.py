@@ -97,6 +97,7 @@ class DelayedRegistry(registry_pb2_grpc.RegistryServiceServicer):
         return registry_pb2.RegisterResponse(call_key="key", heartbeat_interval_ms=600_000)
 
 
+@pytest.mark.node
 async def test_node_participant_accepts_a_call_that_arrives_before_its_key(tmp_path: Path) -> None:
     registry, server = DelayedRegistry(), grpc.aio.server()
     registry_pb2_grpc.add_RegistryServiceServicer_to_server(registry, server)

@@ -144,6 +144,7 @@ async def test_redis_subscription_is_cancelled_when_redis_py_loses_the_cancellat
     assert cancelled
 
 
+@pytest.mark.redis
 async def test_redis_consumer_continues_after_the_server_lost_its_data(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -351,6 +352,7 @@ async def test_redis_clients_reject_invalid_arguments(
     RedisPublisher(client, duplicate_window=31_622_400, length_max=100_000_000)
 
 
+@pytest.mark.processes
 def test_messaging_packages_import_optional_dependencies_lazily() -> None:
     script = (
         "import sys, trypact.outbox, trypact.inbox;"

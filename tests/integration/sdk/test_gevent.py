@@ -4,7 +4,11 @@ import asyncio
 import subprocess
 import sys
 
+import pytest
+
 from tests.integration.sdk.conftest import World
+
+pytestmark = pytest.mark.processes
 
 # Prints whether another greenlet has run during a transaction that is PENDING until its deadline.
 PROGRAM = """

@@ -355,6 +355,7 @@ def process(tmp_path: Path, listen: str) -> "subprocess.Popen[str]":
     return subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.processes
 def test_participant_process_stops_at_sigterm(tmp_path: Path) -> None:
     running = process(tmp_path, "127.0.0.1:0")
     assert running.stderr is not None
@@ -365,6 +366,7 @@ def test_participant_process_stops_at_sigterm(tmp_path: Path) -> None:
     assert "Traceback" not in running.stderr.read()
 
 
+@pytest.mark.processes
 def test_participant_process_exits_when_port_is_used(tmp_path: Path) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))

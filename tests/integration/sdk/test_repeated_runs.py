@@ -266,6 +266,7 @@ with trypact.SyncClient(sys.argv[1]) as client, client.transaction("order", xid=
 """
 
 
+@pytest.mark.processes
 async def test_run_continues_after_the_initiator_was_killed(
     world: World, initiator: Initiator
 ) -> None:

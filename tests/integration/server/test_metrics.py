@@ -70,7 +70,7 @@ async def run_coordinator(journal: str) -> AsyncIterator[CoordinatorProcess]:
 
 @pytest.fixture(params=["sqlite", "postgres"])
 async def harness(
-    request: pytest.FixtureRequest, tmp_path: Path
+    request: pytest.FixtureRequest, tmp_path: Path, processes: None
 ) -> AsyncIterator[CoordinatorProcess]:
     if request.param == "sqlite":
         journal = f"sqlite:///{tmp_path}/journal.db"
@@ -186,6 +186,7 @@ async def test_metrics_count_open_and_stuck_transactions_by_state(
     }
 
 
+@pytest.mark.processes
 async def test_metrics_show_open_circuit_breaker_and_unsent_calls(
     tmp_path: Path,
 ) -> None:
@@ -258,6 +259,7 @@ async def test_healthz_reports_starting_serving_and_stopping() -> None:
     await http.stop()
 
 
+@pytest.mark.processes
 async def test_idle_http_connections_do_not_block_healthz_or_grpc(tmp_path: Path) -> None:
     process = await asyncio.to_thread(
         ServerProcess,
@@ -284,6 +286,7 @@ async def test_idle_http_connections_do_not_block_healthz_or_grpc(tmp_path: Path
     assert await asyncio.to_thread(process.stop) == 0
 
 
+@pytest.mark.processes
 async def test_coordinator_raises_soft_limit_of_open_files(tmp_path: Path) -> None:
     command = 'ulimit -Sn 256; ulimit -Hn; exec trypact serve "$@"'
     process = await asyncio.to_thread(

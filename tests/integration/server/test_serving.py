@@ -69,7 +69,9 @@ async def test_server_rejects_non_loopback_address_by_default(listen: str) -> No
         make_server(listen)
 
 
-@pytest.mark.parametrize("listen", ["127.0.0.1:0", "127.0.0.2:0", "localhost:0"])
+@pytest.mark.parametrize(
+    "listen", ["127.0.0.1:0", pytest.param("127.0.0.2:0", marks=pytest.mark.linux), "localhost:0"]
+)
 async def test_server_accepts_loopback_addresses(listen: str) -> None:
     server = make_server(listen)
 

@@ -33,11 +33,7 @@ def harnesses() -> Iterator[dict[tuple[str, str], ParticipantHarness]]:
         harness.close()
 
 
-# `cluster` covers both servers in `make test`.
-_ON_SERVERS = [pytest.param(name, marks=pytest.mark.long) for name in ("postgresql", "mariadb")]
-
-
-@pytest.fixture(params=["sqlite", *_ON_SERVERS])
+@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
 def harness_of(
     request: pytest.FixtureRequest,
     harnesses: dict[tuple[str, str], ParticipantHarness],
@@ -69,16 +65,17 @@ def create_database(request: pytest.FixtureRequest, server: str) -> str:
     return mariadb.create_database().replace("mysql://", "mariadb://")
 
 
-CLUSTERS = ("sqlite", "servers")
+_ON_SERVERS = [pytest.mark.postgres, pytest.mark.mariadb]
+CLUSTERS = ("sqlite", pytest.param("servers", marks=[*_ON_SERVERS, pytest.mark.redis]))
 # Runs a test with each service on each database.
 on_all_databases = pytest.mark.parametrize(
-    "cluster", [*CLUSTERS, pytest.param("swapped", marks=pytest.mark.long)], indirect=True
+    "cluster", [*CLUSTERS, pytest.param("swapped", marks=_ON_SERVERS)], indirect=True
 )
 
 
 @pytest.fixture(scope="session", params=CLUSTERS)
 def cluster(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, processes: None
 ) -> Iterator[ShopCluster]:
     """The whole shop: a coordinator and all participants, each a process with its database.
 

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from trypact_shop.demo.cluster import wait_for
 
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
+
 _COMMAND = [sys.executable, "-m", "trypact_shop.demo", "--orders", "40"]
 TIMEOUT = 110.0
 

@@ -46,7 +46,7 @@ def pay(cluster: ShopCluster, order: order_pb2.Order, cancelled: bool) -> order_
 
 
 @pytest.fixture(scope="module")
-def sold(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sold]:
+def sold(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[Sold]:
     folder = tmp_path_factory.mktemp("sold")
     with Children(folder) as children:
         cluster = ShopCluster(children, folder)

@@ -181,6 +181,7 @@ def test_order_numbers_continue_without_redis(engine: Engine, redis_server: Redi
     assert [before[0], without[0], after[0]] == [1, BLOCK + 1, 2 * BLOCK + 1]
 
 
+@pytest.mark.processes
 def test_order_numbers_are_unique_across_processes_with_16_threads(
     engine: Engine, redis_server: RedisServer
 ) -> None:

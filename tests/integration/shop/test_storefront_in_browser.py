@@ -1,6 +1,5 @@
 """The storefront in Chromium: purchases, faults of the payment gateway, and accessibility."""
 
-import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from tests.integration.shop.storefront_user import (
     register_seller,
 )
 from tests.integration.shop.test_ratings import deliver
+from tests.servers.programs import require
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 
@@ -43,7 +43,7 @@ def chromium() -> Iterator[Browser]:
     """A browser without windows."""
     expect.set_options(timeout=TIMEOUT * 1_000)
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        browser = playwright.chromium.launch(executable_path=require("chromium")[0])
         yield browser
         browser.close()
 

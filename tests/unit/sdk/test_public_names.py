@@ -3,6 +3,7 @@
 import subprocess
 import sys
 
+import pytest
 import trypact
 
 NAMES = [
@@ -46,6 +47,7 @@ def modules_after(statements: str) -> set[str]:
     return set(ran.stdout.split())
 
 
+@pytest.mark.processes
 def test_importing_trypact_imports_no_optional_libraries() -> None:
     modules = modules_after("from trypact import *")
 
@@ -54,11 +56,13 @@ def test_importing_trypact_imports_no_optional_libraries() -> None:
     assert len([name for name in modules if name.startswith("trypact")]) <= MODULES_MAX
 
 
+@pytest.mark.processes
 def test_importing_the_stubs_imports_no_client() -> None:
     modules = modules_after("import trypact.v1.admin_pb2_grpc")
 
     assert {"trypact.client", "trypact.participant"} & modules == set()
 
 
+@pytest.mark.processes
 def test_fence_imports_its_library_on_first_access() -> None:
     assert "sqlalchemy" in modules_after("import trypact; trypact.fence.SqlAlchemyFence")

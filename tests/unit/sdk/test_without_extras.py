@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 
 def without(library: str, code: str) -> "subprocess.CompletedProcess[str]":
     """Run Python in a process that lacks a library."""

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # Libraries of the extra `dev` that the extra `shop` lacks.
 MISSING = ("aio_pika", "aiormq", "aiosqlite", "asyncpg", "django", "nats", "opentelemetry")
 CODE = f"""
@@ -17,6 +19,7 @@ for name in (*ENDPOINTS, "gateway", "storefront", "demo"):
 """
 
 
+@pytest.mark.processes
 def test_shop_processes_need_only_the_libraries_of_the_shop_extra() -> None:
     process = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)
     assert process.stderr == ""

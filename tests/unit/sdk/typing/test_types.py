@@ -9,6 +9,8 @@ import pytest
 
 from tests.repo_rules.repository import ROOT
 
+pytestmark = pytest.mark.reads_repository
+
 EXPECTED = Path(__file__).with_name("expected_types.py")
 
 

@@ -1,0 +1,79 @@
+"""Finds the servers and other programs that some tests need beside Python.
+
+`python -m tests.servers.programs` prints the Debian packages of the missing programs.
+"""
+
+import os
+import shutil
+import sys
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+_PATH = f"{os.environ.get('PATH', '')}:/usr/sbin"
+_POSTGRES_VERSIONS = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")), reverse=True)
+
+
+class Program(NamedTuple):
+    """The files of a program, its Debian packages, and the folders to search."""
+
+    files: tuple[str, ...]
+    packages: str
+    path: str = _PATH
+
+
+# The key is also the marker of the tests that need the program.
+PROGRAMS = {
+    "postgres": Program(("initdb",), "postgresql", ":".join([_PATH, *_POSTGRES_VERSIONS])),
+    "pgbouncer": Program(("pgbouncer",), "pgbouncer"),
+    "mariadb": Program(("mariadbd", "mariadb-install-db"), "mariadb-server"),
+    "galera": Program(("libgalera_smm.so",), "galera-4", "/usr/lib/galera:/usr/lib64/galera"),
+    "redis": Program(("redis-server",), "redis-server"),
+    "nats": Program(("nats-server",), "nats-server"),
+    # Debian's program on PATH runs only as the user `rabbitmq`.
+    "rabbitmq": Program(("rabbitmq-server",), "rabbitmq-server", f"/usr/lib/rabbitmq/bin:{_PATH}"),
+    "chromium": Program(("chromium",), "chromium"),
+    "node": Program(("node", "npm"), "nodejs npm"),
+    "promtool": Program(("promtool",), "prometheus", f"{Path(sys.executable).parent}:{_PATH}"),
+    "systemd": Program(("systemd-analyze",), "systemd"),
+    "curl": Program(("curl",), "curl"),
+}
+
+# The markers of the running test; None outside of a test, for example in a benchmark.
+markers_of_test: set[str] | None = None
+
+
+class MarkerMissing(Exception):
+    """A test needs something that it has not declared, so it would run in the wrong tier."""
+
+
+def check_marker(name: str) -> None:
+    """Raise MarkerMissing if the running test lacks a marker."""
+    if markers_of_test is not None and name not in markers_of_test:
+        raise MarkerMissing(f"the test needs `@pytest.mark.{name}`; see tests/tiers.py")
+
+
+@cache
+def find(name: str) -> tuple[Path, ...]:
+    """Return the paths of a program's files, or none if one of them is missing."""
+    program = PROGRAMS[name]
+    found = [shutil.which(file, os.R_OK, program.path) for file in program.files]
+    return tuple(map(Path, found)) if all(found) else ()
+
+
+def require(name: str) -> tuple[Path, ...]:
+    """Return the paths of a program's files. Raises MarkerMissing and FileNotFoundError."""
+    check_marker(name)
+    if not (found := find(name)):
+        raise FileNotFoundError(f"{name} is not installed; {install_command([name])}")
+    return found
+
+
+def install_command(names: list[str]) -> str:
+    """Return the advice on how to install programs."""
+    packages = " ".join(PROGRAMS[name].packages for name in names)
+    return f"on Debian or Ubuntu: sudo apt-get install {packages}"
+
+
+if __name__ == "__main__":
+    print(*(program.packages for name, program in PROGRAMS.items() if not find(name)))

@@ -1,0 +1,170 @@
+"""A pytest plugin that assigns each test to one tier, from what the test needs.
+
+* `extended` (added by `make test-all`): the test needs a program of `PROGRAMS`, or has the marker
+  `processes` or `long`.
+* `lint` (`make lint`): the test has the marker `reads_repository`.
+* `quick` (`make test`): all other tests, and the few tests with processes that are marked `smoke`.
+
+A test gets its markers from its fixtures and parameters, or declares them itself. The tiers cannot
+become wrong, because a test fails if it starts a program without the marker, or a Python process
+in the quick tier.
+"""
+
+import os
+import sys
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.servers import programs
+from tests.servers.process import BIN
+from tests.servers.programs import PROGRAMS, check_marker, find, install_command
+
+MARKERS = {
+    "lint": "tier of `make lint`; assigned by tests/tiers.py",
+    "quick": "tier of `make test`; assigned by tests/tiers.py",
+    "extended": "tier that `make test-all` adds; assigned by tests/tiers.py",
+    "reads_repository": "checks files of the repository, as a linter does",
+    "processes": "starts Python processes",
+    "smoke": "runs in `make test` although it starts processes",
+    "long": "runs in one process, but takes too long for `make test`",
+    "linux": "needs Linux, for example /proc",
+    **{name: f"needs {program.files[0]}" for name, program in PROGRAMS.items()},
+}
+MARKER_OF_FIXTURE = {
+    "processes": "processes",
+    "postgres_server": "postgres",
+    "pooler": "pgbouncer",
+    "mariadb_server": "mariadb",
+    "redis_server": "redis",
+    "nats_server": "nats",
+    "rabbitmq_server": "rabbitmq",
+    "chromium": "chromium",
+    "node": "node",
+}
+# The values of parameters with which a fixture selects a server at run time.
+PARAMETERS_OF_MARKER = {
+    "postgres": {
+        *("postgres", "postgresql", "postgresql+asyncpg", "postgresql+psycopg"),
+        *("asyncpg", "psycopg", "psycopg pool", "psycopg, async", "django postgresql"),
+    },
+    "mariadb": {"mariadb", "mariadb+asyncmy", "asyncmy", "django mariadb"},
+    "redis": {"redis"},
+    "nats": {"jetstream"},
+    "rabbitmq": {"rabbitmq"},
+}
+_SKIPPED = "Skipped: missing "
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--require-all",
+        action="store_true",
+        help="fail the tests whose programs are missing, instead of skipping them",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for name, description in MARKERS.items():
+        config.addinivalue_line("markers", f"{name}: {description}")
+    sys.addaudithook(_check_process)
+
+
+@pytest.fixture(scope="session")
+def processes() -> None:
+    """A fixture that starts Python processes requests this one, to mark its tests."""
+
+
+@pytest.fixture(scope="session")
+def node() -> None:
+    """A fixture that starts Node requests this one, to mark its tests."""
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Add the derived markers and the tier, before `-m` selects tests."""
+    for item in items:
+        for name in {*_markers_of_fixtures(item.fixturenames), *_markers_of_parameters(item)}:
+            item.add_marker(name)
+        item.add_marker(_tier(_markers(item)))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Function) -> Generator[None]:
+    """Skip or fail a test whose programs are missing."""
+    programs.markers_of_test = markers = _markers(item)
+    missing = [name for name in PROGRAMS if name in markers and not find(name)]
+    if missing and item.config.getoption("require_all"):
+        pytest.fail(f"missing {', '.join(missing)}; {install_command(missing)}", pytrace=False)
+    if "linux" in markers and sys.platform != "linux":
+        missing.append("linux")
+    if missing:
+        pytest.skip(f"missing {' '.join(missing)}")  # noqa: TID251 (the only skip)
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Function) -> Generator[None]:
+    """Check `getfixturevalue` too, which starts nothing if an earlier test started the server."""
+    yield
+    if request := getattr(item, "funcargs", {}).get("request"):
+        for name in _markers_of_fixtures(request.fixturenames):
+            check_marker(name)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown() -> None:
+    """End the checks, because the teardown includes fixtures of earlier tests."""
+    programs.markers_of_test = None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Name each missing program with the number of its skipped tests."""
+    reasons = (report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
+    skipped = Counter(name for reason in reasons for name in reason.removeprefix(_SKIPPED).split())
+    if skipped:
+        terminalreporter.section("skipped tests", yellow=True)
+    for name, count in skipped.most_common():
+        terminalreporter.line(f"{count:>6} need {name}")
+    if missing := [name for name in PROGRAMS if name in skipped]:
+        terminalreporter.line(f"To run them {install_command(missing)}")
+
+
+def _tier(markers: set[str]) -> str:
+    if markers & PROGRAMS.keys():
+        return "extended"
+    if "reads_repository" in markers:
+        return "lint"
+    return "extended" if markers & {"processes", "long"} and "smoke" not in markers else "quick"
+
+
+def _markers(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
+
+
+def _markers_of_fixtures(names: Iterable[str]) -> Iterator[str]:
+    return (MARKER_OF_FIXTURE[name] for name in names if name in MARKER_OF_FIXTURE)
+
+
+def _markers_of_parameters(item: pytest.Function) -> Iterator[str]:
+    # Without `request`, a parameter cannot select a fixture.
+    if "request" in item.fixturenames and hasattr(item, "callspec"):
+        values = set(_strings(tuple(item.callspec.params.values())))
+        yield from (name for name, known in PARAMETERS_OF_MARKER.items() if values & known)
+
+
+def _strings(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, tuple):
+        for each in value:
+            yield from _strings(each)
+
+
+def _check_process(event: str, arguments: tuple[Any, ...]) -> None:
+    """Check the marker when a quick test starts the interpreter or a program beside it."""
+    is_watched = event == "subprocess.Popen" and "quick" in (programs.markers_of_test or ())
+    if is_watched and any(os.fsdecode(word).startswith(f"{BIN}/") for word in arguments[1]):
+        check_marker("processes")
