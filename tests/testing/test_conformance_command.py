@@ -23,10 +23,12 @@ from trypact.testing.conformance_suite.cases import (
     try_and_confirm,
 )
 
-from tests.integration.cli.process import Result, run
+from tests.integration.cli.process import Result, run, run_process
 from tests.integration.node.conftest import Setup, setup, start_stalls
 from tests.servers.process import ServerProcess
 from tests.testing.conftest import Warehouse
+
+pytestmark = pytest.mark.processes
 
 __all__ = ["setup"]
 
@@ -117,7 +119,7 @@ print(sqlite3.connect("kiosk.db").execute("SELECT * FROM sold").fetchall())
 
 
 async def run_conformance(*arguments: str, cwd: Path | None = None) -> Result:
-    return await run("conformance", *arguments, cwd=cwd)
+    return await run_process("conformance", *arguments, cwd=cwd)
 
 
 @pytest.fixture

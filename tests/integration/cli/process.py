@@ -1,4 +1,4 @@
-"""Runs the installed command `trypact` as a process."""
+"""Runs the command `trypact`, in the test's process or as a process of its own."""
 
 import asyncio
 import contextlib
@@ -6,14 +6,21 @@ import os
 import re
 import signal
 import sys
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+from trypact_coordinator.cli.main import main
+
 TRYPACT = Path(sys.executable).parent / "trypact"
+# `CliRunner` replaces the streams and the environment of the whole process.
+_STREAMS = threading.Lock()
 
 
 class Result:
-    """Exit code and output of a finished process."""
+    """Exit code and output of a finished command."""
 
     def __init__(self, code: int, out: str, err: str) -> None:
         assert "Traceback" not in err, err
@@ -31,33 +38,44 @@ class Result:
         return " ".join(lines)
 
 
-def environment(server: str = "", token: str = "") -> dict[str, str]:
-    kept = {key: value for key, value in os.environ.items() if not key.startswith("TRYPACT_")}
-    added = {"TRYPACT_SERVER": server, "TRYPACT_TOKEN": token}
-    return kept | {key: value for key, value in added.items() if value}
-
-
 async def start(
-    *arguments: str, server: str = "", token: str = "", cwd: Path | None = None
+    *arguments: str, server: str = "", cwd: Path | None = None
 ) -> asyncio.subprocess.Process:
+    """Start a command as a process."""
+    variables = {key: value for key, value in os.environ.items() if not key.startswith("TRYPACT_")}
     return await asyncio.create_subprocess_exec(
         str(TRYPACT),
         *arguments,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env=environment(server, token),
+        env=variables | ({"TRYPACT_SERVER": server} if server else {}),
         cwd=cwd,
     )
 
 
-async def run(
-    *arguments: str, server: str = "", token: str = "", stdin: str = "", cwd: Path | None = None
-) -> Result:
-    process = await start(*arguments, server=server, token=token, cwd=cwd)
-    out, err = await process.communicate(stdin.encode())
+async def run_process(*arguments: str, server: str = "", cwd: Path | None = None) -> Result:
+    """Run a command as a process, for commands that handle signals or configure logging."""
+    process = await start(*arguments, server=server, cwd=cwd)
+    out, err = await process.communicate(b"")
     assert process.returncode is not None
     return Result(process.returncode, out.decode(), err.decode())
+
+
+async def run(*arguments: str, server: str = "", token: str = "", stdin: str = "") -> Result:
+    """Run a command on a thread, so that the test's event loop can serve its requests."""
+    variables = dict.fromkeys(name for name in os.environ if name.startswith("TRYPACT_"))
+    variables |= {"TRYPACT_SERVER": server or None, "TRYPACT_TOKEN": token or None, "COLUMNS": "80"}
+
+    def invoke() -> Result:
+        # A coordinator in this process would otherwise log into the command's output.
+        with _STREAMS, capture_logs(), CliRunner().isolation(stdin, variables) as (out, err, _):
+            code = main(arguments)
+            sys.stdout.flush()
+            sys.stderr.flush()
+            return Result(code, out.getvalue().decode(), err.getvalue().decode())
+
+    return await asyncio.to_thread(invoke)
 
 
 class RunningCoordinator:

@@ -14,6 +14,8 @@ from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
 from tests.integration.cli.process import run, serving
 
+pytestmark = pytest.mark.processes
+
 
 async def begin(server: str, xid: str) -> None:
     async with grpc.aio.insecure_channel(server) as channel:

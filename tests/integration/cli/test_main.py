@@ -18,6 +18,7 @@ def test_version_option_prints_version(capsys: pytest.CaptureFixture[str]) -> No
     assert capsys.readouterr().out.startswith("trypact 0.")
 
 
+@pytest.mark.processes
 def test_help_imports_no_large_libraries() -> None:
     program = (
         "import sys; from trypact_coordinator.cli.main import main; main(['--help']);"
@@ -30,6 +31,7 @@ def test_help_imports_no_large_libraries() -> None:
     assert "Exit codes: 0 ok" in ran.stdout
 
 
+@pytest.mark.processes
 def test_ctrl_c_during_imports_exits_with_interrupted() -> None:
     program = (
         "import signal, sys\n"

@@ -19,9 +19,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from trypact.enums import Decision
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2, registry_pb2_grpc
 
-from tests.integration.cli.process import RunningCoordinator, run, serving, start
+from tests.integration.cli.process import RunningCoordinator, run, run_process, serving, start
 from tests.integration.server.harness import TCC, branch
 from tests.integration.server.scripted_participant import ScriptedParticipant, hangs
+
+pytestmark = pytest.mark.processes
 
 
 async def test_serve_stops_on_sigterm_and_keeps_transactions(tmp_path: Path) -> None:
@@ -125,17 +127,17 @@ async def test_serve_reports_invalid_addresses_journals_and_settings(tmp_path: P
             folder,
             bad,
         ) = await asyncio.gather(
-            run("serve", "--listen", first.address, "--journal", "memory:"),
-            run(*free, "memory:", "--http-listen", http[1]),
-            run(*free, f"sqlite:///{tmp_path}/journal.db", *http_listen),
-            run("serve", "--listen", "0.0.0.0:0", "--journal", "memory:"),
-            run(*free, "memory:", "--http-listen", "0.0.0.0:0"),
-            run(*free, "memory:", "--insecure", "--console-listen", "0.0.0.0:0"),
-            run("serve", "--listen", "localhost"),
-            run(*free, "mysql://x"),
-            run(*free, f"sqlite:///{tmp_path}/none/journal.db"),
-            run(*free, f"sqlite:///{read_only}"),
-            run("serve", "--call-timeout", "soon"),
+            run_process("serve", "--listen", first.address, "--journal", "memory:"),
+            run_process(*free, "memory:", "--http-listen", http[1]),
+            run_process(*free, f"sqlite:///{tmp_path}/journal.db", *http_listen),
+            run_process("serve", "--listen", "0.0.0.0:0", "--journal", "memory:"),
+            run_process(*free, "memory:", "--http-listen", "0.0.0.0:0"),
+            run_process(*free, "memory:", "--insecure", "--console-listen", "0.0.0.0:0"),
+            run_process("serve", "--listen", "localhost"),
+            run_process(*free, "mysql://x"),
+            run_process(*free, f"sqlite:///{tmp_path}/none/journal.db"),
+            run_process(*free, f"sqlite:///{read_only}"),
+            run_process("serve", "--call-timeout", "soon"),
         )
 
     assert "another process uses this address" in taken.error
@@ -185,6 +187,7 @@ async def test_dev_prints_its_addresses_and_journal(tmp_path: Path) -> None:
         await coordinator.stop()
 
 
+@pytest.mark.linux
 async def test_console_restarts_and_ends_with_the_coordinator(tmp_path: Path) -> None:
     console = ("--console-listen", "127.0.0.1:0")
     async with serving(tmp_path / "journal.db", *console) as coordinator:
@@ -248,7 +251,9 @@ async def test_serve_leaves_a_non_journal_file_unchanged(tmp_path: Path) -> None
     other = tmp_path / "letter.txt"
     other.write_text("Dear Ann, " * 1_000)
 
-    result = await run("serve", "--listen", "127.0.0.1:0", "--journal", f"sqlite:///{other}")
+    result = await run_process(
+        "serve", "--listen", "127.0.0.1:0", "--journal", f"sqlite:///{other}"
+    )
 
     assert result.code == 1
     assert result.error
@@ -281,9 +286,9 @@ async def test_dev_reads_config_file_and_help_has_its_defaults(tmp_path: Path) -
 
     dev_help, invalid, serve, verified = await asyncio.gather(
         run("dev", "--help"),
-        run("dev", "--config", str(config)),
+        run_process("dev", "--config", str(config)),
         run("serve", "--help"),
-        run("journal", "verify", cwd=tmp_path),
+        run_process("journal", "verify", cwd=tmp_path),
     )
 
     assert "sqlite:///trypact-dev.db]" in "".join(dev_help.out.split())
@@ -294,6 +299,7 @@ async def test_dev_reads_config_file_and_help_has_its_defaults(tmp_path: Path) -
     assert "`trypact dev` uses sqlite:///trypact-dev.db" in verified.error
 
 
+@pytest.mark.linux
 async def test_requests_succeed_while_workers_restart_one_after_another(
     tmp_path: Path, postgres_url: str
 ) -> None:
@@ -329,8 +335,8 @@ async def wait_for_log(coordinator: RunningCoordinator, event: str) -> bytes:
 async def test_invalid_settings_of_workers_are_reported_once(tmp_path: Path) -> None:
     unreachable = ("--journal", "postgresql://127.0.0.1:1/none")
     result, sqlite = await asyncio.gather(
-        run("serve", "--workers", "3", "--listen", "127.0.0.1:0", *unreachable),
-        run("serve", "--workers", "3", "--journal", f"sqlite:///{tmp_path}/journal.db"),
+        run_process("serve", "--workers", "3", "--listen", "127.0.0.1:0", *unreachable),
+        run_process("serve", "--workers", "3", "--journal", f"sqlite:///{tmp_path}/journal.db"),
     )
 
     assert result.code == 1

@@ -6,8 +6,11 @@ import re
 from pathlib import Path
 
 import httpx
+import pytest
 
 from tests.integration.cli.process import run, serving
+
+pytestmark = pytest.mark.processes
 
 
 def contents(folder: Path) -> bytes:

@@ -4,13 +4,14 @@ import asyncio
 import json
 import re
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import grpc
 import pytest
 import pytest_asyncio
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2, transaction_pb2
+from trypact_coordinator.core.transaction import Transaction
 
 from tests.integration.cli.process import run, start
 from tests.integration.server.harness import MESSAGE, NOTICE, SAGA, Harness, branch, run_harness
@@ -21,6 +22,15 @@ from tests.integration.server.scripted_participant import aborts, ok, refuses
 async def harness() -> AsyncIterator[Harness]:
     async with run_harness() as started:
         yield started
+
+
+async def until(harness: Harness, xid: str, holds: Callable[[Transaction], object]) -> None:
+    """Wait until the journal has a state; a participant's call precedes its record."""
+    await harness.coordinator._driver.wait(xid, lambda tx: bool(holds(tx)))
+
+
+async def until_stuck(harness: Harness, xid: str) -> None:
+    await until(harness, xid, lambda tx: tx.stuck_reason)
 
 
 async def place_orders(harness: Harness) -> None:
@@ -44,7 +54,8 @@ async def place_orders(harness: Harness) -> None:
     executing = asyncio.create_task(harness.execute(branch("slow"), xid="failing"))
     await participant.called("slow", "Try", 3)
     await harness.begin("interactive")
-    await participant.called("bad", "Confirm")
+    await until(harness, "confirmed", lambda tx: tx.due_at is None)
+    await until_stuck(harness, "stuck")
     executing.cancel()
 
 
@@ -113,7 +124,7 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     participant = harness.participant
     participant.on("refusing", "Confirm", refuses("not yet"), ok())
     await harness.execute(branch("refusing"), xid="retried", wait_until=2)
-    await participant.called("refusing", "Confirm")
+    await until_stuck(harness, "retried")
     # These open the circuit. A later answer closes it, and the coordinator retries stuck branches.
     await place_orders(harness)
 
@@ -179,6 +190,7 @@ async def test_tx_pause_and_resume(harness: Harness) -> None:
     assert (none.code, none.out, none.err) == (0, "", "No transactions found.\n")
 
 
+@pytest.mark.processes
 async def test_tx_watch_prints_timeline_until_closed(harness: Harness) -> None:
     await harness.begin("w")
     watching = await start("tx", "watch", "w", "--every", "5ms", server=harness.server.address)
@@ -200,7 +212,7 @@ async def test_tx_watch_prints_timeline_until_closed(harness: Harness) -> None:
 async def test_tx_output_removes_terminal_control_characters(harness: Harness) -> None:
     harness.participant.on("b", "Confirm", refuses("\x1b[2J[bold]gone\nTWO"))
     await harness.execute(branch(), xid="[red]x", wait_until=2)
-    await harness.participant.called("b", "Confirm")
+    await until_stuck(harness, "[red]x")
     server = harness.server.address
 
     for command in (["stuck"], ["show", "[red]x"], ["explain", "[red]x"]):
@@ -218,6 +230,7 @@ async def test_participant_remove_requires_no_live_instance_and_no_open_transact
     await harness.register(harness.participant.endpoint, "coupon")
     harness.participant.on("stuck", "Confirm", refuses("no such reservation"))
     await harness.execute(branch("stuck", action="coupon.reserve"), xid="open", wait_until=2)
+    await until_stuck(harness, "open")
 
     live = await run("participant", "remove", "coupon", server=server)
     await harness.registry.Deregister(
@@ -352,6 +365,7 @@ async def test_tx_list_reports_unreachable_coordinator() -> None:
     assert "`trypact serve`" in result.error
 
 
+@pytest.mark.processes
 async def test_ctrl_c_interrupts_a_waiting_command() -> None:
     connected = asyncio.Event()
 
@@ -372,6 +386,7 @@ async def test_ctrl_c_interrupts_a_waiting_command() -> None:
     silent.close()
 
 
+@pytest.mark.processes
 async def test_broken_pipe_exits_without_error_output(harness: Harness) -> None:
     branches = [branch(f"b{i}") for i in range(256)]
     await harness.execute(*branches, xid="x")
