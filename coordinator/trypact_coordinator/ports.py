@@ -176,10 +176,9 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     topics: tuple[tuple[str, str], ...] = ()
     # (verb, milliseconds) of each action with a timeout of its own.
     call_timeouts_ms: tuple[tuple[str, int], ...] = ()
-    # Authenticates the coordinator's calls; the same for all instances of the participant. Empty
-    # in rows of earlier versions.
+    # Authenticates the coordinator's calls; the same for all instances of the participant.
     call_key: str = ""
-    # When its process registered. 0 in rows of earlier versions.
+    # When its process registered.
     registered_at: int = 0
 
 

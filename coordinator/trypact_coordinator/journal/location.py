@@ -25,7 +25,7 @@ def require_location(stored: Location | None, current: Location, *, moved: bool)
     a renamed host or a mounted volume.
 
     Args:
-        stored: the location of the last start; None in a new journal and in older ones.
+        stored: the location of the last start; None in a new journal.
         current: the location now.
         moved: the operator has confirmed that the journal was moved.
     """

@@ -1,7 +1,7 @@
 """The columns of a transaction's row.
 
 The columns serve SQL: compare-and-set (version, epoch, write_id), recovery and retention (due_at,
-created_at, finished_at, stuck) and filters (name, state, paused, labels, participants). The two
+created_at, settled_at, stuck) and filters (name, state, paused, labels, participants). The two
 blobs, `spec` and `progress`, are authoritative; `find_inconsistencies` compares the columns with
 them.
 """
@@ -31,8 +31,7 @@ class Row(msgspec.Struct, frozen=True, gc=False):
     state: int
     # None when the transaction is closed.
     due_at: int | None
-    # None until settled. The column is still called finished_at: a migration that renames it would
-    # make every upgrade wait for a manual `trypact journal migrate`.
+    # None until settled.
     settled_at: int | None
     # Why an operator is needed, or None.
     stuck: str | None
@@ -199,7 +198,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     due_at: int | None
     created_at: int
-    finished_at: int | None
+    settled_at: int | None
     stuck: str | None
     paused: bool
     labels: tuple[str, ...]
@@ -217,7 +216,7 @@ _EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
     "epoch": lambda tx: tx.epoch,
     "due_at": lambda tx: tx.due_at,
     "created_at": lambda tx: tx.created_at,
-    "finished_at": lambda tx: tx.settled_at if tx.settled else None,
+    "settled_at": lambda tx: tx.settled_at if tx.settled else None,
     "stuck": lambda tx: without_nul(tx.stuck_reason) or None,
     "paused": lambda tx: tx.paused,
     "labels": labels_of,

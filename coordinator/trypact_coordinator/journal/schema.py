@@ -49,6 +49,9 @@ class MigrationResult(msgspec.Struct, frozen=True):
     version_after: int
 
 
+# Development versions numbered other schemas from 1, in a table with another name. The query
+# `count_tables` recognises their journals by this number of tables.
+_DEVELOPMENT_TABLES = 3
 _EMPTY = SchemaVersion(0, 0)
 SchemaSteps = Generator[str | Migration, Any, ResultT]
 
@@ -73,8 +76,7 @@ def load_queries(database: str) -> dict[str, str]:
     shared = (folder / "audit.sql").read_text("utf-8")
     if database == "postgres":
         shared = _PARAMETER.sub(r"%(\1)s", shared)
-    names = (database, f"{database}_audit")
-    text = "".join([(folder / f"{name}.sql").read_text("utf-8") for name in names]) + shared
+    text = (folder / f"{database}.sql").read_text("utf-8") + shared
     found = {}
     for part in text.split("-- name: ")[1:]:
         name, _, body = part.partition("\n")
@@ -98,9 +100,15 @@ def find_version(location: str) -> SchemaSteps[SchemaVersion | None]:
     Args:
         location: the database's path or URL, for error messages.
     """
-    tables, migration_tables = yield "count_tables"
+    tables, migration_tables, development_tables = yield "count_tables"
     if not tables:
         return None
+    if not migration_tables and development_tables == _DEVELOPMENT_TABLES:
+        raise NotAJournal(
+            f"the journal {location} was written by a development version of trypact, and cannot "
+            "be read or migrated. Complete its open transactions with that version, and then "
+            "start with a new journal."
+        )
     if not migration_tables:
         raise NotAJournal(
             f"the database {location} contains tables, but no journal. "

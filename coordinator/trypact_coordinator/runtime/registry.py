@@ -170,8 +170,7 @@ class _Participant:
         """Update what depends on all instances."""
         # If two coordinators have registered the first instances at the same time, their keys
         # differ. All coordinators then use the same one, which both instances receive.
-        keys = {name: each.call_key for name, each in self.instances.items() if each.call_key}
-        self.call_key = keys[min(keys)] if keys else ""
+        self.call_key = self.instances[min(self.instances)].call_key if self.instances else ""
         self._live_until = 0
         # Only new transactions are checked against these. Open branches are routed by participant,
         # also if a newer release has removed their action.
@@ -393,8 +392,7 @@ class Registry:
             orphaned_xids: transactions with a reservation that the journal lacks.
         """
         row = self._row(participant, instance)
-        # A row of an earlier version has no call key, which is created by a registration.
-        if row is None or row.draining or not row.call_key:
+        if row is None or row.draining:
             return False
         now = self._clock.now()
         xids = orphaned_xids[: limits.ORPHANED_XIDS_MAX]

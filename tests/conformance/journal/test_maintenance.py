@@ -18,8 +18,8 @@ from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import Kind, State
 from trypact_coordinator.journal import open_journal, schema
 from trypact_coordinator.journal.copying import copy
-from trypact_coordinator.journal.maintenance import migrate, prune, verify
-from trypact_coordinator.journal.schema import Migration, migrations
+from trypact_coordinator.journal.maintenance import accept_loss, migrate, prune, verify
+from trypact_coordinator.journal.schema import Migration, NotAJournal, migrations
 from trypact_coordinator.ports import Alert, Instance, Query, Token, WriteStatus
 
 from tests.conformance.journal.sample_transactions import (
@@ -73,6 +73,30 @@ async def test_migrate_creates_schema_in_empty_database(url: str, database: str)
     result = await migrate(url)
     assert (result.version_before, result.version_after) == (newest, newest)
     await seed(url)
+
+
+async def test_journal_of_a_development_version_is_rejected_and_not_changed(
+    url: str, tmp_path: Path
+) -> None:
+    await seed(url)
+    # It has the current version number, in a table with the name that those versions used.
+    execute(url, "ALTER TABLE journal_migrations RENAME TO migrations")
+    tables = ("migrations", "term", "location", "transactions")
+    before = [execute(url, f"SELECT * FROM {table}") for table in tables]
+    other = f"sqlite:///{tmp_path / 'other.db'}"
+    await migrate(other)
+    for operation in (
+        open_journal(url).open("me"),
+        migrate(url),
+        verify(url),
+        prune(url, "me", 0),
+        accept_loss(url, "me"),
+        copy(url, other, "me"),
+        copy(other, url, "me"),
+    ):
+        with pytest.raises(NotAJournal, match=r"development version.* start with a new journal"):
+            await operation
+    assert [execute(url, f"SELECT * FROM {table}") for table in tables] == before
 
 
 async def test_migrate_applies_missing_migration(
@@ -255,7 +279,7 @@ async def test_verify_works_while_coordinator_runs(url: str) -> None:
         ("name = 'x'", "column name is 'x'"),
         ("stuck = 'x'", "column stuck is 'x'"),
         ("participants = {}", "column participants is ()"),
-        ("state = 4, finished_at = 1, due_at = NULL", "column due_at is None"),
+        ("state = 4, settled_at = 1, due_at = NULL", "column due_at is None"),
         ("spec = progress", "the row of transaction d is damaged"),
     ],
 )
@@ -289,7 +313,7 @@ async def test_schema_constraints_reject_invalid_rows(url: str) -> None:
         "state = 4",
         "version = 0",
         "epoch = 0",
-        "finished_at = 5",
+        "settled_at = 5",
         "spec = NULL",
         "xid = ''",
         f"xid = '{'x' * 129}'",

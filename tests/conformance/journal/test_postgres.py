@@ -435,12 +435,12 @@ async def test_other_postgres_schema_version_is_rejected(
     journal = PostgresJournal(postgres_url)
     await journal.open("me")
     await journal.close()
-    newer = f"INSERT INTO migrations (version, name) VALUES ({NEEDED + 1}, 'newer')"
+    newer = f"INSERT INTO journal_migrations (version, name) VALUES ({NEEDED + 1}, 'newer')"
     await database.execute(newer.encode())
     message = await open_error(postgres_url, SchemaMismatch)
     assert f"schema version {NEEDED + 1}" in message
     assert "newer trypact" in message
-    await database.execute("DELETE FROM migrations")
+    await database.execute("DELETE FROM journal_migrations")
     message = await open_error(postgres_url, SchemaMismatch)
     assert "trypact journal migrate" in message
 
@@ -498,7 +498,7 @@ async def test_columns_preserve_special_characters_and_nulls(
     ):
         await journal.append([write(record) for record in batch])
     rows = await database.execute(
-        "SELECT name, labels, participants, stuck, due_at IS NULL, finished_at IS NULL"
+        "SELECT name, labels, participants, stuck, due_at IS NULL, settled_at IS NULL"
         " FROM transactions ORDER BY xid"
     )
     both = ["inventory", "balance"]

@@ -177,7 +177,7 @@ async def test_other_sqlite_schema_version_is_rejected(
     await journal.open("me")
     await journal.close()
     with sqlite3.connect(path) as connection:
-        connection.execute("UPDATE migrations SET version = ?", (version,))
+        connection.execute("UPDATE journal_migrations SET version = ?", (version,))
     message = await open_error(path, SchemaMismatch)
     assert f"schema version {version}" in message
     assert f"needs version {NEEDED}" in message

@@ -252,22 +252,6 @@ async def test_registry_rotates_the_call_key_of_all_instances(fixture: RegistryF
         await registry.rotate_call_key("coupon")
 
 
-async def test_registry_requests_registration_of_instance_without_call_key() -> None:
-    journal = MemoryJournal()
-    await journal.open("test")
-    row = Instance("inventory", "one", "127.0.0.1:1", (("reserve", (Kind.TCC,)),), 0)
-    await journal.save_instance(row)
-    registry = Registry(journal, HandClock(), RuntimeSettings(), lambda participant: None)
-    await registry.load()
-
-    assert not await registry.renew("inventory", "one")
-    await registry.register(row)
-
-    assert await registry.renew("inventory", "one")
-    [stored] = await journal.instances()
-    assert stored.call_key == registry.call_key("inventory") != ""
-
-
 # ---------------------------------------------------------------- instances that differ
 
 

@@ -302,8 +302,8 @@ COORDINATOR_ERRORS = {
     "NOT_A_JOURNAL": ErrorHelp(
         "operator",
         "Set --journal to another file or database.",
-        "The file or database of --journal contains tables of another application. Nothing was "
-        "written to it.",
+        "The file or database of --journal contains tables of another application, or a journal "
+        "of a development version from before the first release. Nothing was written to it.",
         "shop.db contains tables, but no journal. Give the journal a database of its own.",
     ),
     "OWNERSHIP_LOST": ErrorHelp(

@@ -203,9 +203,6 @@ class WriterConnection:
             await require_schema(connection, self._url)
             location = redact_password(self._url)
             await run_steps(connection, create_or_require_schema("postgres", location))
-            if not (await run(connection, SQL["has_audit"]))[0][0]:
-                async with connection.transaction():
-                    await run(connection, SQL["create_audit"])
             current = await location_of(connection)
             stored = await run(connection, SQL["read_location"])
             require_location(Location(*stored[0]) if stored else None, current, moved=self._moved)

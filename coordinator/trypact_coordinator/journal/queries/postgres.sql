@@ -13,21 +13,21 @@ lease AS (
 -- name: inserted
 inserted AS (
     INSERT INTO transactions (
-        xid, version, epoch, write_id, state, due_at, finished_at, stuck, paused, progress,
+        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
         created_at, spec, name, participants, labels, shard
     )
     SELECT
-        b.xid, b.version, b.epoch, b.write_id, b.state, b.due_at, b.finished_at, b.stuck, b.paused,
+        b.xid, b.version, b.epoch, b.write_id, b.state, b.due_at, b.settled_at, b.stuck, b.paused,
         b.progress, b.created_at, b.spec, b.name, b.participants::text[], b.labels::text[],
         %(insert_shard)s::bigint
     FROM lease, unnest(
         %(insert_xid)s::text[], %(insert_version)s::bigint[], %(insert_epoch)s::bigint[],
         %(insert_write_id)s::bigint[], %(insert_state)s::smallint[], %(insert_due_at)s::bigint[],
-        %(insert_finished_at)s::bigint[], %(insert_stuck)s::text[], %(insert_paused)s::boolean[],
+        %(insert_settled_at)s::bigint[], %(insert_stuck)s::text[], %(insert_paused)s::boolean[],
         %(insert_progress)b::bytea[], %(insert_created_at)s::bigint[], %(insert_spec)b::bytea[],
         %(insert_name)s::text[], %(insert_participants)s::text[], %(insert_labels)s::text[]
     ) AS b (
-        xid, version, epoch, write_id, state, due_at, finished_at, stuck, paused, progress,
+        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
         created_at, spec, name, participants, labels
     )
     WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid)
@@ -39,21 +39,24 @@ inserted AS (
 updated AS (
     UPDATE transactions t SET
         version = n.version, epoch = n.epoch, write_id = n.write_id, state = n.state,
-        due_at = n.due_at, finished_at = n.finished_at, stuck = n.stuck, paused = n.paused,
+        due_at = n.due_at, settled_at = n.settled_at, stuck = n.stuck, paused = n.paused,
         progress = n.progress, spec = coalesce(n.spec, t.spec),
         participants = coalesce(n.participants::text[], t.participants)
     FROM lease, unnest(
         %(update_xid)s::text[], %(update_version)s::bigint[], %(update_epoch)s::bigint[],
         %(update_write_id)s::bigint[], %(update_state)s::smallint[], %(update_due_at)s::bigint[],
-        %(update_finished_at)s::bigint[], %(update_stuck)s::text[], %(update_paused)s::boolean[],
+        %(update_settled_at)s::bigint[], %(update_stuck)s::text[], %(update_paused)s::boolean[],
         %(update_progress)b::bytea[], %(update_spec)b::bytea[], %(update_participants)s::text[]
     ) AS n (
-        xid, version, epoch, write_id, state, due_at, finished_at, stuck, paused, progress, spec,
+        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
         participants
     )
     WHERE t.xid = n.xid AND t.version = n.version - 1
     RETURNING 1
 );
+
+-- name: lock_lease
+SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE;
 
 -- name: stored_writes
 -- Identifies the last write of each row, to recognise a write that was repeated.
@@ -272,7 +275,7 @@ SELECT xid, spec, progress FROM (
     SELECT *, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
         SELECT xid, spec, progress, created_at, octet_length(spec) + octet_length(progress) AS bytes
         FROM transactions
-        WHERE created_at < %(before)s AND finished_at < %(before)s AND due_at IS NULL
+        WHERE created_at < %(before)s AND settled_at < %(before)s AND due_at IS NULL
         ORDER BY created_at, xid LIMIT %(limit)s
     ) AS old
 ) AS page WHERE bytes_before < %(bytes_max)s;
@@ -369,8 +372,11 @@ SELECT content FROM tokens ORDER BY id;
 SELECT count(*) FROM instances;
 
 -- name: count_tables
--- The number of all tables, and of those named "migrations": 1 in a journal.
-SELECT count(*), count(*) FILTER (WHERE relname = 'migrations') FROM pg_class
+-- The numbers of all tables, of the table of migrations, and of those of a development version.
+SELECT
+    count(*), count(*) FILTER (WHERE relname = 'journal_migrations'),
+    count(*) FILTER (WHERE relname IN ('migrations', 'term', 'transactions'))
+FROM pg_class
 WHERE relnamespace = current_schema()::regnamespace AND relkind IN ('r', 'p', 'v', 'm');
 
 -- name: schemas
@@ -386,10 +392,10 @@ SELECT current_schema(), (
 SELECT
     coalesce(max(version), 0),
     coalesce(max(version) FILTER (WHERE substr(name, 1, 4) <> 'add_'), 0)
-FROM migrations;
+FROM journal_migrations;
 
 -- name: record_migration
-INSERT INTO migrations (version, name) VALUES (%(version)s, %(name)s);
+INSERT INTO journal_migrations (version, name) VALUES (%(version)s, %(name)s);
 
 -- name: without_shard
 SELECT xid FROM transactions t
@@ -398,13 +404,12 @@ ORDER BY xid LIMIT 10;
 
 -- name: rows_after
 SELECT
-    xid, name, state, version, epoch, due_at, created_at, finished_at, stuck, paused, labels,
+    xid, name, state, version, epoch, due_at, created_at, settled_at, stuck, paused, labels,
     participants, spec, progress
 FROM transactions WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
 -- name: share_lock
--- Coordinators share the lock. It excludes commands that need a journal without coordinators, and
--- coordinators of versions before 0002.
+-- Coordinators share the lock. It excludes commands that need a journal without coordinators.
 SELECT pg_advisory_lock_shared(%(key)s, hashtext(current_schema()));
 
 -- name: acquire_lock
@@ -443,12 +448,12 @@ SELECT
 
 -- name: copy_transaction
 INSERT INTO transactions (
-    xid, name, state, version, epoch, write_id, due_at, created_at, finished_at, stuck, paused,
-    labels, participants, spec, progress
+    xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
+    labels, participants, spec, progress, shard
 ) VALUES (
     %(xid)s, %(name)s, %(state)s, %(version)s, %(epoch)s, 0, %(due_at)s, %(created_at)s,
-    %(finished_at)s, %(stuck)s, %(paused)s, %(labels)s::text[], %(participants)s::text[],
-    %(spec)s, %(progress)s
+    %(settled_at)s, %(stuck)s, %(paused)s, %(labels)s::text[], %(participants)s::text[],
+    %(spec)s, %(progress)s, 0
 );
 
 -- name: copy_outcome

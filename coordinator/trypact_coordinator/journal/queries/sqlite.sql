@@ -5,7 +5,7 @@
 
 -- name: create_batch_view
 CREATE TEMP VIEW batch (
-    xid, version, epoch, write_id, state, due_at, finished_at, stuck, paused, progress, spec,
+    xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
     participants, created_at, name, labels
 ) AS
 SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL;
@@ -21,11 +21,11 @@ END;
 CREATE TEMP TRIGGER insert_transaction INSTEAD OF INSERT ON batch WHEN NEW.version = 1
 BEGIN
     INSERT INTO transactions (
-        xid, version, epoch, write_id, state, due_at, finished_at, stuck, paused, progress, spec,
+        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
         participants, created_at, name, labels
     )
     SELECT
-        NEW.xid, NEW.version, NEW.epoch, NEW.write_id, NEW.state, NEW.due_at, NEW.finished_at,
+        NEW.xid, NEW.version, NEW.epoch, NEW.write_id, NEW.state, NEW.due_at, NEW.settled_at,
         NEW.stuck, NEW.paused, NEW.progress, NEW.spec, NEW.participants, NEW.created_at, NEW.name,
         NEW.labels
     WHERE NOT EXISTS (SELECT 1 FROM outcomes WHERE xid = NEW.xid)
@@ -40,7 +40,7 @@ CREATE TEMP TRIGGER update_transaction INSTEAD OF INSERT ON batch WHEN NEW.versi
 BEGIN
     UPDATE transactions SET
         version = NEW.version, epoch = NEW.epoch, write_id = NEW.write_id, state = NEW.state,
-        due_at = NEW.due_at, finished_at = NEW.finished_at, stuck = NEW.stuck,
+        due_at = NEW.due_at, settled_at = NEW.settled_at, stuck = NEW.stuck,
         paused = NEW.paused, progress = NEW.progress, spec = coalesce(NEW.spec, spec),
         participants = coalesce(NEW.participants, participants)
     WHERE xid = NEW.xid AND version = NEW.version - 1;
@@ -66,21 +66,13 @@ WHERE xid IN (SELECT value FROM json_each(?));
 UPDATE term SET owner = :owner, epoch = epoch + 1 WHERE id = 1;
 
 -- name: new_incarnation
-UPDATE term SET incarnation = lower(hex(randomblob(16))) WHERE id = 1;
-
--- name: create_losses
-CREATE TABLE IF NOT EXISTS losses (
-    incarnation TEXT NOT NULL PRIMARY KEY, -- of the journal that has lost history
-    found TEXT NOT NULL
-) STRICT;
+UPDATE term SET incarnation = lower(hex(randomblob(16))), loss = '' WHERE id = 1;
 
 -- name: save_loss
-INSERT INTO losses (incarnation, found) SELECT incarnation, :found FROM term WHERE id = 1
-ON CONFLICT (incarnation) DO NOTHING;
+UPDATE term SET loss = :found WHERE id = 1 AND loss = '';
 
 -- name: read_term
-SELECT owner, epoch, incarnation, batch, coalesce(found, '')
-FROM term LEFT JOIN losses USING (incarnation) WHERE id = 1;
+SELECT owner, epoch, incarnation, batch, loss FROM term WHERE id = 1;
 
 -- name: create_term
 INSERT INTO term (id, owner, epoch, incarnation, batch)
@@ -123,29 +115,6 @@ FROM transactions INDEXED BY transactions_due WHERE due_at IS NOT NULL;
 -- name: count_stuck
 SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE stuck IS NOT NULL;
 
--- name: create_outcomes
--- Not a migration: journals of earlier versions get the table when they are opened, and earlier
--- versions of trypact can still open the journal.
-CREATE TABLE IF NOT EXISTS outcomes (
-    xid TEXT NOT NULL PRIMARY KEY,
-    settled_at INTEGER NOT NULL,
-    spec BLOB NOT NULL,
-    progress BLOB NOT NULL
-) STRICT, WITHOUT ROWID;
-
--- name: create_outcomes_index
-CREATE INDEX IF NOT EXISTS outcomes_settled ON outcomes (settled_at, xid);
-
--- name: create_location
-CREATE TABLE IF NOT EXISTS location (
-    id INTEGER PRIMARY KEY CHECK (id = 1),
-    address TEXT NOT NULL,
-    identity TEXT NOT NULL
-) STRICT;
-
--- name: create_tokens
-CREATE TABLE IF NOT EXISTS tokens (id TEXT NOT NULL PRIMARY KEY, content BLOB NOT NULL) STRICT;
-
 -- name: read_location
 SELECT address, identity FROM location;
 
@@ -159,7 +128,7 @@ SELECT t.xid, t.spec, t.progress FROM (
     SELECT xid, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
         SELECT xid, created_at, length(spec) + length(progress) AS bytes
         FROM transactions INDEXED BY transactions_newest
-        WHERE created_at < :before AND finished_at < :before AND due_at IS NULL
+        WHERE created_at < :before AND settled_at < :before AND due_at IS NULL
         ORDER BY created_at, xid LIMIT :limit
     )
 ) AS page CROSS JOIN transactions AS t ON t.xid = page.xid
@@ -198,8 +167,11 @@ SELECT content FROM tokens ORDER BY id;
 SELECT count(*) FROM instances;
 
 -- name: count_tables
--- The number of all tables, and of those named "migrations": 1 in a journal.
-SELECT count(*), count(*) FILTER (WHERE name = 'migrations') FROM sqlite_schema
+-- The numbers of all tables, of the table of migrations, and of those of a development version.
+SELECT
+    count(*), count(*) FILTER (WHERE name = 'journal_migrations'),
+    count(*) FILTER (WHERE name IN ('migrations', 'term', 'transactions'))
+FROM sqlite_schema
 WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite\_%' ESCAPE '\';
 
 -- name: schema_version
@@ -207,15 +179,15 @@ WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite\_%' ESCAPE '\';
 SELECT
     coalesce(max(version), 0),
     coalesce(max(version) FILTER (WHERE substr(name, 1, 4) <> 'add_'), 0)
-FROM migrations;
+FROM journal_migrations;
 
 -- name: record_migration
-INSERT INTO migrations (version, name, applied_at)
+INSERT INTO journal_migrations (version, name, applied_at)
 VALUES (:version, :name, CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER) * 1000);
 
 -- name: rows_after
 SELECT
-    xid, name, state, version, epoch, due_at, created_at, finished_at, stuck, paused, labels,
+    xid, name, state, version, epoch, due_at, created_at, settled_at, stuck, paused, labels,
     participants, spec, progress
 FROM transactions WHERE xid > :after ORDER BY xid LIMIT :limit;
 
@@ -241,10 +213,10 @@ SELECT
 
 -- name: copy_transaction
 INSERT INTO transactions (
-    xid, name, state, version, epoch, write_id, due_at, created_at, finished_at, stuck, paused,
+    xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
     labels, participants, spec, progress
 ) VALUES (
-    :xid, :name, :state, :version, :epoch, 0, :due_at, :created_at, :finished_at, :stuck,
+    :xid, :name, :state, :version, :epoch, 0, :due_at, :created_at, :settled_at, :stuck,
     :paused, :labels, :participants, :spec, :progress
 );
 

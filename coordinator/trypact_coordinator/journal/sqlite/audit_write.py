@@ -1,25 +1,11 @@
-"""Creates and writes the audit log of an SQLite journal."""
+"""Writes the audit log of an SQLite journal."""
 
 import sqlite3
 from collections.abc import Sequence
 
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditRow, append_entries
 from trypact_coordinator.journal.audit_sql import audit_parameters
-from trypact_coordinator.journal.sqlite.connection import SQL, commit
-
-
-def create_audit(connection: sqlite3.Connection) -> None:
-    """Create the tables of the audit log and of alerts, unless they exist."""
-    with commit(connection):
-        for name in (
-            "create_audit",
-            "create_audit_index",
-            "create_audit_deleted",
-            "create_audit_update_trigger",
-            "create_audit_delete_trigger",
-            "create_alerts",
-        ):
-            connection.execute(SQL[name])
+from trypact_coordinator.journal.sqlite.connection import SQL
 
 
 def add_audit(

@@ -30,7 +30,7 @@ from trypact_coordinator.journal.row import (
 )
 from trypact_coordinator.journal.schema import create_or_require_schema
 from trypact_coordinator.journal.sql_reader import SqlReader, encode_content
-from trypact_coordinator.journal.sqlite.audit_write import add_audit, create_audit
+from trypact_coordinator.journal.sqlite.audit_write import add_audit
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX, append, create_triggers
 from trypact_coordinator.journal.sqlite.connection import (
     SQL,
@@ -122,12 +122,6 @@ class SqliteJournal(SqlReader):
         with mapped_errors(self._path):
             self._writer = connection = connect_to_write(self._path)
             run_steps(connection, create_or_require_schema("sqlite", str(self._path)))
-            connection.execute(SQL["create_outcomes"])
-            connection.execute(SQL["create_outcomes_index"])
-            connection.execute(SQL["create_location"])
-            connection.execute(SQL["create_tokens"])
-            connection.execute(SQL["create_losses"])
-            create_audit(connection)
             row = connection.execute(SQL["read_location"]).fetchone()
             location = location_of(self._path)
             require_location(Location(*row) if row else None, location, moved=self._moved)

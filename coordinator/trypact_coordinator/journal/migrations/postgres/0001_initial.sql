@@ -1,17 +1,19 @@
 -- The applied migrations.
-CREATE TABLE migrations (
+CREATE TABLE journal_migrations (
     version int PRIMARY KEY,
     name text NOT NULL,
     applied_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- A single row: the journal's owner and epoch. The table `batches` continues the number in `batch`.
+-- A single row: the journal's owner and epoch. Heartbeats continue the number in `batch`.
 CREATE TABLE term (
     id int PRIMARY KEY CHECK (id = 1),
     owner text NOT NULL,
     epoch bigint NOT NULL CHECK (epoch >= 0),
     incarnation text NOT NULL,
-    batch bigint NOT NULL CHECK (batch >= 0)
+    batch bigint NOT NULL CHECK (batch >= 0),
+    -- How a coordinator has detected that the journal lost history; "" for no loss.
+    loss text NOT NULL DEFAULT ''
 ) WITH (fillfactor = 10);
 
 -- One row for each transaction. Times are microseconds since 1970. States are numbered as in the
@@ -25,10 +27,12 @@ CREATE TABLE transactions (
     version bigint NOT NULL CHECK (version >= 1),
     epoch bigint NOT NULL CHECK (epoch >= 1),
     write_id bigint NOT NULL,
+    -- Set by the first record and never changed.
+    shard bigint NOT NULL,
     -- 0: calls are in flight. NULL: the transaction is closed.
     due_at bigint CHECK (due_at >= 0),
     created_at bigint NOT NULL,
-    finished_at bigint,
+    settled_at bigint,
     stuck text,
     paused boolean NOT NULL,
     -- Each label is "key value".
@@ -38,22 +42,119 @@ CREATE TABLE transactions (
     progress bytea NOT NULL,
     -- A transaction that is not settled must be due at some time.
     CHECK (state >= 4 OR due_at IS NOT NULL),
-    CHECK ((state >= 4) = (finished_at IS NOT NULL))
+    CHECK ((state >= 4) = (settled_at IS NOT NULL))
 ) WITH (fillfactor = 50);
 
 -- Large values are stored out of line, uncompressed. Updates that do not set them do not copy them.
 ALTER TABLE transactions ALTER COLUMN spec SET STORAGE EXTERNAL;
 ALTER TABLE transactions ALTER COLUMN progress SET STORAGE EXTERNAL;
 
-CREATE INDEX transactions_due ON transactions (due_at, xid) WHERE due_at IS NOT NULL;
+CREATE INDEX transactions_due ON transactions (shard, due_at, xid) WHERE due_at IS NOT NULL;
 CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck IS NOT NULL;
 CREATE INDEX transactions_newest ON transactions (created_at, xid);
 -- For searches by business key. Transactions without labels have no entry.
 CREATE INDEX transactions_labels ON transactions USING gin (labels) WHERE labels <> '{}';
 
+-- The outcomes of transactions after their retention.
+CREATE TABLE outcomes (
+    xid text COLLATE "C" PRIMARY KEY,
+    settled_at bigint NOT NULL,
+    spec bytea NOT NULL,
+    progress bytea NOT NULL
+);
+CREATE INDEX outcomes_settled ON outcomes (settled_at, xid);
+
+-- A single row: where the journal was last opened, to detect a copy.
+CREATE TABLE location (
+    id int PRIMARY KEY CHECK (id = 1),
+    address text NOT NULL,
+    identity text NOT NULL
+);
+
 CREATE TABLE instances (
     participant text COLLATE "C",
     instance text COLLATE "C",
     content bytea NOT NULL,
+    -- The latest heartbeat of an instance, for the other coordinators.
+    heartbeat bytea,
     PRIMARY KEY (participant, instance)
 );
+
+CREATE TABLE tokens (id text COLLATE "C" PRIMARY KEY, content bytea NOT NULL);
+
+-- The lease of each running coordinator. Every write locks the row of its coordinator, so a
+-- coordinator without a row writes nothing. Rows are inserted and deleted, never updated: an open
+-- snapshot (pg_dump) keeps all versions of a row, and each batch would read them.
+CREATE TABLE coordinators (
+    epoch bigint PRIMARY KEY,
+    -- Unique for each start. An epoch can be used again after a backup was restored.
+    id text NOT NULL,
+    name text NOT NULL,
+    -- Where clients and other coordinators reach it.
+    address text NOT NULL,
+    release text NOT NULL,
+    -- The timeline of the database whose history the coordinator has compared with its own. It
+    -- changes when a standby is promoted, and is then updated once.
+    timeline text NOT NULL,
+    -- Whether it has confirmed the journal's history, so that other coordinators need not wait.
+    is_confirmed boolean NOT NULL DEFAULT false
+);
+
+-- The number of the last heartbeat of each coordinator, higher than all earlier ones. It belongs to
+-- the key, so that the newest version of a row is found without reading the old ones.
+CREATE TABLE heartbeats (
+    epoch bigint,
+    number bigint,
+    PRIMARY KEY (epoch, number)
+);
+
+-- Which coordinator drives the open transactions of a shard. Without a lease of that coordinator,
+-- another one takes the shard over.
+CREATE TABLE shards (
+    id bigint PRIMARY KEY,
+    holder bigint NOT NULL
+);
+
+CREATE TABLE audit (
+    chain bigint NOT NULL,
+    number bigint NOT NULL,
+    at bigint NOT NULL,
+    actor text NOT NULL,
+    command text NOT NULL,
+    target text NOT NULL,
+    branch_id text NOT NULL,
+    reason text NOT NULL,
+    result text NOT NULL,
+    detail text NOT NULL,
+    token_id text NOT NULL,
+    client text NOT NULL,
+    peer text NOT NULL,
+    previous_hash text NOT NULL,
+    hash text NOT NULL,
+    PRIMARY KEY (chain, number)
+);
+CREATE INDEX audit_newest ON audit (at, chain, number);
+
+-- The last row of each chain that was deleted after its retention.
+CREATE TABLE audit_deleted (
+    chain bigint PRIMARY KEY,
+    number bigint NOT NULL,
+    hash text NOT NULL
+);
+
+CREATE FUNCTION reject_audit_change() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF TG_OP = 'DELETE' THEN
+        PERFORM FROM audit_deleted WHERE chain = OLD.chain AND number >= OLD.number;
+        IF FOUND THEN
+            RETURN OLD;
+        END IF;
+    END IF;
+    RAISE EXCEPTION 'rows of the audit log can only be deleted after their retention';
+END $$;
+CREATE TRIGGER audit_rejects_change BEFORE UPDATE OR DELETE ON audit
+FOR EACH ROW EXECUTE FUNCTION reject_audit_change();
+CREATE TRIGGER audit_rejects_truncate BEFORE TRUNCATE ON audit
+FOR EACH STATEMENT EXECUTE FUNCTION reject_audit_change();
+
+CREATE TABLE alerts (cause text COLLATE "C" PRIMARY KEY, content bytea NOT NULL);

@@ -1,5 +1,5 @@
 -- The applied migrations.
-CREATE TABLE migrations (
+CREATE TABLE journal_migrations (
     version INTEGER PRIMARY KEY,
     name TEXT NOT NULL,
     applied_at INTEGER NOT NULL
@@ -11,7 +11,9 @@ CREATE TABLE term (
     owner TEXT NOT NULL,
     epoch INTEGER NOT NULL CHECK (epoch >= 0),
     incarnation TEXT NOT NULL,
-    batch INTEGER NOT NULL CHECK (batch >= 0)
+    batch INTEGER NOT NULL CHECK (batch >= 0),
+    -- How a coordinator has detected that the journal lost history; "" for no loss.
+    loss TEXT NOT NULL DEFAULT ''
 ) STRICT;
 
 -- One row for each transaction. Times are microseconds since 1970. States are numbered as in the
@@ -26,7 +28,7 @@ CREATE TABLE transactions (
     -- 0: calls are in flight. NULL: the transaction is closed.
     due_at INTEGER CHECK (due_at >= 0),
     created_at INTEGER NOT NULL,
-    finished_at INTEGER,
+    settled_at INTEGER,
     stuck TEXT,
     paused INTEGER NOT NULL CHECK (paused IN (0, 1)),
     -- A JSON array of "key value".
@@ -37,7 +39,7 @@ CREATE TABLE transactions (
     progress BLOB NOT NULL,
     -- A transaction that is not settled must be due at some time.
     CHECK (state >= 4 OR due_at IS NOT NULL),
-    CHECK ((state >= 4) = (finished_at IS NOT NULL))
+    CHECK ((state >= 4) = (settled_at IS NOT NULL))
 ) STRICT;
 
 CREATE INDEX transactions_due ON transactions (due_at, xid) WHERE due_at IS NOT NULL;
@@ -58,3 +60,61 @@ CREATE TABLE instances (
     content BLOB NOT NULL,
     PRIMARY KEY (participant, instance)
 ) STRICT, WITHOUT ROWID;
+
+-- The outcomes of transactions after their retention.
+CREATE TABLE outcomes (
+    xid TEXT NOT NULL PRIMARY KEY,
+    settled_at INTEGER NOT NULL,
+    spec BLOB NOT NULL,
+    progress BLOB NOT NULL
+) STRICT, WITHOUT ROWID;
+CREATE INDEX outcomes_settled ON outcomes (settled_at, xid);
+
+-- A single row: where the journal was last opened, to detect a copy.
+CREATE TABLE location (
+    id INTEGER PRIMARY KEY CHECK (id = 1),
+    address TEXT NOT NULL,
+    identity TEXT NOT NULL
+) STRICT;
+
+CREATE TABLE tokens (id TEXT NOT NULL PRIMARY KEY, content BLOB NOT NULL) STRICT;
+
+CREATE TABLE audit (
+    chain INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    at INTEGER NOT NULL,
+    actor TEXT NOT NULL,
+    command TEXT NOT NULL,
+    target TEXT NOT NULL,
+    branch_id TEXT NOT NULL,
+    reason TEXT NOT NULL,
+    result TEXT NOT NULL,
+    detail TEXT NOT NULL,
+    token_id TEXT NOT NULL,
+    client TEXT NOT NULL,
+    peer TEXT NOT NULL,
+    previous_hash TEXT NOT NULL,
+    hash TEXT NOT NULL,
+    PRIMARY KEY (chain, number)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX audit_newest ON audit (at, chain, number);
+
+-- The last row of each chain that was deleted after its retention.
+CREATE TABLE audit_deleted (
+    chain INTEGER PRIMARY KEY,
+    number INTEGER NOT NULL,
+    hash TEXT NOT NULL
+) STRICT;
+
+CREATE TRIGGER audit_rejects_update BEFORE UPDATE ON audit
+BEGIN
+    SELECT raise(ABORT, 'rows of the audit log cannot be changed');
+END;
+
+CREATE TRIGGER audit_rejects_delete BEFORE DELETE ON audit
+WHEN NOT EXISTS (SELECT 1 FROM audit_deleted WHERE chain = OLD.chain AND number >= OLD.number)
+BEGIN
+    SELECT raise(ABORT, 'rows of the audit log can only be deleted after their retention');
+END;
+
+CREATE TABLE alerts (cause TEXT NOT NULL PRIMARY KEY, content BLOB NOT NULL) STRICT;
