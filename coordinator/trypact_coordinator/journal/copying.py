@@ -52,8 +52,9 @@ class RowCounts(msgspec.Struct, frozen=True):
 async def copy(source: str, target: str, owner: str) -> RowCounts:
     """Copy a journal to an empty database; return the numbers of rows.
 
-    The copy continues the incarnation and the batch numbers. Afterwards the source is marked as a
-    copy of the target, so that no coordinator starts on it by mistake.
+    The copy continues the incarnation and the batch numbers, and keeps a loss of history that is
+    not accepted yet. Afterwards the source is marked as a copy of the target, so that no
+    coordinator starts on it by mistake.
 
     Args:
         source: the URL of the journal.

@@ -190,7 +190,7 @@ async def content(url: str) -> list[Any]:
     found += [await journal.tokens(), await journal.alerts(), await journal.deleted_audit()]
     found.append(await journal.audit_rows_before((9, 9), 9))
     await journal.close()
-    return [*found, term.incarnation]
+    return [*found, term.incarnation, term.loss]
 
 
 async def test_copy_has_same_content_as_journal(
@@ -208,6 +208,7 @@ async def test_copy_has_same_content_as_journal(
         await journal.write_audit(AuditEntry(at, "ada", "pause"))
     await journal.prune_audit(1)
     await journal.change_alert("bank.pay", None, Alert("bank.pay", "bank.pay fails", 1))
+    await journal.share_loss("batch 7 is missing")
     # One transaction is reduced to its outcome.
     old = closed(decided(created("old")))
     await journal.append([write(created("old"))])

@@ -471,5 +471,6 @@ INSERT INTO tokens (id, content) VALUES (%(id)s, %(content)s);
 -- Epochs of this database are not used again. The copied transactions are in shard 0.
 WITH copied AS (INSERT INTO shards (id, holder) VALUES (0, 0) ON CONFLICT (id) DO NOTHING)
 UPDATE term SET
-    epoch = greatest(epoch, %(epoch)s), incarnation = %(incarnation)s, batch = %(batch)s
+    epoch = greatest(epoch, %(epoch)s), incarnation = %(incarnation)s, batch = %(batch)s,
+    loss = %(loss)s
 WHERE id = 1;

@@ -232,7 +232,8 @@ VALUES (:participant, :instance, :content);
 INSERT INTO tokens (id, content) VALUES (:id, :content);
 
 -- name: copy_term
-UPDATE term SET epoch = :epoch, incarnation = :incarnation, batch = :batch WHERE id = 1;
+UPDATE term SET epoch = :epoch, incarnation = :incarnation, batch = :batch, loss = :loss
+WHERE id = 1;
 
 -- name: copy_labels
 INSERT INTO labels (label, created_at, xid)
