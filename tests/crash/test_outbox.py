@@ -68,10 +68,10 @@ def test_outbox_delivers_each_committed_message_once_after_a_crash(
     if point == "before-commit":
         assert counts(database, broker) == (0, [], 0)
     elif point != "after-delivery":
-        assert counts(database, broker)[:2] != (1, [("ARRIVED", 1)])
+        assert counts(database, broker)[:2] != (1, [("DELIVERED", 1)])
         assert run("produce", database, broker, "", "") == 0
     if point != "before-commit":
-        assert counts(database, broker) == (1, [("ARRIVED", 1)], 1)
+        assert counts(database, broker) == (1, [("DELIVERED", 1)], 1)
 
 
 @pytest.mark.parametrize("point", CONSUMER_POINTS)

@@ -10,11 +10,9 @@ from trypact.django.fields import ExactCharField, ExactTextField, PayloadField
 from trypact.fence.rules import Status
 from trypact.inbox.tables import State as InboxState
 from trypact.outbox.message import (
-    ATTEMPTS_COLUMN,
     GROUP_BYTES_MAX,
     ID_BYTES_MAX,
     KEY_BYTES_MAX,
-    LAST_ERROR_COLUMN,
     TAG_BYTES_MAX,
     TOPIC_BYTES_MAX,
 )
@@ -57,10 +55,10 @@ class OutboxMessage(models.Model):
     message_key = ExactCharField(max_length=KEY_BYTES_MAX)
     group_name = ExactCharField(max_length=GROUP_BYTES_MAX)
     payload = PayloadField()
-    state = ExactCharField(max_length=8)
+    state = ExactCharField(max_length=16)
     attempts = models.IntegerField()
     failures = models.IntegerField()
-    last_error = ExactTextField(db_column=LAST_ERROR_COLUMN)
+    last_error = ExactTextField()
     claim = ExactCharField(max_length=36)
     created_at = models.BigIntegerField()
     updated_at = models.BigIntegerField()
@@ -92,8 +90,8 @@ class InboxMessage(models.Model):
     message_id = ExactCharField(max_length=ID_BYTES_MAX)
     topic = ExactCharField(max_length=TOPIC_BYTES_MAX)
     state = ExactCharField(max_length=16)
-    attempts = models.IntegerField(db_column=ATTEMPTS_COLUMN)
-    last_error = ExactTextField(db_column=LAST_ERROR_COLUMN)
+    attempts = models.IntegerField()
+    last_error = ExactTextField()
     created_at = models.BigIntegerField()
     updated_at = models.BigIntegerField()
 

@@ -1,5 +1,6 @@
 """The inbox table and its statements."""
 
+from enum import StrEnum
 from typing import Any
 
 from sqlalchemy import (
@@ -20,17 +21,14 @@ from sqlalchemy import (
 
 from trypact.fence.table import INSERTS, later_than_created
 from trypact.outbox.message import (
-    ATTEMPTS_COLUMN,
     GROUP_BYTES_MAX,
     ID_BYTES_MAX,
-    LAST_ERROR_COLUMN,
     TOPIC_BYTES_MAX,
-    MessageState,
 )
 from trypact.outbox.tables import MYSQL_OPTIONS
 
 
-class State(MessageState):
+class State(StrEnum):
     """The state of a message in the inbox of a consumer group.
 
     >>> from trypact.outbox import Message
@@ -49,7 +47,7 @@ class State(MessageState):
     # Its handler raised and was rolled back; the next delivery is a new attempt.
     FAILED = "FAILED"
     # Out of attempts: neither handled nor acknowledged until an operator retries or skips it.
-    DEAD = "PARKED"
+    DEAD = "DEAD"
 
 
 # All states but DONE.
@@ -75,9 +73,9 @@ def inbox_table(metadata: MetaData, name: str = "trypact_inbox") -> Table:
         Column("topic", String(TOPIC_BYTES_MAX), nullable=False),
         Column("state", String(16), nullable=False),
         # Number of attempts since the first delivery or the last `retry`.
-        Column(ATTEMPTS_COLUMN, Integer, key="attempts", nullable=False),
+        Column("attempts", Integer, nullable=False),
         # The exception of the last failed handler.
-        Column(LAST_ERROR_COLUMN, Text, key="last_error", nullable=False),
+        Column("last_error", Text, nullable=False),
         # Microseconds since 1970-01-01T00:00Z by the clock of this process.
         Column("created_at", BigInteger, nullable=False),
         Column("updated_at", BigInteger, nullable=False),

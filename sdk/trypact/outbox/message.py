@@ -22,23 +22,8 @@ ID_BYTES_MAX = 64
 # accepts it.
 TRANSACTION_TOPIC = "trypact:transaction"
 
-# The tables keep the names of their first version, so that existing ones need no migration: these
-# two columns, and the states whose value differs from their name.
-LAST_ERROR_COLUMN = "remark"
-ATTEMPTS_COLUMN = "times"
 
-
-class MessageState(StrEnum):
-    """A state whose text is its name; its value is what the table stores."""
-
-    def __str__(self) -> str:
-        return self.name
-
-    def __format__(self, spec: str) -> str:
-        return format(self.name, spec)
-
-
-class State(MessageState):
+class State(StrEnum):
     """The state of a message in an outbox.
 
     >>> outbox = Outbox()
@@ -56,7 +41,7 @@ class State(MessageState):
     # Rejected by the publisher. The relay retries it, unless it is dead.
     FAILED = "FAILED"
     # Delivered; removed after the retention time.
-    DELIVERED = "ARRIVED"
+    DELIVERED = "DELIVERED"
     # Closed by an operator; removed after the retention time.
     SKIPPED = "SKIPPED"
 

@@ -35,7 +35,6 @@ from trypact.outbox.message import (
     GROUP_BYTES_MAX,
     ID_BYTES_MAX,
     KEY_BYTES_MAX,
-    LAST_ERROR_COLUMN,
     OPEN_STATES,
     TAG_BYTES_MAX,
     TOPIC_BYTES_MAX,
@@ -82,13 +81,13 @@ def outbox_table(metadata: MetaData, name: str = "trypact_outbox") -> Table:
         Column("message_key", String(KEY_BYTES_MAX), nullable=False),
         Column("group_name", String(GROUP_BYTES_MAX), nullable=False),
         Column("payload", _PAYLOAD, nullable=False),
-        Column("state", String(8), nullable=False),
+        Column("state", String(16), nullable=False),
         # Number of calls of the publisher.
         Column("attempts", Integer, nullable=False),
         # Number of `Failed` results since the last `Sent` or `resend`.
         Column("failures", Integer, nullable=False),
         # The last error, or what the delivery waits for.
-        Column(LAST_ERROR_COLUMN, Text, key="last_error", nullable=False),
+        Column("last_error", Text, nullable=False),
         # Id of the current claim; empty for none.
         Column("claim", String(36), nullable=False),
         # Microseconds since 1970-01-01T00:00Z.

@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Column, Index, MetaData, String, Table, inspect, text
 from trypact.inbox import Inbox, inbox_table
-from trypact.inbox import State as InboxState
-from trypact.outbox import Message, Outbox, State, outbox_table
+from trypact.outbox import Message, Outbox, outbox_table
 
 from tests.conformance.outbox.conftest import Shop
 
@@ -44,12 +43,3 @@ async def test_messages_written_before_an_upgrade_are_published(shop: Shop) -> N
         assert connection.execute(text("SELECT shard FROM trypact_outbox")).scalar_one() == "none"
     await shop.relay().drain()
     assert [message.topic for (message,) in shop.publisher.batches] == ["order.paid"]
-
-
-def test_stored_names_are_those_of_the_first_version() -> None:
-    """Existing tables have these columns, and a check constraint on these states."""
-    outbox, inbox = outbox_table(MetaData()), inbox_table(MetaData())
-    assert outbox.c.last_error.name == inbox.c.last_error.name == "remark"
-    assert inbox.c.attempts.name == "times"
-    assert [state.value for state in State] == ["NEW", "SENT", "FAILED", "ARRIVED", "SKIPPED"]
-    assert [state.value for state in InboxState] == ["PROCESSING", "DONE", "FAILED", "PARKED"]

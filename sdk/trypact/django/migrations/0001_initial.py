@@ -78,8 +78,8 @@ class Migration(migrations.Migration):
                 ("message_id", trypact.django.fields.ExactCharField(max_length=64)),
                 ("topic", trypact.django.fields.ExactCharField(max_length=129)),
                 ("state", trypact.django.fields.ExactCharField(max_length=16)),
-                ("attempts", models.IntegerField(db_column="times")),
-                ("last_error", trypact.django.fields.ExactTextField(db_column="remark")),
+                ("attempts", models.IntegerField()),
+                ("last_error", trypact.django.fields.ExactTextField()),
                 ("created_at", models.BigIntegerField()),
                 ("updated_at", models.BigIntegerField()),
             ],
@@ -88,9 +88,7 @@ class Migration(migrations.Migration):
                 "default_permissions": (),
                 "constraints": [
                     models.CheckConstraint(
-                        condition=models.Q(
-                            ("state__in", ["PROCESSING", "DONE", "FAILED", "PARKED"])
-                        ),
+                        condition=models.Q(("state__in", ["PROCESSING", "DONE", "FAILED", "DEAD"])),
                         name="trypact_inbox_state",
                     )
                 ],
@@ -106,10 +104,10 @@ class Migration(migrations.Migration):
                 ("message_key", trypact.django.fields.ExactCharField(max_length=128)),
                 ("group_name", trypact.django.fields.ExactCharField(max_length=64)),
                 ("payload", trypact.django.fields.PayloadField()),
-                ("state", trypact.django.fields.ExactCharField(max_length=8)),
+                ("state", trypact.django.fields.ExactCharField(max_length=16)),
                 ("attempts", models.IntegerField()),
                 ("failures", models.IntegerField()),
-                ("last_error", trypact.django.fields.ExactTextField(db_column="remark")),
+                ("last_error", trypact.django.fields.ExactTextField()),
                 ("claim", trypact.django.fields.ExactCharField(max_length=36)),
                 ("created_at", models.BigIntegerField()),
                 ("updated_at", models.BigIntegerField()),
@@ -127,7 +125,7 @@ class Migration(migrations.Migration):
                     models.UniqueConstraint(fields=("id",), name="trypact_outbox_id_key"),
                     models.CheckConstraint(
                         condition=models.Q(
-                            ("state__in", ["NEW", "SENT", "FAILED", "ARRIVED", "SKIPPED"])
+                            ("state__in", ["NEW", "SENT", "FAILED", "DELIVERED", "SKIPPED"])
                         ),
                         name="trypact_outbox_state",
                     ),
