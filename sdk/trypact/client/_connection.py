@@ -90,8 +90,6 @@ class Connection:
         self._channel = connect(open_async_channel, address)
         self._calls: dict[Rpc[Any], Any] = {}
         self._stream: ExecuteStream | None = None
-        # False once the coordinator has answered ExecuteStream with UNIMPLEMENTED.
-        self._use_stream = True
 
     async def close(self) -> None:
         """Disconnect."""
@@ -129,18 +127,9 @@ class Connection:
 
     async def _send(self, send: SendRequest) -> Any:
         request = send.request
-        if (
-            self._use_stream
-            and type(request) in STREAMED
-            and request.ByteSize() <= REQUEST_BYTES_MAX
-        ):
+        if type(request) in STREAMED and request.ByteSize() <= REQUEST_BYTES_MAX:
             reply = await self._execute_stream().send(request, send.timeout)
-            if not isinstance(reply, RpcFailure):
-                return reply
-            if reply.status == "UNIMPLEMENTED":
-                # An older coordinator: send this request and later ones as unary calls.
-                self._use_stream = False
-            elif reply.code != HeldElsewhere.code:
+            if not isinstance(reply, RpcFailure) or reply.code != HeldElsewhere.code:
                 return reply
             # Coordinators forward unary calls only.
         call = self._calls.get(send.rpc) or self._add_call(send.rpc)

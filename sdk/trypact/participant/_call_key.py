@@ -34,7 +34,7 @@ class CallKey:
     """
 
     def __init__(self, *, is_registering: bool) -> None:
-        # Empty if every call is accepted. Earlier versions of the coordinator send no key.
+        self._is_required = is_registering
         self._key = b""
         self._is_known = asyncio.Event()
         if not is_registering:
@@ -47,7 +47,9 @@ class CallKey:
 
     def matches(self, presented: bytes) -> bool:
         """Return whether a call with this key is accepted."""
-        return not self._key or hmac.compare_digest(self._key, presented)
+        if not self._is_required:
+            return True
+        return bool(self._key) and hmac.compare_digest(self._key, presented)
 
     async def authenticate(
         self, context: Any, requests: AsyncIterable[object] | None = None

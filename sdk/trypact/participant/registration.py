@@ -45,8 +45,7 @@ class Registration:
         request: the registration.
         sleep: waits for the given number of seconds.
         clock: is updated by each heartbeat.
-        on_call_key: called with the call key in each response; "" from earlier versions of the
-            coordinator.
+        on_call_key: called with the call key in each response.
         local_family: for a server that listens on all addresses of this family: replace the
             endpoint's host with the address from which this machine reaches the coordinator.
     """
@@ -183,9 +182,8 @@ class Registration:
         sent_at_us = now_us()
         timeout = RPC_TIMEOUT_S if len(self._routes) == 1 else FAILOVER_TIMEOUT_S
         reply = await self._stub.Renew(request, timeout=timeout, metadata=token_metadata())
-        if reply.now_us:  # an earlier version of the coordinator does not send it
-            self._clock.observe(sent_at_us, reply.now_us)
-            self._check_clock()
+        self._clock.observe(sent_at_us, reply.now_us)
+        self._check_clock()
         self._store_position(reply.journal_position)
         if reply.known:
             self._on_call_key(reply.call_key)

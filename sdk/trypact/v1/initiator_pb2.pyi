@@ -27,7 +27,7 @@ class _WaitUntil:
 class _WaitUntilEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitUntil.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     WAIT_UNTIL_UNSPECIFIED: _WaitUntil.ValueType  # 0
-    """A Confirm is settled, or a Cancel is durable. Older coordinators also wait for the Cancels."""
+    """A Confirm is settled, or a Cancel is durable."""
     WAIT_UNTIL_SETTLED: _WaitUntil.ValueType  # 1
     """All tcc and saga branches are done."""
     WAIT_UNTIL_DECIDED: _WaitUntil.ValueType  # 2
@@ -39,7 +39,7 @@ class WaitUntil(_WaitUntil, metaclass=_WaitUntilEnumTypeWrapper):
     """When the coordinator answers a caller."""
 
 WAIT_UNTIL_UNSPECIFIED: WaitUntil.ValueType  # 0
-"""A Confirm is settled, or a Cancel is durable. Older coordinators also wait for the Cancels."""
+"""A Confirm is settled, or a Cancel is durable."""
 WAIT_UNTIL_SETTLED: WaitUntil.ValueType  # 1
 """All tcc and saga branches are done."""
 WAIT_UNTIL_DECIDED: WaitUntil.ValueType  # 2

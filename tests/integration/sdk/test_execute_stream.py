@@ -1,4 +1,4 @@
-"""ExecuteStream of the async client, and unary calls to older coordinators."""
+"""ExecuteStream of the async client."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -297,54 +297,6 @@ async def test_execute_stream_retries_try_after_a_broken_stream(
     assert tx.outcome.confirmed
     assert served.streams == 2
     assert served.sizes == [1, 1, 1]
-
-
-async def test_client_falls_back_to_unary_interactive_calls() -> None:
-    async def try_(request: initiator_pb2.TransactionServiceTryRequest, context: Any) -> Any:
-        return reply_to(Item(try_branch=request))["try_branch"]
-
-    async def commit(request: initiator_pb2.CommitRequest, context: Any) -> Any:
-        return reply_to(Item(commit=request))["commit"]
-
-    handlers = {
-        name: grpc.unary_unary_rpc_method_handler(
-            handler,
-            request_deserializer=request.FromString,
-            response_serializer=lambda response: response.SerializeToString(),
-        )
-        for name, handler, request in (
-            ("Try", try_, initiator_pb2.TransactionServiceTryRequest),
-            ("Commit", commit, initiator_pb2.CommitRequest),
-        )
-    }
-    async with (
-        ScriptedCoordinator(**handlers) as coordinator,
-        trypact.Client(coordinator.endpoint) as client,
-        client.transaction("order.submit") as tx,
-    ):
-        await tx.try_("inventory.reserve")
-
-    assert tx.outcome.confirmed
-
-
-async def test_client_falls_back_to_unary_execute() -> None:
-    async def execute(request: initiator_pb2.ExecuteRequest, context: Any) -> Any:
-        return confirmed(request)
-
-    handler = grpc.unary_unary_rpc_method_handler(
-        execute,
-        request_deserializer=initiator_pb2.ExecuteRequest.FromString,
-        response_serializer=initiator_pb2.ExecuteResponse.SerializeToString,
-    )
-    async with (
-        ScriptedCoordinator(Execute=handler) as coordinator,
-        trypact.Client(coordinator.endpoint) as client,
-    ):
-        outcomes = await asyncio.gather(
-            *(client.execute("order.submit", BRANCHES, xid=f"x{number}") for number in range(3))
-        )
-
-    assert [outcome.xid for outcome in outcomes] == ["x0", "x1", "x2"]
 
 
 async def test_request_is_retried_when_the_coordinator_cancels_it() -> None:

@@ -9,6 +9,8 @@ import grpc
 import grpc.aio
 import pytest
 import trypact
+from google.protobuf.message import DecodeError
+from google.rpc import status_pb2
 from trypact import errors, tcc
 from trypact.v1 import initiator_pb2, transaction_pb2
 
@@ -32,7 +34,7 @@ WITHOUT_REQUEST = {"close", "endpoint", "joined", "transaction"}
 
 
 class FailingServer(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Answers each unary method with `reply`: bytes, or the status to abort with."""
+    """Answers each request with `reply`: bytes, or the status of an error."""
 
     def __init__(self) -> None:
         self.reply: bytes | grpc.StatusCode = b""
@@ -41,7 +43,8 @@ class FailingServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     def service(self, details: grpc.HandlerCallDetails) -> Any:
         if details.method.endswith("/ExecuteStream"):
-            return None  # UNIMPLEMENTED
+            parse = initiator_pb2.ExecuteStreamRequest.FromString
+            return grpc.stream_stream_rpc_method_handler(self._answer_stream, parse)
         reply = self.replies.get(details.method.rpartition("/")[2], self.reply)
 
         async def answer(request: bytes, context: Any) -> bytes:
@@ -51,6 +54,25 @@ class FailingServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             raise AssertionError
 
         return grpc.unary_unary_rpc_method_handler(answer)
+
+    async def _answer_stream(self, batches: AsyncIterator[Any], _: Any) -> AsyncIterator[bytes]:
+        async for batch in batches:
+            for item in batch.items:
+                yield self._answer_item(item.id, item.WhichOneof("request"))
+
+    def _answer_item(self, item_id: int, field: str) -> bytes:
+        reply = self.replies.get(field.removesuffix("_branch").title(), self.reply)
+        response = initiator_pb2.ExecuteStreamResponse()
+        item = response.items.add(id=item_id)
+        if isinstance(reply, grpc.StatusCode):
+            item.status = status_pb2.Status(code=reply.value[0]).SerializeToString()
+        else:
+            getattr(item, field).SetInParent()
+            try:
+                getattr(item, field).MergeFromString(reply)
+            except DecodeError:
+                return reply
+        return response.SerializeToString()
 
 
 @pytest.fixture

@@ -57,11 +57,8 @@ async def test_new_call_key_ends_streams_with_the_old_one() -> None:
     assert await new == []
 
 
-async def test_calls_are_accepted_while_the_coordinator_sends_no_key() -> None:
-    servicer = a_servicer("")
-    keyless = await an_open_stream(servicer, "")
+def test_call_key_rejects_all_calls_when_it_is_empty() -> None:
+    call_key = CallKey(is_registering=True)
+    call_key.set("")
 
-    # The coordinator was updated, and sends a key.
-    servicer.set_call_key("key")
-
-    assert await keyless == []
+    assert not call_key.matches(b"")
