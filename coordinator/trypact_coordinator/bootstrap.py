@@ -120,8 +120,8 @@ async def running(settings: Settings) -> AsyncIterator[RunningServer]:
         if console is not None:
             console.start(server.address)
         if webhook is not None:
-            console_url = settings.public_url or (console.url if console else "")
-            alerts = Alerts(journal, coordinator.find, coordinator.clock, webhook, console_url)
+            url = settings.public_url or (console.url if console else "")
+            alerts = Alerts(journal.objects, coordinator.find, coordinator.clock, webhook, url)
             alerts.start()
         yield RunningServer(coordinator, server, http, console)
     finally:
@@ -140,7 +140,7 @@ async def running(settings: Settings) -> AsyncIterator[RunningServer]:
 
 def _warn_without_authority(journal: Journal, certificate: ServerCertificate | None) -> None:
     """Log that this coordinator cannot verify the certificates of others."""
-    if journal.is_shared and certificate is not None and not has_authority():
+    if journal.cluster and certificate is not None and not has_authority():
         log.warning(
             "requests cannot be forwarded to other coordinators of this journal",
             remedy="set TRYPACT_CA to the authority of their certificates",

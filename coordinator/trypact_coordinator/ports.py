@@ -1,11 +1,12 @@
 """The interfaces between the coordinator and its environment: Journal, Transport, Clock, Ids.
 
-Each has a production adapter and one for tests. The simulator replaces all four.
+Each has a production adapter and one for tests. The simulator replaces all four. A Journal also
+provides three smaller ports on the same database: AuditStorage, ObjectStore and Cluster.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -181,6 +182,16 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     # When its process registered.
     registered_at: int = 0
 
+    @property
+    def key(self) -> str:
+        """The key in the ObjectStore."""
+        return instance_key(self.participant, self.instance)
+
+
+def instance_key(participant: str, instance: str) -> str:
+    """Return the key of an instance. It is unambiguous, because names contain no space."""
+    return f"{participant} {instance}"
+
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     """The latest heartbeat of an instance."""
@@ -194,7 +205,7 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     orphaned_xids: tuple[str, ...] = ()
 
 
-class Token(msgspec.Struct, frozen=True, gc=False):
+class Token(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A token that authenticates callers of the coordinator."""
 
     # Identifies the token in lists and logs; not secret.
@@ -212,6 +223,11 @@ class Token(msgspec.Struct, frozen=True, gc=False):
     revoked_at: int = 0
     last_used_at: int = 0
 
+    @property
+    def key(self) -> str:
+        """The key in the ObjectStore."""
+        return self.id
+
 
 class Alert(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The state of the notifications about one cause of stuck transactions."""
@@ -226,76 +242,74 @@ class Alert(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     # Until then, one coordinator is sending a notification.
     claimed_until: int = 0
 
+    @property
+    def key(self) -> str:
+        """The key in the ObjectStore."""
+        return self.cause
+
+
+StoredObject = Instance | Token | Alert
+ObjectT = TypeVar("ObjectT", bound=StoredObject)
+
 
 class AuditStorage(Protocol):
     """Durable storage of the audit log. Rows are never changed."""
 
-    async def write_audit(self, entry: AuditEntry) -> None:
+    async def write(self, entry: AuditEntry) -> None:
         """Append an entry that belongs to no other write."""
         ...
 
-    async def find_audit(
+    async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
     ) -> Sequence[AuditRow]:
         """Return a page of a search, newest first, after a cursor: (at, chain, number)."""
         ...
 
-    async def audit_rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
+    async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
         """Return a page of all rows, last chain and number first, after a (chain, number)."""
         ...
 
-    async def deleted_audit(self) -> Sequence[AuditPosition]:
+    async def last_deleted(self) -> Sequence[AuditPosition]:
         """Return the last row of each chain that was deleted after its retention."""
         ...
 
-    async def prune_audit(self, before: int) -> int:
+    async def prune(self, before: int) -> int:
         """Delete the rows from before a time; return how many."""
         ...
 
 
-class AlertStorage(Protocol):
-    """Durable storage of the state of alerts, shared by all coordinators of a journal."""
-
-    async def alerts(self) -> Sequence[Alert]:
-        """Return all alerts, by cause."""
-        ...
-
-    async def change_alert(self, cause: str, previous: Alert | None, new: Alert | None) -> bool:
-        """Replace an alert if its stored state is `previous`; return whether it was.
-
-        None means that there is no alert.
-        """
-        ...
-
-
-class Journal(AuditStorage, AlertStorage, Protocol):
-    """Durable storage of transactions, with their timelines, and of the participant registry.
-
-    Several coordinators can use a PostgreSQL journal. Each has a lease, and without it each write
-    raises OwnershipLost. The transactions are divided into shards, and each shard has one holder:
-    the coordinator that drives its transactions.
+class ObjectStore(Protocol):
+    """Durable storage of instances, tokens and alerts. An object has a key within its class.
 
     A change with an audit entry is written in one commit with it, so neither exists alone.
-
-    One conformance suite tests every implementation. All errors are JournalError.
     """
 
-    async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        """Begin a lease under a new epoch. Creates the schema of an empty database.
+    async def all(self, kind: type[ObjectT]) -> Sequence[ObjectT]:
+        """Return all objects of a class, by key."""
+        ...
 
-        Takes over the shards of coordinators without a lease. Ends the lease of a coordinator with
-        the same name, which is an earlier run of this one.
+    async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:
+        """Insert an object, or replace the object with its key."""
+        ...
 
-        Args:
-            owner: the coordinator's name.
-            address: where clients and other coordinators reach it.
-            term_id: unique for each start.
+    async def delete(self, old: StoredObject, audit: AuditEntry | None = None) -> None:
+        """Delete the object with the key of `old`, if it exists."""
+        ...
 
-        Raises JournalLocked when the journal permits one coordinator and has one, SchemaMismatch
-        when its schema has another version, JournalUnavailable when it cannot be reached, read or
-        written.
+    async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
+        """Replace an object if the stored one equals `previous`; return whether it did.
+
+        Both have the same key. One of them can be None, which means that there is no object.
         """
         ...
+
+
+class Cluster(Protocol):
+    """The leases of the coordinators that share a journal, and the holders of its shards.
+
+    The transactions are divided into shards, and each shard has one holder: the coordinator that
+    drives its transactions.
+    """
 
     async def renew(self) -> Sequence[Member]:
         """Increase this coordinator's heartbeat durably; return all members.
@@ -310,14 +324,6 @@ class Journal(AuditStorage, AlertStorage, Protocol):
 
     async def confirm_history(self) -> None:
         """Show the other coordinators that the journal has not lost history."""
-        ...
-
-    async def share_loss(self, found: str) -> str:
-        """Return how a coordinator has detected that the journal lost history; "" for no loss.
-
-        Args:
-            found: the loss that this coordinator has detected, to be stored; "" for none.
-        """
         ...
 
     async def end_lease(self, member: Member) -> bool:
@@ -339,18 +345,56 @@ class Journal(AuditStorage, AlertStorage, Protocol):
         """Delete shards that this coordinator has taken over and completed; return them."""
         ...
 
-    async def last_batch(self) -> int:
-        """Return the number of the last batch that survives a crash of the database.
+    async def open_by_coordinator(self) -> Mapping[int, int]:
+        """Return the number of open transactions that each coordinator drives, by its epoch."""
+        ...
 
-        It continues from `Term.batch`, and the next term starts with this number or a higher one.
-        PostgreSQL numbers only the batches of `renew`.
+    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
+        """Save heartbeats, and return those that other coordinators have saved.
+
+        A crash may lose the last ones. Those of removed instances are ignored.
         """
         ...
 
-    async def accept_loss(self) -> None:
-        """Give the journal a new incarnation, so that positions of the old one are ignored.
 
-        The journal must be closed afterwards.
+class Journal(Protocol):
+    """Durable storage of transactions, with their timelines.
+
+    A coordinator has a lease from `open` on. Once the lease has ended, each write to the journal,
+    its audit log and its objects raises OwnershipLost.
+
+    One conformance suite tests every implementation. All errors are JournalError.
+    """
+
+    @property
+    def audit(self) -> AuditStorage:
+        """The audit log."""
+        ...
+
+    @property
+    def objects(self) -> ObjectStore:
+        """The instances, tokens and alerts."""
+        ...
+
+    @property
+    def cluster(self) -> Cluster | None:
+        """The coordinators of the journal; None if it permits only one."""
+        ...
+
+    async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
+        """Begin a lease under a new epoch. Creates the schema of an empty database.
+
+        Takes over the shards of coordinators without a lease. Ends the lease of a coordinator with
+        the same name, which is an earlier run of this one.
+
+        Args:
+            owner: the coordinator's name.
+            address: where clients and other coordinators reach it.
+            term_id: unique for each start.
+
+        Raises JournalLocked when the journal permits one coordinator and has one, SchemaMismatch
+        when its schema has another version, JournalUnavailable when it cannot be reached, read or
+        written.
         """
         ...
 
@@ -405,10 +449,6 @@ class Journal(AuditStorage, AlertStorage, Protocol):
         """Return a page of a search, newest first. Raises InvalidArgument for a bad cursor."""
         ...
 
-    async def open_by_coordinator(self) -> Mapping[int, int]:
-        """Return the number of open transactions that each coordinator drives, by its epoch."""
-        ...
-
     async def backlog(self) -> Backlog:
         """Count open and stuck transactions. The cost does not depend on the closed ones."""
         ...
@@ -425,42 +465,27 @@ class Journal(AuditStorage, AlertStorage, Protocol):
         """Delete outcomes that were settled before a time; return how many."""
         ...
 
-    async def save_instance(self, instance: Instance, audit: AuditEntry | None = None) -> None:
-        """Insert or replace the row of (participant, instance)."""
-        ...
+    async def last_batch(self) -> int:
+        """Return the number of the last batch that survives a crash of the database.
 
-    async def delete_instance(
-        self, participant: str, instance: str, audit: AuditEntry | None = None
-    ) -> None:
-        """Delete a row of the registry, if it exists."""
-        ...
-
-    async def instances(self) -> Sequence[Instance]:
-        """Return all rows of the registry."""
-        ...
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether other coordinators may use this journal at the same time."""
-        ...
-
-    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
-        """Save heartbeats, and return those that other coordinators have saved.
-
-        A crash may lose the last ones. Those of removed instances are ignored.
+        It continues from `Term.batch`, and the next term starts with this number or a higher one.
+        PostgreSQL numbers only the batches of `Cluster.renew`.
         """
         ...
 
-    async def save_token(self, token: Token, audit: AuditEntry | None = None) -> None:
-        """Insert or replace a token. Tokens are never deleted."""
+    async def share_loss(self, found: str) -> str:
+        """Return how a coordinator has detected that the journal lost history; "" for no loss.
+
+        Args:
+            found: the loss that this coordinator has detected, to be stored; "" for none.
+        """
         ...
 
-    async def replace_token(self, previous: Token, token: Token) -> None:
-        """Save a token, unless another coordinator has changed it since `previous` was loaded."""
-        ...
+    async def accept_loss(self) -> None:
+        """Give the journal a new incarnation, so that positions of the old one are ignored.
 
-    async def tokens(self) -> Sequence[Token]:
-        """Return all tokens, by id."""
+        The journal must be closed afterwards.
+        """
         ...
 
 

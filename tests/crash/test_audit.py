@@ -49,10 +49,10 @@ async def test_crash_keeps_each_command_with_its_audit_entry_or_neither(
 
     journal = open_journal(coordinators.journal)
     await journal.open("test")
-    rows = await journal.find_audit(AuditQuery(), (END, 0, 0), 10_000)
+    rows = await journal.audit.find(AuditQuery(), (END, 0, 0), 10_000)
     audited = Counter(row.entry.target for row in rows)
     verifier = AuditVerifier()
-    for row in await journal.audit_rows_before((END, 0), 10_000):
+    for row in await journal.audit.rows_before((END, 0), 10_000):
         verifier.add(row)
     # `load` would need the lease of the crashed coordinator.
     transactions = (await journal.find(Query(), "", 100)).transactions
@@ -62,5 +62,5 @@ async def test_crash_keeps_each_command_with_its_audit_entry_or_neither(
         events = [entry.event for entry in transaction.timeline]
         assert audited[xid] == events.count("paused") + events.count("resumed")
         assert audited[xid] - answered[xid] in (0, 1)
-    assert verifier.finish(await journal.deleted_audit()) is None
+    assert verifier.finish(await journal.audit.last_deleted()) is None
     await journal.close()

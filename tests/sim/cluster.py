@@ -16,6 +16,7 @@ from trypact.testing.crashable_coordinator import CoordinatorCrashed, CrashableC
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.journal.memory import MemoryCluster
 from trypact_coordinator.ports import Member
 
 from tests.sim.faults import FaultyJournal, Network
@@ -59,43 +60,49 @@ class ClusterJournal(FaultyJournal):
     """A journal that several coordinators use. All its statements can be delayed or fail."""
 
     gate: Gate
-    # The start of the last acknowledged heartbeat, in virtual microseconds.
-    renewed_us = 0
+    cluster: "FaultyCluster"
 
     async def check_alive(self) -> None:
-        """See CrashableJournal. Waits during a partition from the database."""
+        """Also waits during a partition from the database."""
         await super().check_alive()
         await self.gate.passed()
         await super().check_alive()
 
+
+class FaultyCluster(MemoryCluster):
+    """Leases and takeovers that are delayed or fail, and whose replies are lost."""
+
+    _journal: ClusterJournal
+    # The start of the last acknowledged heartbeat, in virtual microseconds.
+    renewed_us = 0
+
     async def renew(self) -> Sequence[Member]:
-        """See Journal."""
         started_us = round(asyncio.get_running_loop().time() * 1e6)
-        await self._read()
+        await self._journal._read()
         members = await super().renew()
         await self._reply()
         self.renewed_us = started_us
         return members
 
     async def end_lease(self, member: Member) -> bool:
-        """See Journal."""
-        await self._read()
+        await self._journal._read()
         has_ended = await super().end_lease(member)
         await self._reply()
         return has_ended
 
     async def take_over(self, limit: int) -> Sequence[int]:
-        """See Journal."""
-        await self._read()
-        if self._epoch in self.store.members and self.faults.happens(_TAKEOVER_REPLY_LOST):
-            self.store.take_over(self._epoch, limit)
+        journal = self._journal
+        await journal._read()
+        if journal.epoch in self._store.members and journal.faults.happens(_TAKEOVER_REPLY_LOST):
+            self._store.take_over(journal.epoch, limit)
             raise JournalUnavailable("the reply was lost")
         return await super().take_over(limit)
 
     async def _reply(self) -> None:
         """Return a reply, or lose it."""
-        await self.check_alive()
-        if self.faults.happens(self.faults.append_reply_lost):
+        await self._journal.check_alive()
+        faults = self._journal.faults
+        if faults.happens(faults.append_reply_lost):
             raise JournalUnavailable("the reply was lost")
 
 
@@ -107,7 +114,7 @@ class ClusterProcess(Process):
     def __init__(self, run: "ClusterSimulation", name: str) -> None:
         self.database, self.participants, self.clients = Gate(), Gate(), Gate()
         journal = ClusterJournal(run.oracle, run.faults, run.crash_at)
-        journal.gate = self.database
+        journal.gate, journal.cluster = self.database, FaultyCluster(journal)
         networks = {site: self._delayed(network) for site, network in run.networks.items()}
         super().__init__(
             name, run.loop, journal, networks, run.rng, run.note, run.sent, CLUSTER_SETTINGS
@@ -214,7 +221,7 @@ class ClusterSimulation(Simulation):
     def sent(self, process: CrashableCoordinator) -> None:
         """Check that a coordinator without acknowledged heartbeats sends no calls."""
         assert isinstance(process, ClusterProcess)
-        if renewed_us := process.journal.renewed_us:
+        if renewed_us := process.journal.cluster.renewed_us:
             waited_us = self.loop.now_us - renewed_us
             message = f"{process.name} sent a call {waited_us} us after its last heartbeat"
             self.oracle.check(waited_us <= 1000 * LEASE_MS, "lease", message)

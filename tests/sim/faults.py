@@ -168,7 +168,6 @@ class FaultyJournal(CrashableJournal):
         self.crash_at = crash_at
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        """See Journal."""
         check_batch(batch)
         await self.check_alive()
         await self.faults.pause()
@@ -179,7 +178,7 @@ class FaultyJournal(CrashableJournal):
         held = {
             w.record.transaction.xid: self.oracle.durable(w.record.transaction.xid) for w in batch
         }
-        self._require_lease()
+        self.require_lease()
         verdicts = tuple(map(self._apply, batch))
         for write, verdict in zip(batch, verdicts, strict=True):
             before = held[write.record.transaction.xid]
@@ -196,22 +195,18 @@ class FaultyJournal(CrashableJournal):
         return AppendResult(verdicts, at)
 
     async def load(self, xid: str) -> Transaction | None:
-        """See Journal."""
         await self._read()
         return await super().load(xid)
 
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
-        """See Journal."""
         await self._read()
         return await super().existing_xids(xids)
 
     async def in_flight(self, shard: int, after: str, limit: int) -> Sequence[Transaction]:
-        """See Journal."""
         await self._read()
         return await super().in_flight(shard, after, limit)
 
     async def due(self, now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
-        """See Journal."""
         await self._read()
         return await super().due(now, after, limit)
 

@@ -120,7 +120,7 @@ class Simulation:
         for site in SITES:
             topics = ((TOPIC, "do"),) if site in SUBSCRIBERS else ()
             row = Instance(site, "i1", site, (("do", KINDS),), EPOCH_US, topics=topics)
-            self.store.registry[site, "i1"] = row
+            self.store.put(row)
         chaos = asyncio.ensure_future(self._inject_faults())
         supervisor = asyncio.ensure_future(self._supervise())
         poller = asyncio.ensure_future(self._poll_decisions())

@@ -144,7 +144,7 @@ class Slowdown:
         }
         for name in endpoints:
             row = Instance("shop", name, name, (("do", tuple(Kind)),), 0)
-            store.registry["shop", name] = row
+            store.put(row)
         self.transport = CountingTransport(endpoints, loop)
         settings = RuntimeSettings(heartbeat_timeout_ms=1 << 40)
         clock = JournalClock(lambda: loop.now_us * 1000)

@@ -11,7 +11,7 @@ from trypact_coordinator.ports import AppendResult, Member, Write
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.cluster.membership import Lease
 
-from tests.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimulation
+from tests.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimulation, FaultyCluster
 from tests.sim.mutants import assert_detected, missing_from_traces
 from tests.sim.simulation import run_seed
 
@@ -81,9 +81,9 @@ def test_simulator_detects_write_after_the_end_of_the_lease(monkeypatch: pytest.
     append = ClusterJournal.append
 
     async def checks_first(self: ClusterJournal, batch: Sequence[Write]) -> AppendResult:
-        self._require_lease()
+        self.require_lease()
         await self.faults.pause(2_000 * LEASE_MS)
-        monkeypatch.setattr(self, "_require_lease", lambda: None)
+        monkeypatch.setattr(self, "require_lease", lambda: None)
         return await append(self, batch)
 
     monkeypatch.setattr(ClusterJournal, "append", checks_first)
@@ -111,15 +111,16 @@ def test_simulator_detects_driver_that_does_not_hold_the_shard(monkeypatch: pyte
 
 
 def test_simulator_detects_takeover_before_the_end_of_the_lease(monkeypatch: pytest.MonkeyPatch):
-    end_lease = ClusterJournal.end_lease
+    end_lease = FaultyCluster.end_lease
 
-    async def takes_over_first(self: ClusterJournal, member: Member) -> bool:
-        shards = self.store.shards_of(member.epoch)
-        self.store.shards |= dict.fromkeys(shards, self._epoch)
-        await self.faults.pause(2_000 * LEASE_MS)
+    async def takes_over_first(self: FaultyCluster, member: Member) -> bool:
+        journal = self._journal
+        shards = journal.store.shards_of(member.epoch)
+        journal.store.shards |= dict.fromkeys(shards, journal.epoch)
+        await journal.faults.pause(2_000 * LEASE_MS)
         return await end_lease(self, member)
 
-    monkeypatch.setattr(ClusterJournal, "end_lease", takes_over_first)
+    monkeypatch.setattr(FaultyCluster, "end_lease", takes_over_first)
     assert_detected("I7", simulation=ClusterSimulation)
 
 

@@ -71,7 +71,8 @@ async def never_answers(call: Call) -> Answer:
 
 async def order_during_outage(loop: VirtualLoop, dead_receiver: EndpointHandler) -> None:
     store = MemoryStore(lambda: 1_000_000_000 + loop.now_us)
-    store.registry.update({("stock", "1"): STOCK, ("points", "1"): POINTS})
+    store.put(STOCK)
+    store.put(POINTS)
     endpoints = {"stock": accepts, "points": dead_receiver}
     xids, received = [], set()
 

@@ -37,8 +37,8 @@ class Setup:
     """One coordinator, and one participant with answers set by the test."""
 
     def __init__(self, loop: VirtualLoop) -> None:
-        self.store = MemoryStore(lambda: 1_000_000_000 + loop.now_us)
-        self.store.registry["shop", "i"] = Instance("shop", "i", "shop", (("do", tuple(Kind)),), 0)
+        self.store = MemoryStore(lambda: 1_000_000_000 + loop.now_us, shared=True)
+        self.store.put(Instance("shop", "i", "shop", (("do", tuple(Kind)),), 0))
         self.answers: dict[tuple[Operation, str], Answer] = {}
         self.calls: list[tuple[Operation, str]] = []
         # The time of the first call of each operation.

@@ -196,7 +196,7 @@ def test_simulator_detects_compensation_out_of_order(monkeypatch: pytest.MonkeyP
 
 
 def test_simulator_detects_write_without_a_lease(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(FaultyJournal, "_require_lease", lambda self: None)
+    monkeypatch.setattr(FaultyJournal, "require_lease", lambda self: None)
     assert_detected("I7")
 
 

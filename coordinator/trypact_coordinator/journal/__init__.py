@@ -1,4 +1,4 @@
-"""Durable storage of transactions, their timelines and the participant registry.
+"""Durable storage of transactions, the audit log, instances, tokens and alerts.
 
 `ports.Journal` is implemented for SQLite, PostgreSQL and, without durability, for memory.
 """

@@ -14,10 +14,10 @@ from msgspec.structs import asdict, astuple
 from trypact_coordinator.audit import AuditPosition
 from trypact_coordinator.core.errors import InvalidArgument, JournalUnavailable
 from trypact_coordinator.journal import url as urls
-from trypact_coordinator.journal.audit_sql import audit_parameters, audit_row
 from trypact_coordinator.journal.maintenance import opened, read, verify
 from trypact_coordinator.journal.outcome import OutcomeRow
 from trypact_coordinator.journal.row import StoredRow
+from trypact_coordinator.journal.sql_audit import audit_parameters, audit_row
 
 _PAGE_SIZE = 500
 _LAST_CHAIN = (1 << 63) - 1
@@ -106,19 +106,15 @@ async def _copy_rows(source: str, old: Session, new: Session) -> None:
     while rows := await old.fetch("outcomes_after", {"after": after, "limit": _PAGE_SIZE}):
         await new.write("copy_outcome", [asdict(OutcomeRow(*row)) for row in rows])
         after = rows[-1][0]
-    names = ("participant", "instance", "content")
-    instances = [dict(zip(names, row, strict=True)) for row in await old.fetch("all_instances", {})]
-    await new.write("copy_instance", instances)
-    tokens = [{"id": id_, "content": data} for id_, data in await old.fetch("all_tokens", {})]
-    await new.write("copy_token", tokens)
+    objects = await old.fetch("all_objects", {})
+    names = ("kind", "key", "content")
+    await new.write("save_object", [dict(zip(names, row, strict=True)) for row in objects])
     position = (_LAST_CHAIN, 0)
     while rows := await old.fetch("audit_rows_before", _page_before(position)):
         await new.write("add_audit_row", [audit_parameters(audit_row(row)) for row in rows])
         position = rows[-1][:2]
     deleted = [asdict(AuditPosition(*row)) for row in await old.fetch("audit_deleted", {})]
     await new.write("copy_audit_deleted", deleted)
-    alerts = [{"cause": cause, "content": data} for cause, data in await old.fetch("alerts", {})]
-    await new.write("add_alert", alerts)
 
 
 def _page_before(position: tuple[int, int]) -> dict[str, int]:

@@ -2,12 +2,13 @@
 
 `MemoryStore` simulates the database, which survives a crash of the coordinator. `MemoryJournal` is
 one process's connection to it. It passes the same conformance suite as the databases, so results of
-the simulator apply to them too. Like PostgreSQL, it permits several coordinators.
+the simulator apply to them too.
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,20 +26,21 @@ from trypact_coordinator.journal.row import Row, check_batch, row_of
 from trypact_coordinator.journal.transaction_query import matches, read_cursor, write_cursor
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
-    Alert,
     AppendResult,
     Backlog,
     DueTransaction,
     Heartbeat,
     Instance,
     Member,
+    ObjectT,
     OpenCount,
     Page,
     Query,
+    StoredObject,
     Term,
-    Token,
     Write,
     WriteStatus,
+    instance_key,
 )
 
 # The number of shards for the new transactions of each coordinator.
@@ -51,11 +53,17 @@ class MemoryStore:
     Args:
         now_us: the database's clock, in microseconds.
         incarnation: the journal's id.
+        shared: whether its journals have a Cluster, like those in PostgreSQL.
     """
 
     def __init__(
-        self, now_us: Callable[[], int] = wall_clock_us, incarnation: str = "memory"
+        self,
+        now_us: Callable[[], int] = wall_clock_us,
+        incarnation: str = "memory",
+        *,
+        shared: bool = False,
     ) -> None:
+        self.shared = shared
         self.now_us = now_us
         self.incarnation = incarnation
         self.epoch = 0
@@ -65,12 +73,12 @@ class MemoryStore:
         # xid -> (transaction, write id)
         self.transactions: dict[str, tuple[Transaction, int]] = {}
         self.outcomes: dict[str, Transaction] = {}
-        self.registry: dict[tuple[str, str], Instance] = {}
-        self.heartbeats: dict[tuple[str, str], Heartbeat] = {}
-        self.tokens: dict[str, Token] = {}
+        # By class and key.
+        self.objects: defaultdict[type, dict[str, Any]] = defaultdict(dict)
+        # By the key of their instance.
+        self.heartbeats: dict[str, Heartbeat] = {}
         self.audit: list[AuditRow] = []
         self.deleted_audit: dict[int, AuditPosition] = {}
-        self.alerts: dict[str, Alert] = {}
         # The coordinators that have a lease, by epoch.
         self.members: dict[int, Member] = {}
         # Shard -> the epoch of its holder.
@@ -95,6 +103,19 @@ class MemoryStore:
         free = [shard for shard, holder in self.shards.items() if holder not in self.members]
         self.shards |= dict.fromkeys(free[:limit], epoch)
 
+    def put(self, new: StoredObject) -> None:
+        """Insert an object, or replace the object with its key."""
+        self.objects[type(new)][new.key] = new
+
+    def add_audit(self, chain: int, entry: AuditEntry | None) -> None:
+        """Append an entry, if there is one, to the chain of a coordinator."""
+        if entry is None:
+            return
+        positions = [AuditPosition(row.chain, row.number, row.hash) for row in self.audit]
+        positions += self.deleted_audit.values()
+        last = max((p for p in positions if p.chain <= chain), key=_place, default=None)
+        self.audit += append_entries([entry], chain, last)
+
     def crash(self) -> None:
         """End all leases, as some seconds after all coordinators have failed. The data stays."""
         self.members.clear()
@@ -109,104 +130,50 @@ class MemoryJournal:
 
     def __init__(self, store: MemoryStore | None = None) -> None:
         self.store = store or MemoryStore()
-        self._epoch = 0
+        self.epoch = 0
         # The shards for new transactions.
-        self._new_shards = range(0)
-        self._held_shards: set[int] = set()
+        self.new_shards = range(0)
+        self.held_shards: set[int] = set()
         self._open = False
+        self.audit = MemoryAudit(self)
+        self.objects = MemoryObjects(self)
+        self.cluster = MemoryCluster(self) if self.store.shared else None
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        """See Journal."""
         store = self.store
         self._open = True
-        self._epoch = epoch = store.join(owner, address, term_id)
-        self._new_shards = range(epoch * _NEW_SHARDS, (epoch + 1) * _NEW_SHARDS)
-        store.shards |= dict.fromkeys(self._new_shards, epoch)
+        self.epoch = epoch = store.join(owner, address, term_id)
+        self.new_shards = range(epoch * _NEW_SHARDS, (epoch + 1) * _NEW_SHARDS)
+        store.shards |= dict.fromkeys(self.new_shards, epoch)
         store.take_over(epoch, len(store.shards))
         shards = tuple(store.shards_of(epoch))
-        self._held_shards = set(shards)
+        self.held_shards = set(shards)
         now_us, batch = store.now_us(), store.batch
         return Term(owner, epoch, store.incarnation, now_us, batch, shards, store.loss)
 
-    async def renew(self) -> Sequence[Member]:
-        """See Journal."""
-        self._require_lease()
-        store = self.store
-        store.batch += 1
-        store.members[self._epoch] = replace(store.members[self._epoch], heartbeat=store.batch)
-        return await self.read_members()
-
-    async def read_members(self) -> Sequence[Member]:
-        """See Journal."""
-        self._check_open()
-        store = self.store
-        ended = set(store.shards.values()) - set(store.members)
-        members = [*store.members.values(), *(Member(epoch, "", "", "", 0, 0) for epoch in ended)]
-        members.sort(key=lambda member: member.epoch)
-        return [replace(each, shards=len(store.shards_of(each.epoch))) for each in members]
-
-    async def confirm_history(self) -> None:
-        """See Journal."""
-        self._require_lease()
-        members = self.store.members
-        members[self._epoch] = replace(members[self._epoch], is_confirmed=True)
-
     async def share_loss(self, found: str) -> str:
-        """See Journal."""
-        self._require_lease()
+        self.require_lease()
         self.store.loss = self.store.loss or found
         return self.store.loss
 
-    async def end_lease(self, member: Member) -> bool:
-        """See Journal."""
-        self._check_open()
-        stored = self.store.members.get(member.epoch)
-        if stored is None or stored.heartbeat != member.heartbeat:
-            return False
-        del self.store.members[member.epoch]
-        return True
-
-    async def take_over(self, limit: int) -> Sequence[int]:
-        """See Journal."""
-        self._check_open()
-        if self._epoch in self.store.members:
-            self.store.take_over(self._epoch, limit)
-        held = self.store.shards_of(self._epoch)
-        taken = [shard for shard in held if shard not in self._held_shards]
-        self._held_shards.update(taken)
-        return taken
-
-    async def delete_empty_shards(self) -> Sequence[int]:
-        """See Journal."""
-        self._require_lease()
-        kept = {self.store.shard_of[tx.xid] for tx in self._all() if tx.due_at is not None}
-        kept |= set(self._new_shards)
-        deleted = [shard for shard in self.store.shards_of(self._epoch) if shard not in kept]
-        for shard in deleted:
-            del self.store.shards[shard]
-        return deleted
-
     async def last_batch(self) -> int:
-        """See Journal."""
-        self._check_open()
+        self.require_open()
         return self.store.batch
 
     async def accept_loss(self) -> None:
-        """See Journal."""
-        self._require_lease()
+        self.require_lease()
         self.store.incarnation += "+"
         self.store.loss = ""
 
     async def close(self) -> None:
-        """See Journal."""
         self._open = False
-        self.store.members.pop(self._epoch, None)
+        self.store.members.pop(self.epoch, None)
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        """See Journal. Yields to the event loop before and after the write, as a database does."""
+        """Yield to the event loop before and after the write, as a database does."""
         check_batch(batch)
         await asyncio.sleep(0)
-        self._require_lease()
+        self.require_lease()
         statuses = tuple(map(self._apply, batch))
         self.store.batch += 1
         now = self.store.now_us()
@@ -235,48 +202,44 @@ class MemoryJournal:
         if not _storable(row):
             return WriteStatus.REJECTED
         self.store.transactions[tx.xid] = (tx, write.write_id)
-        self._add_audit(write.record.audit)
+        self.store.add_audit(self.epoch, write.record.audit)
         if row.is_first:
-            self.store.shard_of[tx.xid] = self._new_shards[write.write_id % _NEW_SHARDS]
+            self.store.shard_of[tx.xid] = self.new_shards[write.write_id % _NEW_SHARDS]
         return WriteStatus.APPLIED
 
     async def load(self, xid: str) -> Transaction | None:
-        """See Journal."""
-        self._check_open()
+        self.require_open()
         store = self.store
         stored = store.transactions.get(xid)
         if stored is None:
             return store.outcomes.get(xid)
         holder = store.shards.get(store.shard_of[xid])
-        if holder not in (None, self._epoch):
+        if holder not in (None, self.epoch):
             raise HeldElsewhere(store.members[holder].address if holder in store.members else "")
         return stored[0]
 
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
-        """See Journal."""
-        self._check_open()
+        self.require_open()
         store = self.store
         return frozenset(xid for xid in xids if xid in store.transactions or xid in store.outcomes)
 
     async def flush(self, xid: str) -> None:
-        """See Journal."""
+        """Return at once, because a crash loses no record of the store."""
 
     async def in_flight(self, shard: int, after: str, limit: int) -> Sequence[Transaction]:
-        """See Journal."""
         shard_of = self.store.shard_of
         found = [
             tx
-            for tx in self._all()
+            for tx in self.transactions()
             if tx.due_at == 0 and shard_of[tx.xid] == shard and tx.xid > after
         ]
         return sorted(found, key=lambda tx: tx.xid)[:limit]
 
     async def due(self, now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
-        """See Journal."""
-        shard_of, held = self.store.shard_of, set(self.store.shards_of(self._epoch))
+        shard_of, held = self.store.shard_of, set(self.store.shards_of(self.epoch))
         found = [
             (tx.due_at, tx.xid, tx)
-            for tx in self._all()
+            for tx in self.transactions()
             if tx.due_at
             and tx.due_at <= now
             and (tx.due_at, tx.xid) > after
@@ -287,12 +250,11 @@ class MemoryJournal:
         return [DueTransaction(due_at, tx) for due_at, _, tx in found[:limit]]
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
-        """See Journal."""
         before = read_cursor(cursor) if cursor else None
-        shard_of, held = self.store.shard_of, self.store.shards_of(self._epoch)
+        shard_of, held = self.store.shard_of, self.store.shards_of(self.epoch)
         found = [
             tx
-            for tx in self._all()
+            for tx in self.transactions()
             if matches(tx, query)
             and (before is None or (tx.created_at, tx.xid) < before)
             and (not query.held or shard_of[tx.xid] in held)
@@ -302,29 +264,21 @@ class MemoryJournal:
         more = len(found) > limit
         return Page(tuple(page), write_cursor(page[-1].created_at, page[-1].xid) if more else "")
 
-    async def open_by_coordinator(self) -> Mapping[int, int]:
-        """See Journal."""
-        store = self.store
-        open_xids = [tx.xid for tx in self._all() if tx.due_at is not None]
-        return Counter(store.shards[store.shard_of[xid]] for xid in open_xids)
-
     async def backlog(self) -> Backlog:
-        """See Journal."""
         created_at: dict[State, list[int]] = {}
-        for tx in self._all():
+        for tx in self.transactions():
             if tx.due_at is not None:
                 created_at.setdefault(tx.state, []).append(tx.created_at)
         return Backlog(
             tuple(OpenCount(state, len(at), min(at)) for state, at in sorted(created_at.items())),
-            sum(bool(tx.stuck_reason) for tx in self._all()),
+            sum(bool(tx.stuck_reason) for tx in self.transactions()),
         )
 
     async def prune(self, settled_before: int, limit: int) -> int:
-        """See Journal."""
-        self._require_lease()
+        self.require_lease()
         old = [
             tx
-            for tx in self._all()
+            for tx in self.transactions()
             if tx.due_at is None and tx.settled and tx.settled_at < settled_before
         ]
         old.sort(key=lambda tx: (tx.created_at, tx.xid))
@@ -335,8 +289,7 @@ class MemoryJournal:
         return len(old[:limit])
 
     async def delete_outcomes(self, settled_before: int, limit: int) -> int:
-        """See Journal."""
-        self._require_lease()
+        self.require_lease()
         outcomes = self.store.outcomes
         old = [tx for tx in outcomes.values() if tx.settled_at < settled_before]
         old.sort(key=lambda tx: (tx.settled_at, tx.xid))
@@ -344,76 +297,138 @@ class MemoryJournal:
             del outcomes[tx.xid]
         return len(old[:limit])
 
-    async def save_instance(self, instance: Instance, audit: AuditEntry | None = None) -> None:
-        """See Journal."""
-        self._require_lease()
-        self._add_audit(audit)
-        self.store.registry[instance.participant, instance.instance] = instance
+    def transactions(self) -> list[Transaction]:
+        self.require_open()
+        return [tx for tx, _ in self.store.transactions.values()]
 
-    async def delete_instance(
-        self, participant: str, instance: str, audit: AuditEntry | None = None
-    ) -> None:
-        """See Journal."""
-        self._require_lease()
-        self._add_audit(audit)
-        self.store.registry.pop((participant, instance), None)
+    def require_open(self) -> None:
+        if not self._open:
+            raise JournalUnavailable("the journal is closed")
 
-    async def instances(self) -> Sequence[Instance]:
-        """See Journal."""
-        self._check_open()
-        return [row for _, row in sorted(self.store.registry.items())]
+    def require_lease(self) -> None:
+        self.require_open()
+        if self.epoch not in self.store.members:
+            raise OwnershipLost
 
-    @property
-    def is_shared(self) -> bool:
-        """See Journal."""
-        return len(self.store.members) > 1
+
+class MemoryCluster:
+    """The Cluster of a journal in memory."""
+
+    def __init__(self, journal: MemoryJournal) -> None:
+        self._journal = journal
+        self._store = journal.store
+
+    async def renew(self) -> Sequence[Member]:
+        self._journal.require_lease()
+        store, epoch = self._store, self._journal.epoch
+        store.batch += 1
+        store.members[epoch] = replace(store.members[epoch], heartbeat=store.batch)
+        return await self.read_members()
+
+    async def read_members(self) -> Sequence[Member]:
+        self._journal.require_open()
+        store = self._store
+        ended = set(store.shards.values()) - set(store.members)
+        members = [*store.members.values(), *(Member(epoch, "", "", "", 0, 0) for epoch in ended)]
+        members.sort(key=lambda member: member.epoch)
+        return [replace(each, shards=len(store.shards_of(each.epoch))) for each in members]
+
+    async def confirm_history(self) -> None:
+        self._journal.require_lease()
+        members = self._store.members
+        members[self._journal.epoch] = replace(members[self._journal.epoch], is_confirmed=True)
+
+    async def end_lease(self, member: Member) -> bool:
+        self._journal.require_open()
+        stored = self._store.members.get(member.epoch)
+        if stored is None or stored.heartbeat != member.heartbeat:
+            return False
+        del self._store.members[member.epoch]
+        return True
+
+    async def take_over(self, limit: int) -> Sequence[int]:
+        journal, store = self._journal, self._store
+        journal.require_open()
+        if journal.epoch in store.members:
+            store.take_over(journal.epoch, limit)
+        taken = [
+            shard for shard in store.shards_of(journal.epoch) if shard not in journal.held_shards
+        ]
+        journal.held_shards.update(taken)
+        return taken
+
+    async def delete_empty_shards(self) -> Sequence[int]:
+        journal, store = self._journal, self._store
+        journal.require_lease()
+        kept = {store.shard_of[tx.xid] for tx in journal.transactions() if tx.due_at is not None}
+        kept |= set(journal.new_shards)
+        deleted = [shard for shard in store.shards_of(journal.epoch) if shard not in kept]
+        for shard in deleted:
+            del store.shards[shard]
+        return deleted
+
+    async def open_by_coordinator(self) -> Mapping[int, int]:
+        store = self._store
+        open_xids = [tx.xid for tx in self._journal.transactions() if tx.due_at is not None]
+        return Counter(store.shards[store.shard_of[xid]] for xid in open_xids)
 
     async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
-        """See Journal."""
-        self._check_open()
-        saved = self.store.heartbeats
-        saved |= {(each.participant, each.instance): each for each in received}
-        return [each for key, each in saved.items() if key in self.store.registry]
+        self._journal.require_open()
+        saved = self._store.heartbeats
+        saved |= {instance_key(each.participant, each.instance): each for each in received}
+        return [each for key, each in saved.items() if key in self._store.objects[Instance]]
 
-    async def save_token(self, token: Token, audit: AuditEntry | None = None) -> None:
-        """See Journal."""
-        self._require_lease()
-        self._add_audit(audit)
-        self.store.tokens[token.id] = token
 
-    async def replace_token(self, previous: Token, token: Token) -> None:
-        """See Journal."""
-        self._require_lease()
-        if self.store.tokens.get(token.id) == previous:
-            self.store.tokens[token.id] = token
+class MemoryObjects:
+    """The ObjectStore of a journal in memory."""
 
-    async def tokens(self) -> Sequence[Token]:
-        """See Journal."""
-        self._check_open()
-        return [token for _, token in sorted(self.store.tokens.items())]
+    def __init__(self, journal: MemoryJournal) -> None:
+        self._journal = journal
+        self._store = journal.store
 
-    async def write_audit(self, entry: AuditEntry) -> None:
-        """See AuditStorage."""
-        self._require_lease()
-        self._add_audit(entry)
+    async def all(self, kind: type[ObjectT]) -> Sequence[ObjectT]:
+        self._journal.require_open()
+        return [stored for _, stored in sorted(self._store.objects[kind].items())]
 
-    def _add_audit(self, entry: AuditEntry | None) -> None:
-        if entry is None:
-            return
-        store, chain = self.store, self._epoch
-        positions = [AuditPosition(row.chain, row.number, row.hash) for row in store.audit]
-        positions += store.deleted_audit.values()
-        last = max((p for p in positions if p.chain <= chain), key=_place, default=None)
-        store.audit += append_entries([entry], chain, last)
+    async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:
+        self._journal.require_lease()
+        self._store.add_audit(self._journal.epoch, audit)
+        self._store.put(new)
 
-    async def find_audit(
+    async def delete(self, old: StoredObject, audit: AuditEntry | None = None) -> None:
+        self._journal.require_lease()
+        self._store.add_audit(self._journal.epoch, audit)
+        self._store.objects[type(old)].pop(old.key, None)
+
+    async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
+        self._journal.require_lease()
+        either = previous or new
+        if either is None:
+            raise ValueError("compare_and_set needs an object")
+        if self._store.objects[type(either)].get(either.key) != previous:
+            return False
+        await (self.delete(either) if new is None else self.save(new))
+        return True
+
+
+class MemoryAudit:
+    """The AuditStorage of a journal in memory."""
+
+    def __init__(self, journal: MemoryJournal) -> None:
+        self._journal = journal
+        self._store = journal.store
+
+    async def write(self, entry: AuditEntry) -> None:
+        self._journal.require_lease()
+        self._store.add_audit(self._journal.epoch, entry)
+
+    async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
     ) -> Sequence[AuditRow]:
-        """See AuditStorage."""
-        self._check_open()
+        self._journal.require_open()
         found = [
             row
-            for row in self.store.audit
+            for row in self._store.audit
             if query.since <= row.entry.at < query.until
             and (row.entry.at, row.chain, row.number) < before
             and query.actor in ("", row.entry.actor)
@@ -423,21 +438,18 @@ class MemoryJournal:
         found.sort(key=lambda row: (row.entry.at, row.chain, row.number), reverse=True)
         return found[:limit]
 
-    async def audit_rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
-        """See AuditStorage."""
-        self._check_open()
-        found = [row for row in self.store.audit if _place(row) < position]
+    async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
+        self._journal.require_open()
+        found = [row for row in self._store.audit if _place(row) < position]
         return sorted(found, key=_place, reverse=True)[:limit]
 
-    async def deleted_audit(self) -> Sequence[AuditPosition]:
-        """See AuditStorage."""
-        self._check_open()
-        return sorted(self.store.deleted_audit.values(), key=_place)
+    async def last_deleted(self) -> Sequence[AuditPosition]:
+        self._journal.require_open()
+        return sorted(self._store.deleted_audit.values(), key=_place)
 
-    async def prune_audit(self, before: int) -> int:
-        """See AuditStorage."""
-        self._require_lease()
-        store = self.store
+    async def prune(self, before: int) -> int:
+        self._journal.require_lease()
+        store = self._store
         for row in store.audit:
             if row.entry.at < before:
                 store.deleted_audit[row.chain] = AuditPosition(row.chain, row.number, row.hash)
@@ -446,34 +458,6 @@ class MemoryJournal:
         deleted = len(store.audit) - len(kept)
         store.audit = kept
         return deleted
-
-    async def alerts(self) -> Sequence[Alert]:
-        """See AlertStorage."""
-        self._check_open()
-        return [alert for _, alert in sorted(self.store.alerts.items())]
-
-    async def change_alert(self, cause: str, previous: Alert | None, new: Alert | None) -> bool:
-        """See AlertStorage."""
-        self._require_lease()
-        if self.store.alerts.get(cause) != previous:
-            return False
-        self.store.alerts.pop(cause, None)
-        if new is not None:
-            self.store.alerts[cause] = new
-        return True
-
-    def _all(self) -> list[Transaction]:
-        self._check_open()
-        return [tx for tx, _ in self.store.transactions.values()]
-
-    def _check_open(self) -> None:
-        if not self._open:
-            raise JournalUnavailable("the journal is closed")
-
-    def _require_lease(self) -> None:
-        self._check_open()
-        if self._epoch not in self.store.members:
-            raise OwnershipLost
 
 
 def _place(row: AuditRow | AuditPosition) -> tuple[int, int]:

@@ -73,7 +73,7 @@ def migrations(database: str) -> tuple[Migration, ...]:
 def load_queries(database: str) -> dict[str, str]:
     """Return the named queries of a database. Each starts with a comment `-- name: x`."""
     folder = resources.files(__package__) / "queries"
-    shared = (folder / "audit.sql").read_text("utf-8")
+    shared = (folder / "shared.sql").read_text("utf-8")
     if database == "postgres":
         shared = _PARAMETER.sub(r"%(\1)s", shared)
     text = (folder / f"{database}.sql").read_text("utf-8") + shared

@@ -41,7 +41,7 @@ class AuditLog:
     """Writes single entries, and combines those of denied calls.
 
     Args:
-        storage: the journal.
+        storage: the journal's audit log.
     """
 
     def __init__(self, storage: AuditStorage) -> None:
@@ -52,7 +52,7 @@ class AuditLog:
 
     async def write(self, entry: AuditEntry) -> None:
         """Write an entry durably. Raises JournalError."""
-        await self._storage.write_audit(entry)
+        await self._storage.write(entry)
 
     async def verify(self, head: str) -> tuple[AuditVerifier, AuditProblem | None]:
         """Check the hashes of all rows; return the verifier and the first problem.
@@ -62,17 +62,17 @@ class AuditLog:
         """
         verifier = AuditVerifier(head)
         position = (_LAST_CHAIN, 0)
-        while rows := await self._storage.audit_rows_before(position, _PAGE_SIZE):
+        while rows := await self._storage.rows_before(position, _PAGE_SIZE):
             for row in rows:
                 verifier.add(row)
             position = (rows[-1].chain, rows[-1].number)
-        return verifier, verifier.finish(await self._storage.deleted_audit())
+        return verifier, verifier.finish(await self._storage.last_deleted())
 
     async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
     ) -> Sequence[AuditRow]:
-        """Return a page of a search; see AuditStorage.find_audit."""
-        return await self._storage.find_audit(query, before, limit)
+        """Return a page of a search, newest first, after a cursor: (at, chain, number)."""
+        return await self._storage.find(query, before, limit)
 
     @asynccontextmanager
     async def refusals(self, entry: AuditEntry | None) -> AsyncIterator[None]:

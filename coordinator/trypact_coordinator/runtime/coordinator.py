@@ -181,10 +181,15 @@ class Coordinator:
             self._on_fatal,
         )
         self.registry = Registry(
-            journal, clock, settings, on_reconnect, self._registry_exchange.request
+            journal.objects,
+            journal.find,
+            clock,
+            settings,
+            on_reconnect,
+            self._registry_exchange.request,
         )
-        self.tokens = Tokens(journal, clock)
-        self.audit = AuditLog(journal)
+        self.tokens = Tokens(journal.objects, clock)
+        self.audit = AuditLog(journal.audit)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
@@ -198,7 +203,7 @@ class Coordinator:
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
         self._sweeper = self._create_sweeper(settings)
         self.membership = Membership(
-            journal, lease, self._on_renewed, self._sweeper.add_shards, self._on_fatal
+            journal.cluster, lease, self._on_renewed, self._sweeper.add_shards, self._on_fatal
         )
         self._renewing: asyncio.Task[None] | None = None
         self._exchanging: asyncio.Task[None] | None = None
@@ -264,7 +269,7 @@ class Coordinator:
         """
         began_at, term_id = self.clock.elapsed(), self.ids.new()
         self.term = term = await self._journal.open(owner, address, term_id)
-        self._lease.epoch = term.epoch
+        self.membership.start(term, term_id, address)
         self._lease.renewed(began_at)
         self.clock.observe(term.database_time)
         self._driver.start_term(term.epoch)
@@ -313,10 +318,10 @@ class Coordinator:
 
     async def _save_heartbeats(self) -> None:
         """Save the last heartbeats of participants for the other coordinators."""
-        if self._journal.is_shared:
+        if cluster := self._journal.cluster:
             with contextlib.suppress(JournalError, TimeoutError):
                 async with asyncio.timeout(_SAVE_HEARTBEATS_SECONDS_MAX):
-                    await self.registry.exchange()
+                    await self.registry.exchange(cluster)
 
     async def recovered(self) -> None:
         """Return once all transactions that earlier epochs left in flight are resumed."""
@@ -329,8 +334,8 @@ class Coordinator:
 
     async def _exchange_registrations(self) -> None:
         """Exchange participants, heartbeats and tokens with the other coordinators."""
-        if self._journal.is_shared:
-            for removed in await self.registry.exchange():
+        if cluster := self._journal.cluster:
+            for removed in await self.registry.exchange(cluster):
                 self._dispatcher.remove(removed)
             await self.tokens.load()
             coordinators = sum(1 for member in self.membership.members if member.name)
@@ -371,7 +376,7 @@ class Coordinator:
                 rejections.append((request, None))
             elif (error := self._start(request)) is not None:
                 rejections.append((request, error))
-        if self._journal.is_shared and not is_repeated:
+        if self._journal.cluster and not is_repeated:
             rejections = self._repeat_unregistered(rejections)
         if rejections:
             self._reject([each for each in rejections if each[0].xid_is_new])
@@ -407,7 +412,7 @@ class Coordinator:
 
         Returns False if no other coordinator can use the journal. Raises JournalError.
         """
-        if not self._journal.is_shared:
+        if self._journal.cluster is None:
             return False
         await self._registry_exchange.next()
         return True
@@ -696,7 +701,9 @@ class Coordinator:
 
     async def open_by_coordinator(self) -> Mapping[int, int]:
         """Return the number of open transactions that each coordinator drives, by its epoch."""
-        return await self._journal.open_by_coordinator()
+        if cluster := self._journal.cluster:
+            return await cluster.open_by_coordinator()
+        return {self._lease.epoch: sum(each.count for each in (await self.backlog()).open)}
 
     async def backlog(self) -> Backlog:
         """Count the open and the stuck transactions in the journal."""

@@ -39,7 +39,16 @@ from trypact_coordinator.core.validation import (
     check_size,
     check_topic,
 )
-from trypact_coordinator.ports import Clock, Endpoint, Heartbeat, Instance, Journal, Query
+from trypact_coordinator.ports import (
+    Clock,
+    Cluster,
+    Endpoint,
+    Heartbeat,
+    Instance,
+    ObjectStore,
+    Page,
+    Query,
+)
 from trypact_coordinator.runtime.dispatch.dispatcher import Route
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -187,7 +196,8 @@ class Registry:
     """The registered participants, in memory and in the journal.
 
     Args:
-        journal: stores the registrations.
+        objects: stores the registrations.
+        find: returns a page of a search for transactions.
         clock: the journal's time.
         settings: the heartbeat interval and timeout.
         on_reconnect: called with a participant's name when an instance registers, and when its
@@ -198,14 +208,16 @@ class Registry:
 
     def __init__(
         self,
-        journal: Journal,
+        objects: ObjectStore,
+        find: Callable[[Query, str, int], Awaitable[Page]],
         clock: Clock,
         settings: RuntimeSettings,
         on_reconnect: Callable[[str], None],
         request_exchange: Callable[[], None] = lambda: None,
     ) -> None:
         self._request_exchange = request_exchange
-        self._journal = journal
+        self._objects = objects
+        self._find = find
         self._clock = clock
         self._heartbeat_timeout_us = settings.heartbeat_timeout_ms * MILLISECOND
         self.heartbeat_interval_ms = settings.heartbeat_interval_ms
@@ -226,13 +238,13 @@ class Registry:
         Every instance that is not deregistered counts as renewed now.
         """
         now = self._clock.now()
-        instances = await self._journal.instances()
+        instances = await self._objects.all(Instance)
         for instance in sorted(instances, key=lambda i: i.renewed_at):
             renewed_at = instance.renewed_at if instance.draining else now
             self._put(replace(instance, renewed_at=renewed_at), registers=True)
         return instances
 
-    async def exchange(self) -> Sequence[str]:
+    async def exchange(self, cluster: Cluster) -> Sequence[str]:
         """Save the heartbeats that were received here, and load what other coordinators have saved.
 
         Returns the participants that another coordinator has removed. Raises JournalError.
@@ -240,12 +252,12 @@ class Registry:
         async with self._changing:
             received, self._received = self._received, {}
             try:
-                saved = await self._journal.exchange_heartbeats(tuple(received.values()))
+                saved = await cluster.exchange_heartbeats(tuple(received.values()))
             except JournalError:
                 self._received = received | self._received
                 raise
             heartbeats = {(each.participant, each.instance): each for each in saved}
-            instances = await self._journal.instances()
+            instances = await self._objects.all(Instance)
             for instance in sorted(instances, key=lambda i: i.registered_at):
                 key = (instance.participant, instance.instance)
                 self._merge(instance, heartbeats.get(key))
@@ -319,7 +331,7 @@ class Registry:
             draining=False,
             call_key=(known.call_key if known else "") or _new_call_key(),
         )
-        await self._journal.save_instance(instance)
+        await self._objects.save(instance)
         served_before = dict(known.kinds_of) if known else {}
         self._put(instance, registers=True)
         # A live instance does not register again, so this process has just started.
@@ -335,7 +347,7 @@ class Registry:
         if not removed:
             return ""
         query = Query(participant=instance.participant, open=True)
-        page = await self._journal.find(query, "", _SEARCHED_MAX)
+        page = await self._find(query, "", _SEARCHED_MAX)
         needed = Counter(
             f"{branch.spec.action} ({branch.spec.kind.name.lower()})"
             for transaction in page.transactions
@@ -416,7 +428,7 @@ class Registry:
             row = self._row(participant, instance)
             if row is not None:
                 row = replace(row, draining=True)
-                await self._journal.save_instance(row)
+                await self._objects.save(row)
                 self._put(row, registers=False)
 
     async def remove(
@@ -448,7 +460,7 @@ class Registry:
                 if await has_open():
                     raise ParticipantInUse(f"open transactions call {name!r}")
                 for instance in list(instances):
-                    await self._journal.delete_instance(name, instance.instance, audit)
+                    await self._objects.delete(instance, audit)
                     audit = None
             except BaseException:
                 self._add(name, participant)
@@ -533,7 +545,7 @@ class Registry:
             call_key = _new_call_key()
             for instance in list(participant.instances.values()):
                 row = replace(instance, call_key=call_key)
-                await self._journal.save_instance(row, audit)
+                await self._objects.save(row, audit)
                 audit = None
                 self._put(row, registers=False)
             log.info("call key rotated", participant=name)
@@ -602,7 +614,7 @@ class Registry:
         oldest = min(participant.instances.values(), key=lambda i: (not i.draining, i.renewed_at))
         if participant.is_live(oldest, self._clock.now()):
             raise LimitExceeded("instance", "exceeds the limit", f"at most {limits.INSTANCES_MAX}")
-        await self._journal.delete_instance(oldest.participant, oldest.instance)
+        await self._objects.delete(oldest)
         participant.remove(oldest.instance)
 
 

@@ -93,9 +93,10 @@ class Sweeper:
             interval_us = self._settings.recovery_scan_interval_ms * MILLISECOND
             self._next_recovery_at = self._clock.now() + interval_us
             self._has_old = True
-            for shard in await self._journal.delete_empty_shards():
-                self._shards.remove(shard)
-                self._unrecovered.remove(shard)
+            if cluster := self._journal.cluster:
+                for shard in await cluster.delete_empty_shards():
+                    self._shards.remove(shard)
+                    self._unrecovered.remove(shard)
         while self._unrecovered:
             await self._resume_in_flight(self._unrecovered[0])
             del self._unrecovered[0]
@@ -149,7 +150,7 @@ class Sweeper:
             self._has_old = await self._prune()
             if not self._has_old:
                 audit_retention_us = self._settings.audit_retention_ms * MILLISECOND
-                await self._journal.prune_audit(self._clock.now() - audit_retention_us)
+                await self._journal.audit.prune(self._clock.now() - audit_retention_us)
             pause_s = (loop.time() - started_at) * (1 / _PRUNING_SHARE - 1)
             # `repeat` waits for one interval.
             await asyncio.sleep(max(0.0, pause_s - self._settings.sweep_every_ms / 1000))

@@ -18,7 +18,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import CallerError, InvalidArgument, LimitExceeded
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.validation import check_id, check_participant
-from trypact_coordinator.ports import Clock, Journal, Token
+from trypact_coordinator.ports import Clock, ObjectStore, Token
 
 log = structlog.get_logger(__name__)
 
@@ -47,12 +47,12 @@ class Tokens:
     """All tokens of the journal.
 
     Args:
-        journal: stores the tokens.
+        objects: stores the tokens.
         clock: the journal's time.
     """
 
-    def __init__(self, journal: Journal, clock: Clock) -> None:
-        self._journal = journal
+    def __init__(self, objects: ObjectStore, clock: Clock) -> None:
+        self._objects = objects
         self._clock = clock
         self._by_hash: dict[bytes, Token] = {}
         # Held while rows of the journal are changed.
@@ -67,7 +67,7 @@ class Tokens:
             await self._load()
 
     async def _load(self) -> None:
-        for token in await self._journal.tokens():
+        for token in await self._objects.all(Token):
             self._add(token)
 
     def overview(self) -> Sequence[Token]:
@@ -200,7 +200,7 @@ class Tokens:
         return valid
 
     async def _save(self, token: Token, audit: AuditEntry | None = None) -> None:
-        await self._journal.save_token(token, audit)
+        await self._objects.save(token, audit)
         self._add(token)
 
     def _add(self, token: Token) -> None:
@@ -213,9 +213,11 @@ class Tokens:
 
         async def save() -> None:
             async with self._changing:
-                current = self._by_hash[token.hash]
-                previous = replace(current, last_used_at=token.last_used_at)
-                await self._journal.replace_token(previous, current)
+                for stored in await self._objects.all(Token):
+                    if stored.id == token.id:
+                        # Another coordinator may revoke it meanwhile, which must not be undone.
+                        used = replace(stored, last_used_at=now)
+                        await self._objects.compare_and_set(stored, used)
 
         task = asyncio.get_running_loop().create_task(save())
         self._saving.add(task)

@@ -20,7 +20,6 @@ from trypact_coordinator.ports import (
     DueTransaction,
     Endpoint,
     LateAnswer,
-    Member,
     Write,
 )
 from trypact_coordinator.runtime.clock import JournalClock
@@ -76,40 +75,24 @@ class CrashableJournal(MemoryJournal):
         super().__init__(store)
         self.crashed = False
 
-    async def renew(self) -> Sequence[Member]:
-        """See Journal."""
+    async def share_loss(self, found: str) -> str:
         await self.check_alive()
-        return await super().renew()
-
-    async def end_lease(self, member: Member) -> bool:
-        """See Journal."""
-        await self.check_alive()
-        return await super().end_lease(member)
-
-    async def take_over(self, limit: int) -> Sequence[int]:
-        """See Journal."""
-        await self.check_alive()
-        return await super().take_over(limit)
+        return await super().share_loss(found)
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        """See Journal."""
         await self.check_alive()
         return await self._unless_crashed(await super().append(batch))
 
     async def load(self, xid: str) -> Transaction | None:
-        """See Journal."""
         return await self._unless_crashed(await super().load(xid))
 
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
-        """See Journal."""
         return await self._unless_crashed(await super().existing_xids(xids))
 
     async def in_flight(self, shard: int, after: str, limit: int) -> Sequence[Transaction]:
-        """See Journal."""
         return await self._unless_crashed(await super().in_flight(shard, after, limit))
 
     async def due(self, now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
-        """See Journal."""
         return await self._unless_crashed(await super().due(now, after, limit))
 
     async def check_alive(self) -> None:

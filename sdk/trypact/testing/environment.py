@@ -414,7 +414,7 @@ class _ObservedJournal(CrashableJournal):
         self._on_record = on_record
 
     async def due(self, now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
-        """See Journal. Returns future timers too, so that a new coordinator need not poll."""
+        """Return future timers too, so that a new coordinator need not poll."""
         return await super().due(_NEVER_US, after, limit)
 
     def _apply(self, write: Write) -> WriteStatus:

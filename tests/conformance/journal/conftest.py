@@ -16,7 +16,7 @@ def open_another(request: pytest.FixtureRequest, tmp_path: Path) -> Opener:
     """Returns another closed journal on the same data."""
     match request.param:
         case "memory":
-            store = MemoryStore()
+            store = MemoryStore(shared=True)
             return lambda: MemoryJournal(store)
         case "sqlite":
             url = f"sqlite:///{tmp_path / 'journal.db'}"

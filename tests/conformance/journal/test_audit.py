@@ -9,6 +9,7 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditVerifier
+from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.core.events import PauseCommand, ResumeCommand
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.journal import open_journal
@@ -46,18 +47,18 @@ def pause(record: Record) -> Record:
 
 
 async def targets(journal: Journal, **query: Any) -> list[str]:
-    return [row.entry.target for row in await journal.find_audit(AuditQuery(**query), END, 100)]
+    return [row.entry.target for row in await journal.audit.find(AuditQuery(**query), END, 100)]
 
 
 async def verified(journal: Journal) -> int:
     """Return the number of rows, after checking their hashes."""
     verifier = AuditVerifier()
     position = END[:2]
-    while page := await journal.audit_rows_before(position, 2):
+    while page := await journal.audit.rows_before(position, 2):
         for row in page:
             verifier.add(row)
         position = (page[-1].chain, page[-1].number)
-    assert verifier.finish(await journal.deleted_audit()) is None
+    assert verifier.finish(await journal.audit.last_deleted()) is None
     return verifier.rows
 
 
@@ -70,7 +71,7 @@ async def test_command_is_written_with_its_audit_entry(journal: Journal) -> None
     # A repeated batch, after a lost reply, adds no rows.
     assert (await journal.append(batch)).statuses == (APPLIED,) * 3
 
-    rows = await journal.find_audit(AuditQuery(), END, 100)
+    rows = await journal.audit.find(AuditQuery(), END, 100)
     assert sorted(row.entry.target for row in rows) == ["a", "b"]
     assert [row.number for row in rows] == [2, 1]
     assert await verified(journal) == 2
@@ -94,7 +95,7 @@ async def test_command_is_not_written_without_its_audit_entry(database: SqlJourn
     """The database has no room for another row in the audit log."""
     first = created("x")
     await database.append([write(first)])
-    await database.write_audit(entry())
+    await database.audit.write(entry())
     execute(database, "CREATE UNIQUE INDEX single_row ON audit (actor)")
 
     batch = [write(pause(first)), write(created("y"))]
@@ -104,15 +105,28 @@ async def test_command_is_not_written_without_its_audit_entry(database: SqlJourn
     assert await targets(database) == ["x"]
 
 
+async def test_object_is_not_changed_without_its_audit_entry(database: SqlJournal) -> None:
+    token = Token("t1", "ada", ("admin",), b"h", T0, "test")
+    await database.objects.save(token, entry())
+    execute(database, "CREATE UNIQUE INDEX single_row ON audit (actor)")
+
+    with pytest.raises(JournalUnavailable):
+        await database.objects.save(replace(token, revoked_at=T0), entry())
+    with pytest.raises(JournalUnavailable):
+        await database.objects.delete(token, entry())
+
+    assert await database.objects.all(Token) == [token]
+
+
 async def test_changes_of_access_are_written_with_their_audit_entry(journal: Journal) -> None:
     instance = Instance("bank", "bank-1", "127.0.0.1:1", (), T0)
-    await journal.save_token(Token("t1", "ada", ("admin",), b"h", T0, "test"), entry("ada"))
-    await journal.save_instance(instance, entry("rotated"))
-    await journal.delete_instance("bank", "bank-1", entry("removed"))
-    await journal.write_audit(entry("read", reason='nul \0 "é" {},'))
+    await journal.objects.save(Token("t1", "ada", ("admin",), b"h", T0, "test"), entry("ada"))
+    await journal.objects.save(instance, entry("rotated"))
+    await journal.objects.delete(instance, entry("removed"))
+    await journal.audit.write(entry("read", reason='nul \0 "é" {},'))
 
     assert await targets(journal) == ["read", "removed", "rotated", "ada"]
-    assert (await journal.tokens(), await journal.instances()) != ([], [])
+    assert (await journal.objects.all(Token), await journal.objects.all(Instance)) != ([], [])
     assert await verified(journal) == 4
 
 
@@ -122,15 +136,15 @@ async def test_audit_is_found_by_its_fields_and_time(journal: Journal) -> None:
         (1, "bob", "pause", "x"),
         (2, "ada", "skip", "y"),
     ):
-        await journal.write_audit(AuditEntry(at, actor, command, target))
+        await journal.audit.write(AuditEntry(at, actor, command, target))
 
     assert await targets(journal) == ["x", "y", "x"]
     assert await targets(journal, actor="ada") == ["x", "y"]
     assert await targets(journal, command="pause", target="x") == ["x", "x"]
     assert await targets(journal, since=2, until=3) == ["y"]
-    (newest,) = await journal.find_audit(AuditQuery(), END, 1)
+    (newest,) = await journal.audit.find(AuditQuery(), END, 1)
     cursor = (newest.entry.at, newest.chain, newest.number)
-    rest = await journal.find_audit(AuditQuery(), cursor, 5)
+    rest = await journal.audit.find(AuditQuery(), cursor, 5)
     assert [row.entry.at for row in rest] == [2, 1]
 
 
@@ -138,8 +152,8 @@ async def test_each_term_has_a_chain_that_continues_the_last_one(open_another: O
     for _ in range(3):
         journal = open_another()
         await journal.open("me")
-        await journal.write_audit(entry())
-        await journal.write_audit(entry())
+        await journal.audit.write(entry())
+        await journal.audit.write(entry())
         rows = await verified(journal)
         await journal.close()
 
@@ -153,24 +167,24 @@ async def test_old_audit_rows_are_deleted_and_the_rest_stays_verifiable(
         journal = open_another()
         await journal.open("me")
         for at in range(3):
-            await journal.write_audit(entry(f"{term}.{at}", at=term * 3 + at))
+            await journal.audit.write(entry(f"{term}.{at}", at=term * 3 + at))
         if term == 0:
             await journal.close()
 
-    assert await journal.prune_audit(0) == 0
-    assert await journal.prune_audit(2) == 2
+    assert await journal.audit.prune(0) == 0
+    assert await journal.audit.prune(2) == 2
     assert await targets(journal) == ["1.2", "1.1", "1.0", "0.2"]
     assert await verified(journal) == 4
-    assert await journal.prune_audit(6) == 4
-    assert await journal.prune_audit(6) == 0
-    await journal.write_audit(entry())
+    assert await journal.audit.prune(6) == 4
+    assert await journal.audit.prune(6) == 0
+    await journal.audit.write(entry())
     assert await verified(journal) == 1
-    assert [position.number for position in await journal.deleted_audit()] == [3, 3]
+    assert [position.number for position in await journal.audit.last_deleted()] == [3, 3]
     await journal.close()
 
 
 async def test_database_rejects_changes_of_audit_rows(database: SqlJournal) -> None:
-    await database.write_audit(entry())
+    await database.audit.write(entry())
 
     for statement in ("UPDATE audit SET actor = 'eve'", "DELETE FROM audit", "TRUNCATE audit"):
         with pytest.raises((sqlite3.Error, psycopg.Error)):
@@ -192,14 +206,14 @@ async def test_alert_is_changed_only_from_its_expected_state(journal: Journal) -
     opened = Alert("bank.pay", "bank.pay fails", T0)
     notified = replace(opened, notified_at=T0 + 1)
 
-    assert await journal.change_alert("bank.pay", None, opened)
-    assert not await journal.change_alert("bank.pay", None, notified)
-    assert not await journal.change_alert("bank.pay", notified, None)
-    assert await journal.change_alert("bank.pay", opened, notified)
-    assert not await journal.change_alert("bank.pay", opened, notified)
-    assert await journal.alerts() == [notified]
-    assert await journal.change_alert("bank.pay", notified, None)
-    assert await journal.alerts() == []
+    assert await journal.objects.compare_and_set(None, opened)
+    assert not await journal.objects.compare_and_set(None, notified)
+    assert not await journal.objects.compare_and_set(notified, None)
+    assert await journal.objects.compare_and_set(opened, notified)
+    assert not await journal.objects.compare_and_set(opened, notified)
+    assert await journal.objects.all(Alert) == [notified]
+    assert await journal.objects.compare_and_set(notified, None)
+    assert await journal.objects.all(Alert) == []
 
 
 async def test_repeated_write_of_a_command_adds_no_second_row(journal: Journal) -> None:

@@ -19,10 +19,10 @@ from trypact_coordinator.core.transaction import (
     Kind,
     Role,
 )
-from trypact_coordinator.journal import sql_reader
+from trypact_coordinator.journal import sql_journal
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal.outcome import outcome_of
-from trypact_coordinator.ports import Instance, Journal, Query, Token, Write, WriteStatus
+from trypact_coordinator.ports import Alert, Instance, Journal, Query, Token, Write, WriteStatus
 
 from tests.conformance.journal.sample_transactions import (
     SECOND,
@@ -273,12 +273,12 @@ async def test_records_survive_close_and_open(open_another: Opener) -> None:
     first = open_another()
     await first.open("first")
     await store(first, record)
-    await first.save_instance(instance("inventory", "i1"))
+    await first.objects.save(instance("inventory", "i1"))
     await first.close()
     second = open_another()
     await second.open("second")
     assert await second.load("x") == record.transaction
-    assert await second.instances() == [instance("inventory", "i1")]
+    assert await second.objects.all(Instance) == [instance("inventory", "i1")]
     await second.close()
 
 
@@ -403,7 +403,7 @@ async def test_xid_can_be_reused_after_its_outcome_is_deleted(journal: Journal) 
 async def test_prune_reads_a_limited_number_of_bytes(
     journal: Journal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_reader, "PAGE_BYTES_MAX", 1)
+    monkeypatch.setattr(sql_journal, "PAGE_BYTES_MAX", 1)
     for xid in ("a", "b"):
         first = created(xid)
         for record in (first, decided(first), closed(decided(first))):
@@ -417,7 +417,8 @@ async def test_next_term_starts_with_the_last_batch(open_another: Opener) -> Non
     journal = open_another()
     before = await journal.open("first")
     await store(journal, created("x"))
-    await journal.renew()
+    if journal.cluster:
+        await journal.cluster.renew()
     last = await journal.last_batch()
     assert last > before.batch
     await journal.close()
@@ -463,24 +464,38 @@ def instance(participant: str, name: str, renewed_at: int = T0, draining: bool =
 
 
 async def test_registry_stores_one_row_for_each_instance(journal: Journal) -> None:
-    assert await journal.instances() == []
-    await journal.save_instance(instance("inventory", "i2"))
-    await journal.save_instance(instance("inventory", "i1"))
-    await journal.save_instance(instance("balance", "i1"))
+    assert await journal.objects.all(Instance) == []
+    await journal.objects.save(instance("inventory", "i2"))
+    await journal.objects.save(instance("inventory", "i1"))
+    await journal.objects.save(instance("balance", "i1"))
     newer = instance("inventory", "i1", renewed_at=T0 + 1, draining=True)
-    await journal.save_instance(newer)
-    await journal.delete_instance("inventory", "i2")
-    await journal.delete_instance("unknown", "i2")
-    assert await journal.instances() == [instance("balance", "i1"), newer]
+    await journal.objects.save(newer)
+    await journal.objects.delete(instance("inventory", "i2", renewed_at=T0 + 1))
+    await journal.objects.delete(instance("unknown", "i2"))
+    assert await journal.objects.all(Instance) == [instance("balance", "i1"), newer]
 
 
 async def test_journal_stores_the_latest_version_of_each_token(journal: Journal) -> None:
     token = Token("t1", "shop", ("initiator", "participant:bank"), b"\x00\xff", T0, "ada")
     other = Token("t0", "ada", ("admin",), b"h", T0, "ada", expires_at=T0 + 1)
-    assert await journal.tokens() == []
-    await journal.save_token(token)
-    await journal.save_token(other)
+    assert await journal.objects.all(Token) == []
+    await journal.objects.save(token)
+    await journal.objects.save(other)
     revoked = with_fields(token, revoked_at=T0 + 2, last_used_at=T0 + 1)
-    await journal.save_token(revoked)
+    await journal.objects.save(revoked)
 
-    assert await journal.tokens() == [other, revoked]
+    assert await journal.objects.all(Token) == [other, revoked]
+
+
+async def test_objects_of_different_classes_can_have_the_same_key(journal: Journal) -> None:
+    bank = instance("bank", "1")
+    token = Token(bank.key, "ada", ("admin",), b"h", T0, "ada")
+    alert = Alert(bank.key, "it fails", T0)
+    await journal.objects.save(bank)
+    await journal.objects.save(token)
+    assert await journal.objects.compare_and_set(None, alert)
+
+    await journal.objects.delete(token)
+
+    stored = [await journal.objects.all(kind) for kind in (Instance, Token, Alert)]
+    assert stored == [[bank], [], [alert]]

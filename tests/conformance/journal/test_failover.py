@@ -73,8 +73,8 @@ async def test_lost_takeover_is_detected(database: Database) -> None:
         await journal.open(name)
     await failed.append([write(created("x"))])
     await asyncio.to_thread(database.stop_replication)
-    assert await successor.end_lease((await successor.renew())[0])
-    assert await successor.take_over(99)
+    assert await successor.cluster.end_lease((await successor.cluster.renew())[0])
+    assert await successor.cluster.take_over(99)
     await successor.append([write(decided(created("x")))])
     await asyncio.to_thread(database.fail_over)
 
@@ -102,7 +102,7 @@ async def test_coordinators_continue_after_a_failover_without_loss(database: Dat
     for name, journal in zip("ab", journals, strict=True):
         await journal.open(name)
         await journal.append([write(created(name))])
-        await journal.renew()
+        await journal.cluster.renew()
     await asyncio.to_thread(database.stop_replication)
     await asyncio.to_thread(database.fail_over)
 

@@ -186,9 +186,13 @@ async def content(url: str) -> list[Any]:
     term = await journal.open("reader")
     page = await journal.find(Query(), "", 100)
     labelled = await journal.find(Query(label=("order", "a")), "", 100)
-    found = [page, labelled, await journal.load("old"), await journal.instances()]
-    found += [await journal.tokens(), await journal.alerts(), await journal.deleted_audit()]
-    found.append(await journal.audit_rows_before((9, 9), 9))
+    found = [page, labelled, await journal.load("old"), await journal.objects.all(Instance)]
+    found += [
+        await journal.objects.all(Token),
+        await journal.objects.all(Alert),
+        await journal.audit.last_deleted(),
+    ]
+    found.append(await journal.audit.rows_before((9, 9), 9))
     await journal.close()
     return [*found, term.incarnation, term.loss]
 
@@ -202,12 +206,12 @@ async def test_copy_has_same_content_as_journal(
     journal = open_journal(url)
     before = await journal.open("me")
     instance = Instance("bank", "bank-1", "127.0.0.1:1", (("pay", (Kind.TCC,)),), 1)
-    await journal.save_instance(instance)
-    await journal.save_token(Token("t1", "ada", ("admin",), b"hash", 1, "test"))
+    await journal.objects.save(instance)
+    await journal.objects.save(Token("t1", "ada", ("admin",), b"hash", 1, "test"))
     for at in range(3):
-        await journal.write_audit(AuditEntry(at, "ada", "pause"))
-    await journal.prune_audit(1)
-    await journal.change_alert("bank.pay", None, Alert("bank.pay", "bank.pay fails", 1))
+        await journal.audit.write(AuditEntry(at, "ada", "pause"))
+    await journal.audit.prune(1)
+    await journal.objects.compare_and_set(None, Alert("bank.pay", "bank.pay fails", 1))
     await journal.share_loss("batch 7 is missing")
     # One transaction is reduced to its outcome.
     old = closed(decided(created("old")))

@@ -283,7 +283,7 @@ async def test_lease_does_not_end_during_a_batch(
     await journal.append([write(created("first"))])
     successor = PostgresJournal(postgres_url)
     await successor.open("successor")
-    seen = (await successor.renew())[0]
+    seen = (await successor.cluster.renew())[0]
     async with await AsyncConnection.connect(postgres_url) as other:
         await other.execute("SELECT FROM transactions FOR UPDATE")
         appending = asyncio.create_task(
@@ -292,11 +292,11 @@ async def test_lease_does_not_end_during_a_batch(
         waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
         while not await fetch_value(database, waiting):
             assert not appending.done()
-        assert not await successor.end_lease(seen)
+        assert not await successor.cluster.end_lease(seen)
         await other.rollback()
     assert set((await appending).statuses) == {WriteStatus.APPLIED}
-    assert await successor.end_lease(seen)
-    shards = await successor.take_over(99)
+    assert await successor.cluster.end_lease(seen)
+    shards = await successor.cluster.take_over(99)
     found = [tx.xid for shard in shards for tx in await successor.in_flight(shard, "", 9)]
     assert sorted(found) == ["first", "x"]
     await successor.close()
@@ -327,9 +327,9 @@ async def test_shards_are_known_when_the_reply_of_their_takeover_is_lost(
     await other.close()
     proxy.next_cut = Cut.REPLY
     with pytest.raises(JournalUnavailable):
-        await journal.take_over(99)
-    assert set(await journal.take_over(0)) == set(shards)
-    assert await journal.take_over(0) == []
+        await journal.cluster.take_over(99)
+    assert set(await journal.cluster.take_over(0)) == set(shards)
+    assert await journal.cluster.take_over(0) == []
 
 
 async def test_xid_is_not_started_again_while_its_transaction_is_pruned(
@@ -364,7 +364,7 @@ async def test_lost_takeover_is_detected(
     other = PostgresJournal(postgres_url)
     epoch = (await other.open("other")).epoch
     await other.close()
-    taken = await journal.take_over(99)
+    taken = await journal.cluster.take_over(99)
     await database.execute("UPDATE shards SET holder = %s WHERE id = ANY(%s)", [epoch, taken])
     proxy.next_cut = Cut.REQUEST
     with pytest.raises(OwnershipLost, match="lost history: 16 shards were taken over"):
@@ -385,8 +385,8 @@ async def test_takeovers_are_flushed_if_the_role_disables_it(
 async def test_lost_heartbeat_is_detected(
     journal: PostgresJournal, database: Database, proxy: Proxy
 ) -> None:
-    await journal.renew()
-    await journal.renew()
+    await journal.cluster.renew()
+    await journal.cluster.renew()
     await database.execute("UPDATE heartbeats SET number = number - 1")
     proxy.next_cut = Cut.REQUEST
     with pytest.raises(OwnershipLost, match="lost history: batch 2 was durable"):
@@ -523,9 +523,10 @@ async def test_batch_uses_index_without_table_statistics(
     await journal.append([write(first)])
     await database.execute(
         "INSERT INTO transactions (xid, name, state, version, epoch, write_id, due_at, created_at,"
-        " paused, labels, participants, spec, progress)"
+        " paused, labels, participants, spec, progress, shard)"
         " SELECT 'x' || n, name, state, version, epoch, write_id, due_at, created_at, paused,"
-        " labels, participants, spec, progress FROM transactions, generate_series(1, 2000) n"
+        " labels, participants, spec, progress, shard"
+        " FROM transactions, generate_series(1, 2000) n"
     )
     rows = [row_of(write(decided(created(f"x{n}")))) for n in range(512)]
     if with_begun:
@@ -567,7 +568,7 @@ async def test_batch_reads_no_old_versions_of_lease_when_snapshot_is_open(
         before = await pages_read_to_check_lease(journal, "before")
         for number in range(1_000):
             await journal.append([write(created(f"x{number}"))])
-            await journal.renew()
+            await journal.cluster.renew()
         assert await pages_read_to_check_lease(journal, "after") <= before
 
 
@@ -578,9 +579,10 @@ async def test_due_timers_are_found_without_reading_transactions_in_flight(
     await journal.append([write(created("x"))])
     await database.execute(
         "INSERT INTO transactions (xid, name, state, version, epoch, write_id, due_at, created_at,"
-        " paused, labels, participants, spec, progress)"
+        " paused, labels, participants, spec, progress, shard)"
         " SELECT 'x' || n, name, state, version, epoch, write_id, 0, created_at, paused,"
-        " labels, participants, spec, progress FROM transactions, generate_series(1, 10000) n"
+        " labels, participants, spec, progress, shard"
+        " FROM transactions, generate_series(1, 10000) n"
     )
     read, plans = journal._read, []
 

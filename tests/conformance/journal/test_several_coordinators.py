@@ -46,7 +46,7 @@ class Coordinator:
         assert set(statuses) == {WriteStatus.APPLIED}
 
     async def member(self, epoch: int) -> Member:
-        return next(each for each in await self.journal.renew() if each.epoch == epoch)
+        return next(each for each in await self.journal.cluster.renew() if each.epoch == epoch)
 
     async def in_flight(self, shards: tuple[int, ...]) -> set[str]:
         return {tx.xid for shard in shards for tx in await self.journal.in_flight(shard, "", 99)}
@@ -116,13 +116,13 @@ async def test_renew_returns_members_with_increasing_heartbeats(
     coordinators: list[Coordinator],
 ) -> None:
     a, b, _ = coordinators
-    members = await a.journal.renew()
+    members = await a.journal.cluster.renew()
     assert [(each.name, each.address) for each in members] == [
         (name, f"{name}:7000") for name in "abc"
     ]
     assert [each.shards for each in members] == [len(each.term.shards) for each in coordinators]
     before = await b.member(a.epoch)
-    await a.journal.renew()
+    await a.journal.cluster.renew()
     after = await b.member(a.epoch)
     assert after.heartbeat > before.heartbeat
     # Higher than the earlier heartbeats of all coordinators.
@@ -133,8 +133,8 @@ async def test_members_show_confirmation_of_the_history(
     coordinators: list[Coordinator],
 ) -> None:
     a, b, _ = coordinators
-    await a.journal.confirm_history()
-    assert [each.is_confirmed for each in await b.journal.renew()] == [True, False, False]
+    await a.journal.cluster.confirm_history()
+    assert [each.is_confirmed for each in await b.journal.cluster.renew()] == [True, False, False]
 
 
 async def test_loss_is_shared_until_it_is_accepted(
@@ -156,38 +156,40 @@ async def test_read_members_returns_the_members_of_renew_without_a_heartbeat(
     coordinators: list[Coordinator],
 ) -> None:
     a, b, _ = coordinators
-    assert await b.journal.end_lease(await b.member(a.epoch))
-    renewed = await b.journal.renew()
-    members = await b.journal.read_members()
+    assert await b.journal.cluster.end_lease(await b.member(a.epoch))
+    renewed = await b.journal.cluster.renew()
+    members = await b.journal.cluster.read_members()
     assert [each.has_lease for each in members] == [False, True, True]
     assert [replace(each, heartbeat=0) for each in members] == [
         replace(each, heartbeat=0) for each in renewed
     ]
-    assert await b.journal.read_members() == members
+    assert await b.journal.cluster.read_members() == members
 
 
 async def test_coordinator_without_lease_cannot_write(coordinators: list[Coordinator]) -> None:
     a, b, _ = coordinators
     await a.begin("x")
-    assert await b.journal.end_lease(await b.member(a.epoch))
+    assert await b.journal.cluster.end_lease(await b.member(a.epoch))
     for operation in (
         a.journal.append([write(decided(created("x")))]),
         a.journal.append([write(created("y"))]),
-        a.journal.renew(),
+        a.journal.cluster.renew(),
         a.journal.prune(1, 1),
-        a.journal.delete_instance("p", "1"),
+        a.journal.objects.delete(Instance("p", "1", "p:1", (), T0)),
+        a.journal.objects.compare_and_set(None, Alert("p.do", "it fails", T0)),
+        a.journal.audit.write(AuditEntry(T0, "ada", "pause")),
     ):
         with pytest.raises(OwnershipLost):
             await operation
-    assert not await a.journal.take_over(99)
+    assert not await a.journal.cluster.take_over(99)
     assert await b.journal.existing_xids(["x", "y"]) == {"x"}
 
 
 async def test_lease_does_not_end_after_another_heartbeat(coordinators: list[Coordinator]) -> None:
     a, b, _ = coordinators
     seen = await b.member(a.epoch)
-    await a.journal.renew()
-    assert not await b.journal.end_lease(seen)
+    await a.journal.cluster.renew()
+    assert not await b.journal.cluster.end_lease(seen)
     await a.begin("x")
 
 
@@ -198,7 +200,7 @@ async def test_shards_of_ended_lease_are_taken_over_once(coordinators: list[Coor
         await a.begin(xid)
     with pytest.raises(HeldElsewhere):
         await b.journal.load("x1")
-    assert not await b.journal.take_over(99)
+    assert not await b.journal.cluster.take_over(99)
     await a.journal.close()
     with pytest.raises(HeldElsewhere) as caught:
         await b.journal.load("x1")
@@ -206,9 +208,9 @@ async def test_shards_of_ended_lease_are_taken_over_once(coordinators: list[Coor
     ended = await b.member(a.epoch)
     assert (ended.has_lease, ended.shards) == (False, len(a.term.shards))
 
-    first = tuple(await b.journal.take_over(1))
-    both = await asyncio.gather(b.journal.take_over(99), c.journal.take_over(99))
-    await b.journal.take_over(99)
+    first = tuple(await b.journal.cluster.take_over(1))
+    both = await asyncio.gather(b.journal.cluster.take_over(99), c.journal.cluster.take_over(99))
+    await b.journal.cluster.take_over(99)
 
     assert len(first) == 1
     of_b, of_c = {*first, *both[0]}, set(both[1])
@@ -235,7 +237,7 @@ async def test_restarted_coordinator_continues_its_shards(
     assert await again.load("x") == created("x").transaction
     if isinstance(a.journal, PostgresJournal):
         with pytest.raises(OwnershipLost, match="same name, 'a'"):
-            await a.journal.renew()
+            await a.journal.cluster.renew()
     with pytest.raises(OwnershipLost):
         await a.begin("z")
     with pytest.raises(HeldElsewhere):
@@ -261,12 +263,12 @@ async def test_each_coordinator_continues_its_own_chain_of_the_audit_log(
 ) -> None:
     async def write_audit(coordinator: Coordinator) -> None:
         for at in range(5):
-            await coordinator.journal.write_audit(AuditEntry(at, "ada", "pause"))
+            await coordinator.journal.audit.write(AuditEntry(at, "ada", "pause"))
 
     await asyncio.gather(*map(write_audit, coordinators))
 
     verifier = AuditVerifier()
-    for row in await coordinators[0].journal.audit_rows_before(((1 << 63) - 1, 0), 99):
+    for row in await coordinators[0].journal.audit.rows_before(((1 << 63) - 1, 0), 99):
         verifier.add(row)
     assert (verifier.rows, verifier.finish([])) == (15, None)
 
@@ -278,30 +280,29 @@ async def test_one_of_several_coordinators_changes_an_alert(
     for at in (1, 2):
         changed = await asyncio.gather(
             *(
-                each.journal.change_alert(
-                    "bank.pay", previous, Alert("bank.pay", "it fails", T0, at, each.epoch)
+                each.journal.objects.compare_and_set(
+                    previous, Alert("bank.pay", "it fails", T0, at, each.epoch)
                 )
                 for each in coordinators
             )
         )
         assert sum(changed) == 1
-        (previous,) = await coordinators[0].journal.alerts()
+        (previous,) = await coordinators[0].journal.objects.all(Alert)
 
 
 async def test_coordinators_exchange_heartbeats_of_instances(
     coordinators: list[Coordinator],
 ) -> None:
     a, b, _ = coordinators
-    assert a.journal.is_shared
-    await a.journal.save_instance(Instance("bank", "1", "bank:1", (), T0))
+    await a.journal.objects.save(Instance("bank", "1", "bank:1", (), T0))
     first = Heartbeat("bank", "1", T0, clock_ahead_us=-3, orphaned_xids=("x",))
     removed = Heartbeat("bank", "removed", T0)
 
-    await a.journal.exchange_heartbeats([first, removed])
-    assert await b.journal.exchange_heartbeats([]) == [first]
+    await a.journal.cluster.exchange_heartbeats([first, removed])
+    assert await b.journal.cluster.exchange_heartbeats([]) == [first]
     later = Heartbeat("bank", "1", T0 + 1)
-    await b.journal.exchange_heartbeats([later])
-    assert await a.journal.exchange_heartbeats([]) == [later]
+    await b.journal.cluster.exchange_heartbeats([later])
+    assert await a.journal.cluster.exchange_heartbeats([]) == [later]
 
 
 async def test_token_of_another_coordinator_is_not_overwritten(
@@ -309,16 +310,16 @@ async def test_token_of_another_coordinator_is_not_overwritten(
 ) -> None:
     a, b, _ = coordinators
     token = Token("t1", "shop", ("initiator",), b"hash", T0, "ada")
-    await a.journal.save_token(token)
+    await a.journal.objects.save(token)
     used = replace(token, last_used_at=T0 + 1)
-    await b.journal.replace_token(token, used)
-    assert await a.journal.tokens() == [used]
+    await b.journal.objects.compare_and_set(token, used)
+    assert await a.journal.objects.all(Token) == [used]
 
     revoked = replace(used, revoked_at=T0 + 2)
-    await a.journal.save_token(revoked)
-    await b.journal.replace_token(used, replace(used, last_used_at=T0 + 3))
+    await a.journal.objects.save(revoked)
+    await b.journal.objects.compare_and_set(used, replace(used, last_used_at=T0 + 3))
 
-    assert await b.journal.tokens() == [revoked]
+    assert await b.journal.objects.all(Token) == [revoked]
 
 
 async def test_completed_shards_are_deleted(coordinators: list[Coordinator]) -> None:
@@ -328,12 +329,12 @@ async def test_completed_shards_are_deleted(coordinators: list[Coordinator]) -> 
         await a.journal.append([write(record)])
     await a.begin("open")
     await a.journal.close()
-    taken = set(await b.journal.take_over(99))
-    deleted = set(await b.journal.delete_empty_shards())
+    taken = set(await b.journal.cluster.take_over(99))
+    deleted = set(await b.journal.cluster.delete_empty_shards())
 
     assert len(deleted) == len(a.term.shards) - 1
     assert deleted < taken
     assert await b.in_flight(a.term.shards) == {"open"}
     # A closed transaction without a holder is read by every coordinator.
     assert await c.journal.load("done") == closed(decided(done)).transaction
-    assert not await c.journal.delete_empty_shards()
+    assert not await c.journal.cluster.delete_empty_shards()

@@ -19,7 +19,7 @@ from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.journal.schema import migrations
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX
 from trypact_coordinator.journal.sqlite.journal import SqliteJournal
-from trypact_coordinator.ports import Query, WriteStatus
+from trypact_coordinator.ports import Alert, Query, WriteStatus
 
 from tests.conformance.journal.sample_transactions import closed, created, decided, write
 
@@ -349,7 +349,7 @@ async def test_old_sqlite_owner_stops_when_epoch_is_newer(path: Path) -> None:
     for operation in (
         journal.append([write(created("x"))]),
         journal.prune(1, 1),
-        journal.delete_instance("a", "b"),
+        journal.objects.save(Alert("p.do", "it fails", 1)),
     ):
         with pytest.raises(OwnershipLost):
             await operation

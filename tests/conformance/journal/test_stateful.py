@@ -122,13 +122,14 @@ class JournalPair:
                 await self.compare(lambda journal: journal.delete_outcomes(before, limit))
             case ("register", participant, name, at):
                 row = Instance(participant, name, "e", (("v", (Kind.TCC,)),), at)
-                await self.compare(lambda journal: journal.save_instance(row))
+                await self.compare(lambda journal: journal.objects.save(row))
             case ("deregister", participant, name):
-                await self.compare(lambda journal: journal.delete_instance(participant, name))
+                row = Instance(participant, name, "", (), 0)
+                await self.compare(lambda journal: journal.objects.delete(row))
             case _:
                 await self.close()
                 await self.open()
-        await self.compare(lambda journal: journal.instances())
+        await self.compare(lambda journal: journal.objects.all(Instance))
 
     async def _append(self) -> None:
         async def statuses(journal: Journal) -> Any:
@@ -203,7 +204,7 @@ def clear(url: str) -> None:
         return
     with psycopg.connect(url, autocommit=True) as connection:
         if connection.execute("SELECT to_regclass('term')").fetchone() != (None,):
-            connection.execute("TRUNCATE transactions, instances")
+            connection.execute("TRUNCATE transactions, objects")
 
 
 @pytest.mark.parametrize(("kind", "examples"), [("sqlite", 25), ("postgres", 10)])

@@ -1,4 +1,4 @@
-"""`trypact cluster` with two coordinators of one journal."""
+"""`trypact cluster` with the coordinators of one journal."""
 
 import json
 import re
@@ -11,7 +11,7 @@ from tests.integration.server.harness import SETTINGS, run_harness
 
 
 async def test_cluster_lists_coordinators_and_failed_connections() -> None:
-    store = MemoryStore()
+    store = MemoryStore(shared=True)
     async with (
         run_harness(store, name="first") as first,
         run_harness(store, name="second", registers=False) as second,
@@ -34,7 +34,7 @@ async def test_cluster_lists_coordinators_and_failed_connections() -> None:
 
 
 async def test_cluster_lists_a_coordinator_that_started_after_the_last_heartbeat() -> None:
-    store = MemoryStore()
+    store = MemoryStore(shared=True)
     settings = replace(SETTINGS, lease_ms=3_600_000, renewal_interval_max_ms=600_000)
     async with (
         run_harness(store, settings=settings, name="first") as first,
@@ -43,3 +43,13 @@ async def test_cluster_lists_a_coordinator_that_started_after_the_last_heartbeat
         shown = await run("cluster", "-o", "json", server=first.server.address)
 
     assert [row["name"] for row in json.loads(shown.out)] == ["first", "second"]
+
+
+async def test_cluster_lists_the_only_coordinator_of_a_journal_that_is_not_shared() -> None:
+    async with run_harness(MemoryStore(), name="only") as only:
+        await only.begin("17")
+        shown = await run("cluster", "-o", "json", server=only.server.address)
+
+    assert [(row["name"], row["open_transactions"]) for row in json.loads(shown.out)] == [
+        ("only", 1)
+    ]

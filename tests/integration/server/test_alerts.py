@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 from msgspec.structs import replace
 from trypact.v1 import admin_pb2, initiator_pb2
-from trypact_coordinator.ports import Page, Query
+from trypact_coordinator.ports import Alert, Page, Query
 from trypact_coordinator.server.monitoring import alerts as module
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
@@ -53,7 +53,9 @@ def clock() -> SetClock:
 def new_alerts(harness: Harness, clock: SetClock, receiver: WebhookReceiver) -> Alerts:
     """Return the alerts of a coordinator that has just started."""
     find, journal = harness.coordinator.find, harness.coordinator._journal
-    return Alerts(journal, find, clock, Webhook(receiver.url, SECRET), "https://console.example/")
+    return Alerts(
+        journal.objects, find, clock, Webhook(receiver.url, SECRET), "https://console.example/"
+    )
 
 
 async def settle(harness: Harness, xid: str, branch_id: str = "money") -> None:
@@ -105,7 +107,7 @@ async def test_cause_is_repeated_after_four_hours_and_resolved_once(
         await check(after)
 
     assert events == [["begun"], [], ["lasting"], [], [], ["resolved"], [], []]
-    assert await harness.coordinator._journal.alerts() == []
+    assert await harness.coordinator._journal.objects.all(Alert) == []
 
 
 async def test_restarted_coordinator_repeats_no_notification(
@@ -234,4 +236,4 @@ async def test_resolved_cause_without_a_notification_is_forgotten(
         await alerts.check()
 
     assert receiver.take_all() == []
-    assert await harness.coordinator._journal.alerts() == []
+    assert await harness.coordinator._journal.objects.all(Alert) == []

@@ -26,7 +26,7 @@ class Pair(NamedTuple):
 
 @pytest_asyncio.fixture
 async def pair() -> AsyncIterator[Pair]:
-    store = MemoryStore()
+    store = MemoryStore(shared=True)
     async with (
         run_harness(store, name="driving") as driving,
         run_harness(store, name="other", registers=False) as other,

@@ -20,7 +20,7 @@ CONFIRMED = 4
 
 @pytest_asyncio.fixture
 async def pair() -> AsyncIterator[tuple[Harness, Harness]]:
-    store = MemoryStore()
+    store = MemoryStore(shared=True)
     async with (
         run_harness(store, name="first") as first,
         run_harness(store, name="second", registers=False) as second,
@@ -48,15 +48,15 @@ async def test_heartbeats_reach_other_coordinators_when_one_stops(
     ((participant, instance),) = [
         (p.name, i.instance) for p in registry.overview() for i in p.instances
     ]
-    journal = pair[1].coordinator.writer._journal
+    cluster = pair[1].coordinator._journal.cluster
     await registry.renew(participant, instance)
     await pair[0].coordinator.exchange()
     await registry.renew(participant, instance)
-    (before,) = await journal.exchange_heartbeats(())
+    (before,) = await cluster.exchange_heartbeats(())
 
     await pair[0].coordinator.stop(0)
 
-    (after,) = await journal.exchange_heartbeats(())
+    (after,) = await cluster.exchange_heartbeats(())
     assert after.received_at > before.received_at
 
 
@@ -84,7 +84,7 @@ async def test_stream_ends_when_another_coordinator_revokes_its_token(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(interceptor, "RECHECK_SECONDS", 0.01)
-    store = MemoryStore()
+    store = MemoryStore(shared=True)
     settings = replace(
         SETTINGS,
         heartbeat_interval_ms=600_000,
@@ -122,7 +122,7 @@ async def test_requests_get_the_error_of_an_unavailable_journal(
     async def fail(*_: object) -> NoReturn:
         raise JournalUnavailable
 
-    monkeypatch.setattr(second.coordinator.writer._journal, "exchange_heartbeats", fail)
+    monkeypatch.setattr(second.coordinator._journal.cluster, "exchange_heartbeats", fail)
     with refused("UNAVAILABLE", "JOURNAL_UNAVAILABLE"):
         await second.execute(branch(action="coupon.reserve"))
 

@@ -91,17 +91,19 @@ class GatedJournal(MemoryJournal):
 
 
 class Shop:
-    """A coordinator with three registered participants; the test gives tsuccessor answers."""
+    """A coordinator with three registered participants; the test gives their answers."""
 
     def __init__(
         self,
         settings: RuntimeSettings = SETTINGS,
         policy: Policy | None = None,
         store: MemoryStore | None = None,
+        *,
+        shared: bool = False,
     ) -> None:
         # The database's and the process's clock.
         self.now_us = store.now_us() if store else SECOND
-        self.journal = GatedJournal(store or MemoryStore(lambda: self.now_us))
+        self.journal = GatedJournal(store or MemoryStore(lambda: self.now_us, shared=shared))
         self.transport = HandTransport()
         self.coordinator = Coordinator(
             self.journal,

@@ -72,7 +72,7 @@ def test_coordinator_first_takes_over_its_share_of_the_shards(detector: FailureD
 
 
 async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one() -> None:
-    failed = Shop(FAST)
+    failed = Shop(FAST, shared=True)
     await failed.open()
     successor = Shop(FAST, store=failed.journal.store)
     await successor.coordinator.start("successor")
@@ -113,7 +113,7 @@ def test_long_lease_is_renewed_as_often_as_others_with_a_short_one_expect() -> N
 async def test_coordinators_with_the_same_address_are_reported(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    first = Shop()
+    first = Shop(shared=True)
     await first.coordinator.start("first", "localhost:7000")
     second = Shop(store=first.journal.store)
     await second.coordinator.start("second", "localhost:7000")
@@ -130,17 +130,17 @@ async def test_coordinators_with_the_same_address_are_reported(
 
 
 async def test_no_call_is_sent_after_a_pause_before_the_lease_is_renewed() -> None:
-    shop = Shop()
+    shop = Shop(shared=True)
     await shop.open()
     run = shop.execute("x", STOCK)
     await turns_until(lambda: shop.transport.unanswered == 1)
-    renew, renewals = shop.journal.renew, asyncio.Semaphore(0)
+    renew, renewals = shop.journal.cluster.renew, asyncio.Semaphore(0)
 
     async def wait_and_renew():  # type: ignore[no-untyped-def]
         await renewals.acquire()
         return await renew()
 
-    shop.journal.renew = wait_and_renew  # type: ignore[method-assign]
+    shop.journal.cluster.renew = wait_and_renew  # type: ignore[method-assign]
     shop.now_us += 3 * SECOND
     await shop.answer(Ok())
     await turns_until(lambda: shop.coordinator.queue_status("inventory").queued == 1)
@@ -154,7 +154,7 @@ async def test_no_call_is_sent_after_a_pause_before_the_lease_is_renewed() -> No
 
 
 async def test_stopping_coordinator_leaves_slow_transactions_to_another_one() -> None:
-    shop = Shop(FAST)
+    shop = Shop(FAST, shared=True)
     await shop.open()
     successor = Shop(FAST, store=shop.journal.store)
     await successor.coordinator.start("successor")

@@ -46,7 +46,9 @@ class RegistryFixture:
 async def fixture() -> RegistryFixture:
     clock, journal = HandClock(), MemoryJournal()
     await journal.open("test")
-    registry = Registry(journal, clock, RuntimeSettings(), lambda participant: None)
+    registry = Registry(
+        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
+    )
     actions = (("reserve", (Kind.TCC,)),)
     for name in ("one", "two"):
         await registry.register(Instance("inventory", name, "127.0.0.1:1", actions, 0))
@@ -89,24 +91,28 @@ async def test_registry_reports_participant_without_heartbeat(fixture: RegistryF
 
 
 async def test_heartbeats_are_exchanged_after_a_failed_exchange() -> None:
-    store, clock = MemoryStore(), HandClock()
+    store, clock = MemoryStore(shared=True), HandClock()
     journals = [MemoryJournal(store), MemoryJournal(store)]
     registries = []
     for name, journal in zip("ab", journals, strict=True):
         await journal.open(name)
-        registries.append(Registry(journal, clock, RuntimeSettings(), lambda participant: None))
+        registries.append(
+            Registry(
+                journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
+            )
+        )
     receiving, other = registries
     instance = Instance("inventory", "one", "127.0.0.1:1", (("reserve", (Kind.TCC,)),), 0)
     await receiving.register(instance)
-    await other.exchange()
+    await other.exchange(journals[1].cluster)
     clock.us += 14 * SECOND
     assert await receiving.renew("inventory", "one")
     await journals[0].close()
     with pytest.raises(JournalUnavailable):
-        await receiving.exchange()
+        await receiving.exchange(journals[0].cluster)
     await journals[0].open("a")
-    await receiving.exchange()
-    await other.exchange()
+    await receiving.exchange(journals[0].cluster)
+    await other.exchange(journals[1].cluster)
     clock.us += 14 * SECOND
     other.check([branch()])
 
@@ -156,7 +162,9 @@ async def test_registry_reports_reconnect_when_instance_restarts_before_heartbea
     reconnected: list[str] = []
     journal = MemoryJournal()
     await journal.open("test")
-    registry = Registry(journal, HandClock(), RuntimeSettings(), reconnected.append)
+    registry = Registry(
+        journal.objects, journal.find, HandClock(), RuntimeSettings(), reconnected.append
+    )
     instance = Instance("inventory", "one", "127.0.0.1:1", (("reserve", (Kind.TCC,)),), 0)
     await registry.register(instance)
     await registry.renew("inventory", "one")
@@ -171,7 +179,7 @@ async def test_registry_reports_reconnect_when_heartbeats_arrive_after_their_tim
     reconnected: list[str] = []
     clock, journal = HandClock(), MemoryJournal()
     await journal.open("test")
-    registry = Registry(journal, clock, RuntimeSettings(), reconnected.append)
+    registry = Registry(journal.objects, journal.find, clock, RuntimeSettings(), reconnected.append)
     await registry.register(serving("one", "reserve"))
     clock.us += 15 * SECOND
 
@@ -202,7 +210,9 @@ async def test_route_has_another_endpoint_after_each_registration(
 async def test_route_avoids_unreachable_instance_until_its_heartbeat() -> None:
     journal = MemoryJournal()
     await journal.open("test")
-    registry = Registry(journal, HandClock(), RuntimeSettings(), lambda participant: None)
+    registry = Registry(
+        journal.objects, journal.find, HandClock(), RuntimeSettings(), lambda participant: None
+    )
     for name in ("one", "two"):
         await registry.register(replace(serving(name, "reserve"), endpoint=name))
     route = registry.route("inventory")
@@ -309,12 +319,16 @@ async def test_deregistration_restores_actions_of_previous_registration(
 async def test_latest_registration_defines_actions_after_restart() -> None:
     clock, journal = HandClock(), MemoryJournal()
     await journal.open("test")
-    registry = Registry(journal, clock, RuntimeSettings(), lambda participant: None)
+    registry = Registry(
+        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
+    )
     for verb in ("z", "a", "m"):
         clock.us += SECOND
         await registry.register(serving(verb, verb))
 
-    again = Registry(journal, clock, RuntimeSettings(), lambda participant: None)
+    again = Registry(
+        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
+    )
     await again.load()
     assert verbs_of(again) == ["m"]
 
@@ -358,9 +372,13 @@ async def test_subscription_is_durable_until_next_registration() -> None:
     clock, store = HandClock(), MemoryStore()
     journal = MemoryJournal(store)
     await journal.open("test")
-    first = Registry(journal, clock, RuntimeSettings(), lambda participant: None)
+    first = Registry(
+        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
+    )
     await first.register(subscriber("ledger", ("order.paid", "note")))
-    later = Registry(journal, clock, RuntimeSettings(), lambda participant: None)
+    later = Registry(
+        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
+    )
     await later.load()
     assert reached(later) == ["ledger.note"]
 
@@ -396,10 +414,14 @@ async def test_call_timeout_is_durable_until_next_registration() -> None:
     await journal.open("test")
     instance = Instance("bank", "one", "127.0.0.1:1", (("pay", (Kind.TCC,)),), 0)
     timeouts = (("pay", limits.CALL_TIMEOUT_MS_MAX),)
-    registry = Registry(journal, HandClock(), RuntimeSettings(), lambda participant: None)
+    registry = Registry(
+        journal.objects, journal.find, HandClock(), RuntimeSettings(), lambda participant: None
+    )
     await registry.register(replace(instance, call_timeouts_ms=timeouts))
 
-    restarted = Registry(journal, HandClock(), RuntimeSettings(), lambda participant: None)
+    restarted = Registry(
+        journal.objects, journal.find, HandClock(), RuntimeSettings(), lambda participant: None
+    )
     await restarted.load()
     assert restarted.action_timeouts_ms == {"bank.pay": limits.CALL_TIMEOUT_MS_MAX}
     await restarted.register(instance)

@@ -25,10 +25,15 @@ class Coordinators:
         self.started: list[str] = []
         # The number of requests for an exchange.
         self.requested = 0
-        self.journal = MemoryJournal(MemoryStore())
+        self.journal = MemoryJournal(MemoryStore(shared=True))
         self.first, self.second = (
             Registry(
-                self.journal, self.clock, RuntimeSettings(), self.started.append, self._request
+                self.journal.objects,
+                self.journal.find,
+                self.clock,
+                RuntimeSettings(),
+                self.started.append,
+                self._request,
             )
             for _ in range(2)
         )
@@ -37,8 +42,8 @@ class Coordinators:
         self.requested += 1
 
     async def exchange(self) -> None:
-        await self.first.exchange()
-        await self.second.exchange()
+        await self.first.exchange(self.journal.cluster)
+        await self.second.exchange(self.journal.cluster)
 
 
 @pytest.fixture
@@ -104,7 +109,7 @@ async def test_deregistration_and_removal_are_exchanged(coordinators: Coordinato
         return False
 
     await coordinators.first.remove("inventory", has_open)
-    assert await coordinators.second.exchange() == ["inventory"]
+    assert await coordinators.second.exchange(coordinators.journal.cluster) == ["inventory"]
     assert coordinators.second.overview() == ()
 
 

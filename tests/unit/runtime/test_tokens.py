@@ -14,7 +14,7 @@ async def two_coordinators() -> tuple[Tokens, Tokens]:
         term = await journal.open(name, f"{name}:7000")
         clock = JournalClock()
         clock.observe(term.database_time)
-        tokens.append(Tokens(journal, clock))
+        tokens.append(Tokens(journal.objects, clock))
         await tokens[-1].load()
     return tokens[0], tokens[1]
 

@@ -5,8 +5,8 @@ It is its own commit, so a batch costs one round trip and one flush, whatever it
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -15,13 +15,8 @@ import structlog
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditRow, append_entries
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable
 from trypact_coordinator.core.transaction import Transaction
-from trypact_coordinator.journal.audit_sql import (
-    alert_change,
-    audit_parameters,
-    entries_to_write,
-    log_audit,
-)
 from trypact_coordinator.journal.codec import decode
+from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import outcome_rows
 from trypact_coordinator.journal.postgres.array_literals import (
     ByteaArray,
@@ -30,6 +25,7 @@ from trypact_coordinator.journal.postgres.array_literals import (
     number_array,
     text_array,
 )
+from trypact_coordinator.journal.postgres.cluster import PostgresCluster
 from trypact_coordinator.journal.postgres.connection import (
     SQL,
     InvalidRecord,
@@ -46,16 +42,16 @@ from trypact_coordinator.journal.row import (
     write_statuses,
 )
 from trypact_coordinator.journal.schema import load_queries
-from trypact_coordinator.journal.sql_reader import SqlReader, decode_heartbeat, encode_content
+from trypact_coordinator.journal.sql_audit import (
+    audit_parameters,
+    entries_to_write,
+    log_audit,
+)
+from trypact_coordinator.journal.sql_journal import SqlJournal
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint
 from trypact_coordinator.ports import (
-    Alert,
     AppendResult,
-    Heartbeat,
-    Instance,
-    Member,
     Term,
-    Token,
     Write,
     WriteStatus,
 )
@@ -111,7 +107,7 @@ BATCH_STATEMENTS = {
 BatchStatement = tuple[PreparedStatement, dict[str, Value]]
 
 
-class PostgresJournal(SqlReader):
+class PostgresJournal(SqlJournal):
     """A Journal in a PostgreSQL database.
 
     Args:
@@ -133,11 +129,13 @@ class PostgresJournal(SqlReader):
         self._last_flushed: tuple[Sequence[Row], dict[str, WriteStatus]] = (), {}
         # The connection was lost, so `_unflushed` must be written again.
         self._must_rewrite = False
+        self.cluster = PostgresCluster(
+            self._writer, self._run_with_lease, self.fetch, self._held_shards
+        )
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        """See Journal."""
         term = await self._writer.open(owner, address, term_id)
-        self._held_shards = list(term.shards)
+        self._held_shards[:] = term.shards
         self._unflushed.clear()
         self._last_flushed = (), {}
         self._must_rewrite = False
@@ -145,59 +143,12 @@ class PostgresJournal(SqlReader):
         return term
 
     async def close(self) -> None:
-        """See Journal."""
         await self._readers.close()
         await self._writer.close()
-
-    # ------------------------------------------------------------ members
-
-    async def renew(self) -> Sequence[Member]:
-        """See Journal."""
-        number = self._writer.latest_batch + 1
-        rows = await self._run_with_lease("renew", {"number": number})
-        if not rows:
-            raise await self._writer.lease_error()
-        members = [Member(*row) for row in rows]
-        self._writer.on_heartbeats(number, members)
-        return members
-
-    async def read_members(self) -> Sequence[Member]:
-        """See Journal."""
-        return [Member(*row) for row in await self._read(self._sql["read_members"], {})]
-
-    async def confirm_history(self) -> None:
-        """See Journal."""
-        await self._run_with_lease("confirm_history", {})
-
-    async def share_loss(self, found: str) -> str:
-        """See Journal."""
-        rows = await self._run_with_lease("share_loss", {"loss": found})
-        return str(rows[0][0]) or found
-
-    async def end_lease(self, member: Member) -> bool:
-        """See Journal."""
-        parameters = {"member": member.epoch, "heartbeat": member.heartbeat}
-        return bool(await self._run_with_lease("end_lease", parameters))
-
-    async def take_over(self, limit: int) -> Sequence[int]:
-        """See Journal."""
-        await self._run_with_lease("take_over_shards", {"limit": limit})
-        held = [shard for (shard,) in await self._run_with_lease("held_shards", {})]
-        taken = [shard for shard in held if shard not in self._held_shards]
-        self._held_shards += taken
-        return taken
-
-    async def delete_empty_shards(self) -> Sequence[int]:
-        """See Journal."""
-        rows = await self._run_with_lease("delete_empty_shards", {"new": self._writer.new_shards})
-        deleted = [shard for (shard,) in rows]
-        self._held_shards = [shard for shard in self._held_shards if shard not in deleted]
-        return deleted
 
     # ------------------------------------------------------------ writing
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        """See Journal."""
         check_batch(batch)
         statuses: dict[str, WriteStatus] = {}
         rows = rows_of(batch)
@@ -220,7 +171,6 @@ class PostgresJournal(SqlReader):
         return append_result(batch, statuses, time)
 
     async def flush(self, xid: str) -> None:
-        """See Journal."""
         # A batch may be visible before `append` has added it to `_unflushed`.
         async with self._write_lock:
             if any(row.xid == xid for rows in self._unflushed for row in rows):
@@ -358,7 +308,6 @@ class PostgresJournal(SqlReader):
         return BATCH_STATEMENTS[bool(inserted), bool(updated)], values
 
     async def prune(self, settled_before: int, limit: int) -> int:
-        """See Journal."""
         old = await self._closed_before(settled_before, limit)
         outcomes = outcome_rows(old)
         # In a commit of its own. Otherwise, another coordinator that starts a transaction with the
@@ -375,12 +324,9 @@ class PostgresJournal(SqlReader):
         return await self._delete("prune", {"xids": [xid for xid, _, _ in old]})
 
     async def delete_outcomes(self, settled_before: int, limit: int) -> int:
-        """See Journal."""
         # Batches do not wait for this search. It is slow while a snapshot is open, because the
         # index keeps the entries of deleted rows.
-        old = await self._read(
-            self._sql["outcomes_before"], {"before": settled_before, "limit": limit}
-        )
+        old = await self.fetch("outcomes_before", {"before": settled_before, "limit": limit})
         return await self._delete("delete_outcomes", {"xids": [xid for (xid,) in old]})
 
     async def _delete(self, query: str, parameters: dict[str, Any]) -> int:
@@ -391,99 +337,41 @@ class PostgresJournal(SqlReader):
         return int(deleted)
 
     async def last_batch(self) -> int:
-        """See Journal."""
         return self._writer.batch
 
+    async def share_loss(self, found: str) -> str:
+        rows = await self._run_with_lease("share_loss", {"loss": found})
+        return str(rows[0][0]) or found
+
     async def accept_loss(self) -> None:
-        """See Journal."""
         if not await self._run_with_lease("new_incarnation", {}):
             raise await self._writer.lease_error()
 
-    async def save_instance(self, instance: Instance, audit: AuditEntry | None = None) -> None:
-        """See Journal."""
-        parameters = {
-            "participant": instance.participant,
-            "instance": instance.instance,
-            "content": encode_content(instance),
-        }
-        if not await self._run_with_lease("save_instance", parameters, audit):
-            raise await self._writer.lease_error()
+    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+        returned = 0
+        async with self._connected_writer(), self._writer.transaction():
+            await self._lock_lease()
+            for query, parameters in statements:
+                returned = len(await self._writer.run(SQL[query], parameters))
+            added = await self._add_audit([audit] if audit else [])
+        log_audit(added)
+        return returned
 
-    async def delete_instance(
-        self, participant: str, instance: str, audit: AuditEntry | None = None
-    ) -> None:
-        """See Journal."""
-        parameters = {"participant": participant, "instance": instance}
-        if not await self._run_with_lease("delete_instance", parameters, audit):
-            raise await self._writer.lease_error()
-
-    @property
-    def is_shared(self) -> bool:
-        """See Journal."""
-        return True
-
-    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
-        """See Journal."""
-        parameters = {
-            "participants": [each.participant for each in received],
-            "instances": [each.instance for each in received],
-            "contents": [encode_content(each) for each in received],
-        }
-        rows = await self._run_with_lease("exchange_heartbeats", parameters)
-        return [decode_heartbeat(row[0]) for row in rows]
-
-    async def save_token(self, token: Token, audit: AuditEntry | None = None) -> None:
-        """See Journal."""
-        parameters = {"id": token.id, "content": encode_content(token)}
-        if not await self._run_with_lease("save_token", parameters, audit):
-            raise await self._writer.lease_error()
-
-    async def replace_token(self, previous: Token, token: Token) -> None:
-        """See Journal."""
-        contents = {"previous": encode_content(previous), "content": encode_content(token)}
-        await self._run_with_lease("replace_token", {"id": token.id, **contents})
-
-    async def write_audit(self, entry: AuditEntry) -> None:
-        """See AuditStorage."""
-        async with self._commit_with_lease(entry):
-            pass
-
-    async def prune_audit(self, before: int) -> int:
-        """See AuditStorage."""
-        async with self._commit_with_lease():
-            await self._writer.run(SQL["mark_audit_deleted"], {"before": before})
-            return len(await self._writer.run(SQL["delete_audit"], {}))
-
-    async def change_alert(self, cause: str, previous: Alert | None, new: Alert | None) -> bool:
-        """See AlertStorage."""
-        query, parameters = alert_change(cause, previous, new)
-        async with self._commit_with_lease():
-            return bool(await self._writer.run(SQL[query], parameters))
-
-    async def _run_with_lease(
-        self, query: str, parameters: dict[str, Any], audit: AuditEntry | None = None
-    ) -> Sequence[Any]:
-        """Run a query that checks the lease."""
+    async def _run_with_lease(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        """Run a query that checks the lease itself, which takes one round trip."""
         parameters = {"lease_epoch": self._writer.epoch, **parameters}
-        if audit is not None:
-            async with self._commit_with_lease(audit):
-                return await self._writer.run(SQL[query], parameters)
-        async with self._write_lock:
-            await self._reconnect_if_lost()
-            with _rejection_is_failure():
-                return await self._writer.run(SQL[query], parameters)
+        async with self._connected_writer():
+            return await self._writer.run(SQL[query], parameters)
 
     @asynccontextmanager
-    async def _commit_with_lease(self, audit: AuditEntry | None = None) -> AsyncIterator[None]:
-        """Run the block in one commit that checks the lease, and append an audit entry."""
+    async def _connected_writer(self) -> AsyncIterator[None]:
+        """Reserve the writer for the block, and raise JournalUnavailable for rejected data."""
         async with self._write_lock:
             await self._reconnect_if_lost()
-            with _rejection_is_failure():
-                async with self._writer.transaction():
-                    await self._lock_lease()
-                    yield
-                    added = await self._add_audit([audit] if audit else [])
-            log_audit(added)
+            try:
+                yield
+            except InvalidRecord as error:
+                raise JournalUnavailable(f"PostgreSQL: {error}") from error
 
     async def _lock_lease(self) -> None:
         """Lock the lease until the end of the commit. Raises OwnershipLost."""
@@ -493,8 +381,7 @@ class PostgresJournal(SqlReader):
     # ------------------------------------------------------------ reading
 
     async def load(self, xid: str) -> Transaction | None:
-        """See Journal."""
-        rows = await self._read(self._sql["load"], {"xid": xid})
+        rows = await self.fetch("load", {"xid": xid})
         if not rows:
             return None
         *row, holder, address = rows[0]
@@ -504,15 +391,6 @@ class PostgresJournal(SqlReader):
 
     async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
         return await self._readers.run(sql.encode(), parameters)
-
-
-@contextmanager
-def _rejection_is_failure() -> Iterator[None]:
-    """Raise JournalUnavailable instead of InvalidRecord."""
-    try:
-        yield
-    except InvalidRecord as error:
-        raise JournalUnavailable(f"PostgreSQL: {error}") from error
 
 
 def _split_by_size(rows: Sequence[Row]) -> list[Sequence[Row]]:

@@ -310,66 +310,21 @@ WITH lease AS (
 )
 SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM deleted);
 
--- name: save_instance
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-)
-INSERT INTO instances (participant, instance, content)
-SELECT %(participant)s, %(instance)s, %(content)b FROM lease
-ON CONFLICT (participant, instance) DO UPDATE SET content = excluded.content
-RETURNING 1;
-
--- name: delete_instance
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), deleted AS (
-    DELETE FROM instances USING lease
-    WHERE participant = %(participant)s AND instance = %(instance)s
-)
-SELECT 1 FROM lease;
-
 -- name: exchange_heartbeats
 -- SKIP LOCKED, because two coordinators may have received heartbeats of the same instances.
 WITH lease AS (
     SELECT set_config('synchronous_commit', 'off', true)
     FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 ), received AS (
-    SELECT i.participant, i.instance, r.content FROM lease, unnest(
-        %(participants)s::text[], %(instances)s::text[], %(contents)b::bytea[]
-    ) AS r (participant, instance, content)
-    JOIN instances i ON i.participant = r.participant AND i.instance = r.instance
-    FOR NO KEY UPDATE OF i SKIP LOCKED
+    SELECT o.key, r.heartbeat
+    FROM lease, unnest(%(keys)s::text[], %(heartbeats)b::bytea[]) AS r (key, heartbeat)
+    JOIN objects o ON o.kind = 'instance' AND o.key = r.key
+    FOR NO KEY UPDATE OF o SKIP LOCKED
 ), saved AS (
-    UPDATE instances i SET heartbeat = r.content FROM received r
-    WHERE i.participant = r.participant AND i.instance = r.instance
+    UPDATE objects o SET heartbeat = r.heartbeat FROM received r
+    WHERE o.kind = 'instance' AND o.key = r.key
 )
-SELECT heartbeat FROM instances WHERE heartbeat IS NOT NULL;
-
--- name: instances
-SELECT content FROM instances ORDER BY participant, instance;
-
--- name: save_token
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-)
-INSERT INTO tokens (id, content)
-SELECT %(id)s, %(content)b FROM lease
-ON CONFLICT (id) DO UPDATE SET content = excluded.content
-RETURNING 1;
-
--- name: replace_token
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-)
-UPDATE tokens SET content = %(content)b FROM lease
-WHERE id = %(id)s AND content = %(previous)b
-RETURNING 1;
-
--- name: tokens
-SELECT content FROM tokens ORDER BY id;
-
--- name: count_instances
-SELECT count(*) FROM instances;
+SELECT heartbeat FROM objects WHERE kind = 'instance' AND heartbeat IS NOT NULL;
 
 -- name: count_tables
 -- The numbers of all tables, of the table of migrations, and of those of a development version.
@@ -430,22 +385,6 @@ WHERE l.locktype = 'advisory' AND l.granted AND l.classid = %(key)s
 SELECT xid, settled_at, spec, progress FROM outcomes
 WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
--- name: all_instances
-SELECT participant, instance, content FROM instances;
-
--- name: all_tokens
-SELECT id, content FROM tokens;
-
--- name: count_rows
-SELECT
-    (SELECT count(*) FROM transactions),
-    (SELECT count(*) FROM transactions WHERE due_at IS NOT NULL),
-    (SELECT count(*) FROM outcomes),
-    (SELECT count(*) FROM instances),
-    (SELECT count(*) FROM tokens),
-    (SELECT count(*) FROM audit),
-    (SELECT count(*) FROM alerts);
-
 -- name: copy_transaction
 INSERT INTO transactions (
     xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
@@ -459,13 +398,6 @@ INSERT INTO transactions (
 -- name: copy_outcome
 INSERT INTO outcomes (xid, settled_at, spec, progress)
 VALUES (%(xid)s, %(settled_at)s, %(spec)s, %(progress)s);
-
--- name: copy_instance
-INSERT INTO instances (participant, instance, content)
-VALUES (%(participant)s, %(instance)s, %(content)s);
-
--- name: copy_token
-INSERT INTO tokens (id, content) VALUES (%(id)s, %(content)s);
 
 -- name: copy_term
 -- Epochs of this database are not used again. The copied transactions are in shard 0.

@@ -108,10 +108,6 @@ ORDER BY t.created_at DESC, t.xid DESC;
 SELECT state, count(*), min(created_at) FROM transactions INDEXED BY transactions_due
 WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
 
--- name: count_open_by_coordinator
-SELECT (SELECT epoch FROM term), count(*)
-FROM transactions INDEXED BY transactions_due WHERE due_at IS NOT NULL;
-
 -- name: count_stuck
 SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE stuck IS NOT NULL;
 
@@ -144,27 +140,7 @@ INSERT INTO outcomes (xid, settled_at, spec, progress) VALUES (?, ?, ?, ?) ON CO
 DELETE FROM outcomes WHERE xid IN (
     SELECT xid FROM outcomes INDEXED BY outcomes_settled
     WHERE settled_at < :before ORDER BY settled_at, xid LIMIT :limit
-);
-
--- name: save_instance
-INSERT INTO instances (participant, instance, content) VALUES (:participant, :instance, :content)
-ON CONFLICT (participant, instance) DO UPDATE SET content = excluded.content;
-
--- name: delete_instance
-DELETE FROM instances WHERE participant = :participant AND instance = :instance;
-
--- name: instances
-SELECT content FROM instances ORDER BY participant, instance;
-
--- name: save_token
-INSERT INTO tokens (id, content) VALUES (:id, :content)
-ON CONFLICT (id) DO UPDATE SET content = excluded.content;
-
--- name: tokens
-SELECT content FROM tokens ORDER BY id;
-
--- name: count_instances
-SELECT count(*) FROM instances;
+) RETURNING 1;
 
 -- name: count_tables
 -- The numbers of all tables, of the table of migrations, and of those of a development version.
@@ -195,22 +171,6 @@ FROM transactions WHERE xid > :after ORDER BY xid LIMIT :limit;
 SELECT xid, settled_at, spec, progress FROM outcomes
 WHERE xid > :after ORDER BY xid LIMIT :limit;
 
--- name: all_instances
-SELECT participant, instance, content FROM instances;
-
--- name: all_tokens
-SELECT id, content FROM tokens;
-
--- name: count_rows
-SELECT
-    (SELECT count(*) FROM transactions),
-    (SELECT count(*) FROM transactions WHERE due_at IS NOT NULL),
-    (SELECT count(*) FROM outcomes),
-    (SELECT count(*) FROM instances),
-    (SELECT count(*) FROM tokens),
-    (SELECT count(*) FROM audit),
-    (SELECT count(*) FROM alerts);
-
 -- name: copy_transaction
 INSERT INTO transactions (
     xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
@@ -223,13 +183,6 @@ INSERT INTO transactions (
 -- name: copy_outcome
 INSERT INTO outcomes (xid, settled_at, spec, progress)
 VALUES (:xid, :settled_at, :spec, :progress);
-
--- name: copy_instance
-INSERT INTO instances (participant, instance, content)
-VALUES (:participant, :instance, :content);
-
--- name: copy_token
-INSERT INTO tokens (id, content) VALUES (:id, :content);
 
 -- name: copy_term
 UPDATE term SET epoch = :epoch, incarnation = :incarnation, batch = :batch, loss = :loss

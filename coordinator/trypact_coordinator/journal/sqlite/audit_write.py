@@ -4,7 +4,7 @@ import sqlite3
 from collections.abc import Sequence
 
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditRow, append_entries
-from trypact_coordinator.journal.audit_sql import audit_parameters
+from trypact_coordinator.journal.sql_audit import audit_parameters
 from trypact_coordinator.journal.sqlite.connection import SQL
 
 

@@ -16,8 +16,8 @@ from msgspec.structs import asdict, astuple
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import JournalUnavailable
-from trypact_coordinator.journal.audit_sql import alert_change, entries_to_write, log_audit
 from trypact_coordinator.journal.location import Location, require_location
+from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import outcome_rows
 from trypact_coordinator.journal.row import (
     Row,
@@ -29,7 +29,8 @@ from trypact_coordinator.journal.row import (
     write_statuses,
 )
 from trypact_coordinator.journal.schema import create_or_require_schema
-from trypact_coordinator.journal.sql_reader import SqlReader, encode_content
+from trypact_coordinator.journal.sql_audit import entries_to_write, log_audit
+from trypact_coordinator.journal.sql_journal import SqlJournal
 from trypact_coordinator.journal.sqlite.audit_write import add_audit
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX, append, create_triggers
 from trypact_coordinator.journal.sqlite.connection import (
@@ -47,13 +48,8 @@ from trypact_coordinator.journal.sqlite.connection import (
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
-    Alert,
     AppendResult,
-    Heartbeat,
-    Instance,
-    Member,
     Term,
-    Token,
     Write,
     WriteStatus,
 )
@@ -84,13 +80,15 @@ _INVALID_RECORD = (
 _CLOSED = "the journal is closed"
 
 
-class SqliteJournal(SqlReader):
+class SqliteJournal(SqlJournal):
     """A Journal in an SQLite file. It permits one coordinator, which drives all transactions.
 
     Args:
         path: the file. It is created if its folder exists.
         moved: accept a file that was copied from another location.
     """
+
+    cluster = None
 
     def __init__(self, path: Path, *, moved: bool = False) -> None:
         super().__init__(SQL, _DIALECT, _FIND_VARIANTS)
@@ -101,10 +99,9 @@ class SqliteJournal(SqlReader):
         self._read_thread: DatabaseThread | None = None
         self._writer: sqlite3.Connection | None = None
         self._reader: sqlite3.Connection | None = None
-        self._member = Member(0, "", "", "", 0, 1)
+        self._epoch = 0
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        """See Journal."""
         self._write_thread = DatabaseThread("journal-write")
         self._read_thread = DatabaseThread("journal-read")
         try:
@@ -115,7 +112,7 @@ class SqliteJournal(SqlReader):
         except BaseException:
             await self.close()
             raise
-        self._member = Member(term.epoch, term_id, owner, address, 0, len(term.shards))
+        self._epoch = term.epoch
         return term
 
     def _open(self, owner: str) -> Term:
@@ -133,34 +130,7 @@ class SqliteJournal(SqlReader):
             create_triggers(connection)
         return Term(owner, epoch, incarnation, wall_clock_us(), batch, (0,), loss)
 
-    async def renew(self) -> Sequence[Member]:
-        """See Journal. The lock of the file is the lease, so this writes nothing."""
-        return await self.read_members()
-
-    async def read_members(self) -> Sequence[Member]:
-        """See Journal. There is no other coordinator."""
-        _require_open(self._write_thread)
-        return (self._member,)
-
-    async def confirm_history(self) -> None:
-        """See Journal. There is no other coordinator."""
-
-    async def share_loss(self, found: str) -> str:
-        """See Journal."""
-        if found:
-            await self._write_with_lease("save_loss", {"found": found})
-        return str((await self._read(SQL["read_term"], {}))[0][4])
-
-    async def end_lease(self, member: Member) -> bool:
-        """See Journal."""
-        return False
-
-    async def take_over(self, limit: int) -> Sequence[int]:
-        """See Journal."""
-        return ()
-
     async def close(self) -> None:
-        """See Journal."""
         for thread, connection in (
             (self._read_thread, self._reader),
             (self._write_thread, self._writer),
@@ -176,14 +146,9 @@ class SqliteJournal(SqlReader):
             os.close(self._lock)
             self._lock = None
 
-    async def delete_empty_shards(self) -> Sequence[int]:
-        """See Journal."""
-        return ()
-
     # ------------------------------------------------------------ writing
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
-        """See Journal."""
         check_batch(batch)
         # The rows are encoded here: the thread would have to wait for the interpreter's lock.
         rows = rows_of(batch)
@@ -226,7 +191,7 @@ class SqliteJournal(SqlReader):
             stored_before = set(self._stored_writes(connection, audited))
             statuses = self._write_valid(connection, rows)
             entries = entries_to_write(audited, statuses, stored_before)
-            added = add_audit(connection, self._member.epoch, entries)
+            added = add_audit(connection, self._epoch, entries)
         log_audit(added)
         return statuses
 
@@ -246,7 +211,7 @@ class SqliteJournal(SqlReader):
 
     def _write(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> dict[str, WriteStatus]:
         """Write rows with one statement; return their statuses. Raises if a record is invalid."""
-        if append(connection, self._member.epoch, rows):
+        if append(connection, self._epoch, rows):
             return dict.fromkeys([row.xid for row in rows], WriteStatus.APPLIED)
         return write_statuses(rows, self._stored_writes(connection, rows))
 
@@ -256,8 +221,10 @@ class SqliteJournal(SqlReader):
         xids = json.dumps([row.xid for row in rows])
         return connection.execute(SQL["stored_writes"], (xids,))
 
+    async def flush(self, xid: str) -> None:
+        """Return at once, because every commit waits for the disk."""
+
     async def prune(self, settled_before: int, limit: int) -> int:
-        """See Journal."""
         old = await self._closed_before(settled_before, limit)
         return await _require_open(self._write_thread).run(self._prune, old)
 
@@ -268,88 +235,31 @@ class SqliteJournal(SqlReader):
             return connection.executemany(SQL["prune"], [(row[0],) for row in old]).rowcount
 
     async def delete_outcomes(self, settled_before: int, limit: int) -> int:
-        """See Journal."""
         parameters = {"before": settled_before, "limit": limit}
-        return await self._write_with_lease("delete_outcomes", parameters)
+        return await self.commit([("delete_outcomes", parameters)])
 
     async def last_batch(self) -> int:
-        """See Journal."""
-        return int((await self._read(SQL["read_term"], {}))[0][3])
+        return int((await self.fetch("read_term", {}))[0][3])
+
+    async def share_loss(self, found: str) -> str:
+        if found:
+            await self.commit([("save_loss", {"found": found})])
+        return str((await self.fetch("read_term", {}))[0][4])
 
     async def accept_loss(self) -> None:
-        """See Journal."""
-        await self._write_with_lease("new_incarnation", {})
+        await self.commit([("new_incarnation", {})])
 
-    async def save_instance(self, instance: Instance, audit: AuditEntry | None = None) -> None:
-        """See Journal."""
-        parameters = {
-            "participant": instance.participant,
-            "instance": instance.instance,
-            "content": encode_content(instance),
-        }
-        await self._write_with_lease("save_instance", parameters, audit)
+    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+        return await _require_open(self._write_thread).run(self._commit, statements, audit)
 
-    async def delete_instance(
-        self, participant: str, instance: str, audit: AuditEntry | None = None
-    ) -> None:
-        """See Journal."""
-        parameters = {"participant": participant, "instance": instance}
-        await self._write_with_lease("delete_instance", parameters, audit)
-
-    @property
-    def is_shared(self) -> bool:
-        """See Journal."""
-        return False
-
-    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
-        """See Journal. No other coordinator can use this journal."""
-        return ()
-
-    async def save_token(self, token: Token, audit: AuditEntry | None = None) -> None:
-        """See Journal."""
-        parameters = {"id": token.id, "content": encode_content(token)}
-        await self._write_with_lease("save_token", parameters, audit)
-
-    async def replace_token(self, previous: Token, token: Token) -> None:
-        """See Journal. No other coordinator can use this journal."""
-        await self.save_token(token)
-
-    async def write_audit(self, entry: AuditEntry) -> None:
-        """See AuditStorage."""
-        await _require_open(self._write_thread).run(self._write_audit, entry)
-
-    def _write_audit(self, entry: AuditEntry) -> None:
+    def _commit(self, statements: Sequence[Statement], audit: AuditEntry | None) -> int:
+        returned = 0
         with self._commit_with_lease() as connection:
-            added = add_audit(connection, self._member.epoch, [entry])
+            for query, parameters in statements:
+                returned = len(connection.execute(SQL[query], parameters).fetchall())
+            added = add_audit(connection, self._epoch, [audit] if audit else [])
         log_audit(added)
-
-    async def prune_audit(self, before: int) -> int:
-        """See AuditStorage."""
-        return await _require_open(self._write_thread).run(self._prune_audit, before)
-
-    def _prune_audit(self, before: int) -> int:
-        with self._commit_with_lease() as connection:
-            connection.execute(SQL["mark_audit_deleted"], {"before": before})
-            return len(connection.execute(SQL["delete_audit"]).fetchall())
-
-    async def change_alert(self, cause: str, previous: Alert | None, new: Alert | None) -> bool:
-        """See AlertStorage."""
-        return await self._write_with_lease(*alert_change(cause, previous, new)) == 1
-
-    async def _write_with_lease(
-        self, query: str, parameters: dict[str, Any], audit: AuditEntry | None = None
-    ) -> int:
-        thread = _require_open(self._write_thread)
-        return await thread.run(self._execute, query, parameters, audit)
-
-    def _execute(self, query: str, parameters: dict[str, Any], audit: AuditEntry | None) -> int:
-        with self._commit_with_lease() as connection:
-            cursor = connection.execute(SQL[query], parameters)
-            # The rows of RETURNING are counted while they are read.
-            cursor.fetchall()
-            added = add_audit(connection, self._member.epoch, [audit] if audit else [])
-        log_audit(added)
-        return cursor.rowcount
+        return returned
 
     @contextmanager
     def _commit_with_lease(self) -> Iterator[sqlite3.Connection]:
@@ -360,7 +270,7 @@ class SqliteJournal(SqlReader):
         if self._writer is None:
             raise JournalUnavailable(_CLOSED)
         with mapped_errors(self._path), commit(self._writer):
-            append(self._writer, self._member.epoch, ())
+            append(self._writer, self._epoch, ())
             yield self._writer
 
     # ------------------------------------------------------------ reading

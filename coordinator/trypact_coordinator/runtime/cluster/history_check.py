@@ -143,7 +143,8 @@ class HistoryCheck:
         if self._missing and any(member.is_confirmed for member in running):
             self._finish()
         if not self._missing:
-            await self._journal.confirm_history()
+            if cluster := self._journal.cluster:
+                await cluster.confirm_history()
             self._is_shared = True
 
     def _confirm(self, participant: str, instance: str) -> None:

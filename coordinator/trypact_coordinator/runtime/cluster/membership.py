@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 
 from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.ports import Journal, Member
+from trypact_coordinator.ports import Cluster, Member, Term
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -64,7 +64,7 @@ class Membership:
     """The coordinators that use the journal.
 
     Args:
-        journal: has the leases and the shards.
+        cluster: has the leases and the shards; None if this coordinator is the only member.
         lease: is extended by each heartbeat.
         on_renewed: called after each heartbeat, with all members.
         on_taken_over: called with shards that this coordinator has taken over.
@@ -73,13 +73,13 @@ class Membership:
 
     def __init__(
         self,
-        journal: Journal,
+        cluster: Cluster | None,
         lease: Lease,
         on_renewed: Callable[[Sequence[Member]], Awaitable[None]],
         on_taken_over: Callable[[Sequence[int]], None],
         on_fatal: Callable[[CoordinatorError], None],
     ) -> None:
-        self._journal = journal
+        self._cluster = cluster
         self._lease = lease
         self._on_renewed = on_renewed
         self._on_taken_over = on_taken_over
@@ -95,9 +95,15 @@ class Membership:
         # Epoch of another coordinator with the address of this one -> its first known heartbeat.
         self._same_address: dict[int, int] = {}
 
+    def start(self, term: Term, term_id: str, address: str) -> None:
+        """Begin with the term of this coordinator."""
+        self._lease.epoch = term.epoch
+        if self._cluster is None:
+            self.members = (Member(term.epoch, term_id, term.owner, address, 0, len(term.shards)),)
+
     async def read_members(self) -> Sequence[Member]:
         """Return the current members, including those that started after the last heartbeat."""
-        return await self._journal.read_members()
+        return await self._cluster.read_members() if self._cluster else self.members
 
     def heartbeat_age_s(self, member: Member) -> float:
         """Return the seconds since the heartbeat of a coordinator has changed."""
@@ -130,14 +136,18 @@ class Membership:
 
     async def _renew(self) -> None:
         began_at = self._lease.elapsed()
-        self.members = members = await self._journal.renew()
+        if self._cluster:
+            self.members = await self._cluster.renew()
         self._lease.renewed(began_at)
-        await self._on_renewed(members)
-        if self.is_stopping:
-            return
+        await self._on_renewed(self.members)
+        if self._cluster and not self.is_stopping:
+            await self._take_over(self._cluster, self.members)
+
+    async def _take_over(self, cluster: Cluster, members: Sequence[Member]) -> None:
+        """End the leases of failed coordinators, and take over shards without a holder."""
         self._warn_of_same_address()
         for member in self._detector.observe(members, self._lease.elapsed()):
-            if await self._journal.end_lease(member):
+            if await cluster.end_lease(member):
                 log.warning(
                     "coordinator has failed; its transactions are taken over",
                     name=member.name,
@@ -148,7 +158,7 @@ class Membership:
         limit = self._detector.shards_to_take_over(members)
         if limit or self._takeover_failed:
             self._takeover_failed = True
-            shards = await self._journal.take_over(limit)
+            shards = await cluster.take_over(limit)
             self._takeover_failed = False
             if shards:
                 log.info("shards taken over", shards=len(shards))

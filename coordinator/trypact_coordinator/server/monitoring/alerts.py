@@ -20,7 +20,7 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.message_fields import micros
-from trypact_coordinator.ports import Alert, AlertStorage, Clock, Page, Query
+from trypact_coordinator.ports import Alert, Clock, ObjectStore, Page, Query
 from trypact_coordinator.server.explain.causes import CAUSES_SEARCH_MAX, cause_id, group_causes
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.headline import headline
@@ -58,7 +58,7 @@ class Alerts:
 
     def __init__(
         self,
-        storage: AlertStorage,
+        storage: ObjectStore,
         find: Callable[[Query, str, int], Awaitable[Page]],
         clock: Clock,
         webhook: Webhook,
@@ -102,7 +102,7 @@ class Alerts:
             return
         page = await self._find(Query(stuck=True), "", CAUSES_SEARCH_MAX)
         causes = {cause_id(cause): cause for cause in group_causes(page.transactions)}
-        alerts = {alert.cause: alert for alert in await self._storage.alerts()}
+        alerts = {alert.cause: alert for alert in await self._storage.all(Alert)}
         self._last_found = {key: self._last_found.get(key, now) for key in alerts}
         self._last_found |= dict.fromkeys(causes, now)
         transactions = {tx.xid: tx for tx in page.transactions}
@@ -124,7 +124,7 @@ class Alerts:
         if now < alert.claimed_until:
             return
         if not alert.notified_at:
-            await self._storage.change_alert(alert.cause, alert, None)
+            await self._storage.compare_and_set(alert, None)
         else:
             body = {
                 "event": RESOLVED,
@@ -145,7 +145,7 @@ class Alerts:
             summary=summary,
             claimed_until=now + CLAIM_US,
         )
-        if not await self._storage.change_alert(cause, alert, claimed):
+        if not await self._storage.compare_and_set(alert, claimed):
             return
         # The same if this notification is repeated.
         message_id = f"{cause[:16]}-{claimed.begun_at}-{claimed.notified_at}-{event}"
@@ -156,11 +156,11 @@ class Alerts:
             self._failures = min(self._failures + 1, 10)
             self._next_at = now + delay
             log.warning("alert not sent; will retry", error=str(error), delay_s=delay // SECOND)
-            await self._storage.change_alert(cause, claimed, replace(claimed, claimed_until=0))
+            await self._storage.compare_and_set(claimed, replace(claimed, claimed_until=0))
             return
         self._failures, self._next_at = 0, now + SEND_INTERVAL_US
         sent = None if event == RESOLVED else replace(claimed, notified_at=now, claimed_until=0)
-        await self._storage.change_alert(cause, claimed, sent)
+        await self._storage.compare_and_set(claimed, sent)
         log.info("alert sent", event_type=event, summary=summary)
 
     def _body_of_cause(

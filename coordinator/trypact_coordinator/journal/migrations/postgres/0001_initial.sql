@@ -71,16 +71,15 @@ CREATE TABLE location (
     identity text NOT NULL
 );
 
-CREATE TABLE instances (
-    participant text COLLATE "C",
-    instance text COLLATE "C",
+-- Instances of participants, tokens and alerts.
+CREATE TABLE objects (
+    kind text COLLATE "C",
+    key text COLLATE "C",
     content bytea NOT NULL,
     -- The latest heartbeat of an instance, for the other coordinators.
     heartbeat bytea,
-    PRIMARY KEY (participant, instance)
+    PRIMARY KEY (kind, key)
 );
-
-CREATE TABLE tokens (id text COLLATE "C" PRIMARY KEY, content bytea NOT NULL);
 
 -- The lease of each running coordinator. Every write locks the row of its coordinator, so a
 -- coordinator without a row writes nothing. Rows are inserted and deleted, never updated: an open
@@ -156,5 +155,3 @@ CREATE TRIGGER audit_rejects_change BEFORE UPDATE OR DELETE ON audit
 FOR EACH ROW EXECUTE FUNCTION reject_audit_change();
 CREATE TRIGGER audit_rejects_truncate BEFORE TRUNCATE ON audit
 FOR EACH STATEMENT EXECUTE FUNCTION reject_audit_change();
-
-CREATE TABLE alerts (cause text COLLATE "C" PRIMARY KEY, content bytea NOT NULL);

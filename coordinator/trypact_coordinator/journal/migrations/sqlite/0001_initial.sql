@@ -54,11 +54,12 @@ CREATE TABLE labels (
     PRIMARY KEY (label, created_at, xid)
 ) STRICT, WITHOUT ROWID;
 
-CREATE TABLE instances (
-    participant TEXT NOT NULL,
-    instance TEXT NOT NULL,
+-- Instances of participants, tokens and alerts.
+CREATE TABLE objects (
+    kind TEXT NOT NULL,
+    key TEXT NOT NULL,
     content BLOB NOT NULL,
-    PRIMARY KEY (participant, instance)
+    PRIMARY KEY (kind, key)
 ) STRICT, WITHOUT ROWID;
 
 -- The outcomes of transactions after their retention.
@@ -76,8 +77,6 @@ CREATE TABLE location (
     address TEXT NOT NULL,
     identity TEXT NOT NULL
 ) STRICT;
-
-CREATE TABLE tokens (id TEXT NOT NULL PRIMARY KEY, content BLOB NOT NULL) STRICT;
 
 CREATE TABLE audit (
     chain INTEGER NOT NULL,
@@ -116,5 +115,3 @@ WHEN NOT EXISTS (SELECT 1 FROM audit_deleted WHERE chain = OLD.chain AND number 
 BEGIN
     SELECT raise(ABORT, 'rows of the audit log can only be deleted after their retention');
 END;
-
-CREATE TABLE alerts (cause TEXT NOT NULL PRIMARY KEY, content BLOB NOT NULL) STRICT;

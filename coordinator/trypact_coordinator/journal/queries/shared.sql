@@ -1,5 +1,5 @@
--- Queries of the audit log and of alerts, for both databases. The writing ones run in a commit that
--- has checked the term.
+-- Queries of the audit log and of objects, for both databases. The writing ones run in a commit
+-- that has checked the lease.
 
 -- name: audit_last
 -- The last row of this chain, or of the newest earlier one.
@@ -57,14 +57,39 @@ DELETE FROM audit WHERE (chain, number) IN (
 -- name: copy_audit_deleted
 INSERT INTO audit_deleted (chain, number, hash) VALUES (:chain, :number, :hash);
 
--- name: alerts
-SELECT cause, content FROM alerts ORDER BY cause;
+-- name: objects
+SELECT content FROM objects WHERE kind = :kind ORDER BY key;
 
--- name: add_alert
-INSERT INTO alerts (cause, content) VALUES (:cause, :content) ON CONFLICT DO NOTHING RETURNING 1;
+-- name: all_objects
+SELECT kind, key, content FROM objects;
 
--- name: replace_alert
-UPDATE alerts SET content = :content WHERE cause = :cause AND content = :previous RETURNING 1;
+-- name: count_instances
+SELECT count(*) FROM objects WHERE kind = 'instance';
 
--- name: delete_alert
-DELETE FROM alerts WHERE cause = :cause AND content = :previous RETURNING 1;
+-- name: save_object
+INSERT INTO objects (kind, key, content) VALUES (:kind, :key, :content)
+ON CONFLICT (kind, key) DO UPDATE SET content = excluded.content;
+
+-- name: delete_object
+DELETE FROM objects WHERE kind = :kind AND key = :key;
+
+-- name: add_object
+INSERT INTO objects (kind, key, content) VALUES (:kind, :key, :content)
+ON CONFLICT DO NOTHING RETURNING 1;
+
+-- name: replace_object
+UPDATE objects SET content = :content WHERE kind = :kind AND key = :key AND content = :previous
+RETURNING 1;
+
+-- name: delete_unchanged_object
+DELETE FROM objects WHERE kind = :kind AND key = :key AND content = :content RETURNING 1;
+
+-- name: count_rows
+SELECT
+    (SELECT count(*) FROM transactions),
+    (SELECT count(*) FROM transactions WHERE due_at IS NOT NULL),
+    (SELECT count(*) FROM outcomes),
+    (SELECT count(*) FROM objects WHERE kind = 'instance'),
+    (SELECT count(*) FROM objects WHERE kind = 'token'),
+    (SELECT count(*) FROM audit),
+    (SELECT count(*) FROM objects WHERE kind = 'alert');

@@ -1,55 +1,48 @@
-"""The audit log and the alerts in a database: their reading methods, and helpers for writing."""
+"""The audit log in a database: the AuditStorage, and functions for writing its rows."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-import msgspec
 import structlog
 from msgspec.structs import asdict
 
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditQuery, AuditRow
+from trypact_coordinator.journal.named_queries import NamedQueries
 from trypact_coordinator.journal.row import Row
-from trypact_coordinator.ports import Alert, WriteStatus
+from trypact_coordinator.ports import WriteStatus
 
 log = structlog.get_logger(__name__)
 
-encode_alert = msgspec.msgpack.Encoder().encode
-_decode_alert = msgspec.msgpack.Decoder(Alert).decode
 
+class SqlAudit:
+    """An AuditStorage in the tables `audit` and `audit_deleted`."""
 
-class SqlAuditReader(ABC):
-    """The reading half of AuditStorage and AlertStorage."""
+    def __init__(self, database: NamedQueries) -> None:
+        self._database = database
 
-    _sql: Mapping[str, str]
+    async def write(self, entry: AuditEntry) -> None:
+        await self._database.commit([], entry)
 
-    @abstractmethod
-    async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        """Return the rows of a query. Raises JournalUnavailable."""
+    async def prune(self, before: int) -> int:
+        statements = [("mark_audit_deleted", {"before": before}), ("delete_audit", {})]
+        return await self._database.commit(statements)
 
-    async def find_audit(
+    async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
     ) -> Sequence[AuditRow]:
-        """See AuditStorage."""
         at, chain, number = before
         cursor = {"before_at": at, "chain": chain, "number": number, "limit": limit}
-        rows = await self._read(self._sql["find_audit"], {**asdict(query), **cursor})
+        rows = await self._database.fetch("find_audit", {**asdict(query), **cursor})
         return [audit_row(row) for row in rows]
 
-    async def audit_rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
-        """See AuditStorage."""
+    async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
         chain, number = position
         parameters = {"chain": chain, "number": number, "limit": limit}
-        rows = await self._read(self._sql["audit_rows_before"], parameters)
+        rows = await self._database.fetch("audit_rows_before", parameters)
         return [audit_row(row) for row in rows]
 
-    async def deleted_audit(self) -> Sequence[AuditPosition]:
-        """See AuditStorage."""
-        return [AuditPosition(*row) for row in await self._read(self._sql["audit_deleted"], {})]
-
-    async def alerts(self) -> Sequence[Alert]:
-        """See AlertStorage."""
-        return [_decode_alert(content) for _, content in await self._read(self._sql["alerts"], {})]
+    async def last_deleted(self) -> Sequence[AuditPosition]:
+        return [AuditPosition(*row) for row in await self._database.fetch("audit_deleted", {})]
 
 
 def audit_row(columns: Sequence[Any]) -> AuditRow:
@@ -100,14 +93,3 @@ def log_audit(rows: Iterable[AuditRow]) -> None:
             result=entry.result,
             hash=row.hash,
         )
-
-
-def alert_change(
-    cause: str, previous: Alert | None, new: Alert | None
-) -> tuple[str, dict[str, Any]]:
-    """Return the query and its parameters that compare and set an alert."""
-    content = {} if new is None else {"content": encode_alert(new)}
-    if previous is None:
-        return "add_alert", {"cause": cause, **content}
-    query = "delete_alert" if new is None else "replace_alert"
-    return query, {"cause": cause, "previous": encode_alert(previous), **content}

@@ -1,0 +1,25 @@
+"""What the audit log and the object store need of a database, so that they are written once."""
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from trypact_coordinator.audit import AuditEntry
+
+# The name of a query in `queries/`, and its parameters.
+Statement = tuple[str, dict[str, Any]]
+
+
+class NamedQueries(Protocol):
+    """Runs the queries in `queries/` by their names."""
+
+    async def fetch(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        """Return the rows of a query that only reads. Raises JournalUnavailable."""
+        ...
+
+    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+        """Check the lease, run statements and append an audit entry, all in one commit.
+
+        Returns the number of rows that the last statement has returned. Raises OwnershipLost or
+        JournalUnavailable.
+        """
+        ...

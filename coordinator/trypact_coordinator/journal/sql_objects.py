@@ -1,0 +1,49 @@
+"""Instances, tokens and alerts in a database: one table of keys with encoded content."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec import msgpack
+
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.journal.named_queries import NamedQueries
+from trypact_coordinator.ports import Alert, Instance, ObjectT, StoredObject, Token
+
+# The column `kind`.
+_KINDS: dict[type, str] = {Instance: "instance", Token: "token", Alert: "alert"}
+
+
+class SqlObjects:
+    """An ObjectStore in the table `objects`.
+
+    `compare_and_set` compares encodings. Tokens and alerts omit their defaults, so that a new field
+    does not change the encoding of stored ones.
+    """
+
+    def __init__(self, database: NamedQueries) -> None:
+        self._database = database
+
+    async def all(self, kind: type[ObjectT]) -> Sequence[ObjectT]:
+        rows = await self._database.fetch("objects", {"kind": _KINDS[kind]})
+        return [msgpack.decode(content, type=kind) for (content,) in rows]
+
+    async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:
+        await self._database.commit([("save_object", _columns(new))], audit)
+
+    async def delete(self, old: StoredObject, audit: AuditEntry | None = None) -> None:
+        await self._database.commit([("delete_object", _columns(old))], audit)
+
+    async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
+        if previous is not None and new is not None:
+            statement = "replace_object", {**_columns(new), "previous": msgpack.encode(previous)}
+        elif previous is not None:
+            statement = "delete_unchanged_object", _columns(previous)
+        elif new is not None:
+            statement = "add_object", _columns(new)
+        else:
+            raise ValueError("compare_and_set needs an object")
+        return await self._database.commit([statement]) == 1
+
+
+def _columns(stored: StoredObject) -> dict[str, Any]:
+    return {"kind": _KINDS[type(stored)], "key": stored.key, "content": msgpack.encode(stored)}
