@@ -162,8 +162,7 @@ async def test_idle_coordinator_stops_when_its_lease_has_ended() -> None:
     shop = Shop(replace(SETTINGS, lease_ms=6))
     await shop.open()
     shop.journal.store.members.clear()
-    async with asyncio.timeout(5):
-        fatal = await asyncio.shield(shop.coordinator.fatal)
+    fatal = await shop.coordinator.fatal
 
     assert isinstance(fatal, OwnershipLost)
     await shop.coordinator.stop(grace_ms=0)
@@ -177,8 +176,7 @@ async def test_bug_in_sweeper_stops_coordinator() -> None:
         raise ZeroDivisionError("a bug")
 
     shop.journal.due = due  # type: ignore[method-assign]
-    async with asyncio.timeout(5):
-        fatal = await asyncio.shield(shop.coordinator.fatal)
+    fatal = await shop.coordinator.fatal
 
     assert "ZeroDivisionError" in str(fatal)
     await shop.coordinator.stop(grace_ms=0)
