@@ -101,7 +101,7 @@ def pytest_runtest_setup(item: pytest.Function) -> Generator[None]:
     if "linux" in markers and sys.platform != "linux":
         missing.append("linux")
     if missing:
-        pytest.skip(f"missing {' '.join(missing)}")  # noqa: TID251 (the only skip)
+        pytest.skip(f"missing {' '.join(missing)}")  # noqa: TID251
     return (yield)
 
 

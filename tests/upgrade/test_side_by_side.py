@@ -22,7 +22,8 @@ def previous_release(tmp_path: Path) -> dict[str, str]:
     """The environment of a process that runs the previous release."""
     tag = newest_release_tag()
     if tag is None:
-        pytest.skip("this clone has no release tag; try `git fetch --tags`")  # noqa: TID251
+        # Before the first release, or in a shallow clone. tests/tiers.py counts these skips.
+        pytest.skip("missing release-tag")  # noqa: TID251
     return extract_release(tag, tmp_path / "previous")
 
 
