@@ -40,8 +40,8 @@ PYTEST = $(BIN)/pytest -n $(JOBS) --dist worksteal
 .PHONY: test
 test: .venv/.dev ## Run the tests that need only Python
 	@$(PYTEST) -m quick $(ARGS)
-	@echo "\`make test-all\` adds the tests with PostgreSQL, MariaDB, Redis, brokers, a browser and Node,"
-	@echo "those that start or kill processes, and the long simulations. \`make lint\` checks the files."
+	@echo "'make test-all' adds the tests with PostgreSQL, MariaDB, Redis, brokers, a browser"
+	@echo "or Node, the tests that start or kill processes, and the long simulations."
 
 .PHONY: test-all
 test-all: .venv/.dev ## Run all tests; as root it installs the missing servers first

@@ -69,7 +69,9 @@ def test_extended_tier_names_missing_programs(run: Run) -> None:
     output = run("-m", "extended")
 
     assert names_with("PASSED", output) == {"long"}
-    assert "2 need redis\nTo run them on Debian or Ubuntu: sudo apt-get install redis-" in output
+    assert (
+        "2  missing redis\nTo run them on Debian or Ubuntu: sudo apt-get install redis-" in output
+    )
 
 
 def test_require_all_fails_tests_of_missing_programs(run: Run) -> None:

@@ -55,7 +55,7 @@ PARAMETERS_OF_MARKER = {
     "nats": {"jetstream"},
     "rabbitmq": {"rabbitmq"},
 }
-_SKIPPED = "Skipped: missing "
+_AND = " & "
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -101,7 +101,7 @@ def pytest_runtest_setup(item: pytest.Function) -> Generator[None]:
     if "linux" in markers and sys.platform != "linux":
         missing.append("linux")
     if missing:
-        pytest.skip(f"missing {' '.join(missing)}")  # noqa: TID251
+        pytest.skip(_AND.join(f"missing {name}" for name in missing))  # noqa: TID251
     return (yield)
 
 
@@ -121,14 +121,15 @@ def pytest_runtest_teardown() -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Name each missing program with the number of its skipped tests."""
-    reasons = (report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
-    skipped = Counter(name for reason in reasons for name in reason.removeprefix(_SKIPPED).split())
+    """Print the number of skipped tests for each reason, and the command to install programs."""
+    reasons = [report.longrepr[2] for report in terminalreporter.stats.get("skipped", ())]
+    # A test that needs two missing programs counts for both.
+    skipped = Counter(each for one in reasons for each in one.removeprefix("Skipped: ").split(_AND))
     if skipped:
         terminalreporter.section("skipped tests", yellow=True)
-    for name, count in skipped.most_common():
-        terminalreporter.line(f"{count:>6} need {name}")
-    if missing := [name for name in PROGRAMS if name in skipped]:
+    for reason, count in skipped.most_common():
+        terminalreporter.line(f"{count:>6}  {reason}")
+    if missing := [name for name in PROGRAMS if f"missing {name}" in skipped]:
         terminalreporter.line(f"To run them {install_command(missing)}")
 
 

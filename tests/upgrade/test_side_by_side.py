@@ -54,8 +54,7 @@ def test_row_with_unknown_field_is_not_read(encoded: int) -> None:
         decode(tx.xid, *blobs)
 
 
-@pytest.mark.long
-@pytest.mark.processes
+@pytest.mark.postgres
 async def test_coordinators_are_upgraded_one_after_the_other(
     tmp_path: Path, previous_release: dict[str, str]
 ) -> None:
