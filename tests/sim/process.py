@@ -33,6 +33,7 @@ SETTINGS = RuntimeSettings(
     breaker_failures=4,
     breaker_open_ms=200,
     heartbeat_timeout_ms=1 << 40,
+    records_in_flight_max=6,
     records_in_batch_max=3,
 )
 

@@ -34,8 +34,6 @@ class Submission(NamedTuple):
 
     write: Write
     callback: WriteCallback
-    # When it was submitted; None for a lazy record.
-    forced_at: float | None
 
 
 class BatchNotifier:
@@ -64,15 +62,15 @@ class BatchNotifier:
             return
         last_id = batch[-1].write.write_id
         if self._is_lockstep(batch, is_last):
-            forced = [each for each in written if each[0].forced_at is not None]
-            lazy = [each for each in written if each[0].forced_at is None]
+            forced = [each for each in written if each[0].write.record.forced]
+            lazy = [each for each in written if not each[0].write.record.forced]
             _call(lazy + forced[::2])
             self._loop.call_soon(self._call_last, forced[1::2], last_id)
         else:
             self._call_last(written, last_id)
 
     def _is_lockstep(self, batch: Sequence[Submission], is_last: bool) -> bool:
-        xids = {each.write.record.transaction.xid for each in batch if each.forced_at is not None}
+        xids = {each.write.record.transaction.xid for each in batch if each.write.record.forced}
         # Smaller batches are ignored, so that single transactions do not hide a lockstep.
         if len(xids) < LOCKSTEP_MIN:
             return False

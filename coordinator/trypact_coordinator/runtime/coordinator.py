@@ -1,13 +1,12 @@
 """Transport-independent coordinator API, used by the gRPC services, the simulator and tests.
 
-`Coordinator` creates the runtime's components, applies admission control, and converts requests
-into events for the driver. Replies are sent when the requested change is durable.
+`Coordinator` creates the runtime's components, and converts requests into events for the driver.
+Replies are sent when the requested change is durable.
 """
 
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -26,14 +25,10 @@ from trypact_coordinator.core.errors import (
     CoordinatorError,
     InvalidArgument,
     JournalError,
-    KindNotServed,
     NothingToChange,
-    ParticipantUnavailable,
     ShuttingDown,
-    UnknownAction,
     UnknownBranch,
     UnknownParticipant,
-    UnknownTopic,
     UnknownTransaction,
 )
 from trypact_coordinator.core.events import (
@@ -49,8 +44,8 @@ from trypact_coordinator.core.events import (
 )
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
-from trypact_coordinator.core.step import begin, tombstone
-from trypact_coordinator.core.step_result import Call, StepResult
+from trypact_coordinator.core.step import tombstone
+from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.topics import not_yet_admitted
 from trypact_coordinator.core.transaction import (
     Branch,
@@ -61,10 +56,8 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.core.validation import (
-    check_branches,
     check_deliveries,
     check_size,
-    check_spec,
     check_xid,
 )
 from trypact_coordinator.ports import (
@@ -78,10 +71,8 @@ from trypact_coordinator.ports import (
     Term,
     Transport,
 )
-from trypact_coordinator.runtime.active_transaction import Condition
 from trypact_coordinator.runtime.admission.controller import AdmissionController
-from trypact_coordinator.runtime.admission.start_request import LocalStartRequest, StartRequest
-from trypact_coordinator.runtime.admission.xid_lookup import LookupResult, XidLookup
+from trypact_coordinator.runtime.admission.starter import NOT_REGISTERED, Starter
 from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.history_check import HistoryCheck
@@ -113,18 +104,7 @@ log = structlog.get_logger(__name__)
 PING_TIMEOUT_MS = 2_000
 _SAVE_HEARTBEATS_SECONDS_MAX = 1.0
 
-# A rejected request and its error; None if the coordinator is overloaded.
 _ResultT = TypeVar("_ResultT")
-
-Rejection = tuple[StartRequest, CoordinatorError | None]
-# Errors that a registration with another coordinator may have made obsolete.
-_NOT_REGISTERED = (
-    UnknownParticipant,
-    UnknownAction,
-    KindNotServed,
-    UnknownTopic,
-    ParticipantUnavailable,
-)
 
 
 class PingResult(msgspec.Struct, frozen=True):
@@ -151,6 +131,7 @@ class Coordinator:
         failpoints: places at which crash tests kill the process.
 
     Attributes:
+        starter: starts transactions.
         fatal: set to the error with which this coordinator must stop.
     """
 
@@ -193,12 +174,10 @@ class Coordinator:
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
-        self._admission = admission = AdmissionController(
+        self._admission = AdmissionController(
             load, settings, stats, clock.elapsed, self._dispatcher.queue_status
         )
-        self.writer = GroupCommit(
-            journal, clock.observe, settings, stats, load, admission.on_batch_written, clock.elapsed
-        )
+        self.writer = GroupCommit(journal, clock.observe, settings, stats, load, clock.elapsed)
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
         self._sweeper = self._create_sweeper(settings)
@@ -208,12 +187,7 @@ class Coordinator:
         self._renewing: asyncio.Task[None] | None = None
         self._exchanging: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
-        self._xid_lookup = XidLookup(journal)
-        # Requests that wait for a transaction in the journal.
-        self._joins: dict[StartRequest, asyncio.Task[None]] = {}
-        # Requests that wait for an exchange of registrations.
-        self._repeating: set[asyncio.Task[None]] = set()
-        self._stopping = False
+        self.starter = self._create_starter()
 
     def _create_dispatcher(self, settings: RuntimeSettings) -> Dispatcher:
         return Dispatcher(
@@ -242,6 +216,18 @@ class Coordinator:
             self.stats,
             self._load,
             self._on_fatal,
+        )
+
+    def _create_starter(self) -> Starter:
+        return Starter(
+            self._journal,
+            self._driver,
+            self._admission,
+            self.registry,
+            self._registry_exchange,
+            self.clock,
+            self.policy,
+            self.stats,
         )
 
     def _create_sweeper(self, settings: RuntimeSettings) -> Sweeper:
@@ -292,7 +278,7 @@ class Coordinator:
         """
         if self.membership.has_others():
             grace_ms = min(grace_ms, round(self._lease.duration_s * 1000))
-        self._stopping = True
+        self.starter.is_stopping = True
         self.history.stop()
         self.membership.is_stopping = True
         await _cancel(self._sweeping)
@@ -304,7 +290,7 @@ class Coordinator:
                     await self._driver.wait_until_empty()
         self._driver.fail_all(ShuttingDown())
         await self._retry_on_reconnect.close()
-        await self._xid_lookup.close()
+        await self.starter.close()
         await self._transport.close()
         await self.writer.close()
         await self.tokens.close()
@@ -341,72 +327,6 @@ class Coordinator:
             coordinators = sum(1 for member in self.membership.members if member.name)
             self._dispatcher.share_concurrency(max(coordinators, 1))
 
-    def _is_oldest(self) -> bool:
-        return self.membership.is_oldest()
-
-    async def _on_renewed(self, members: Sequence[Member]) -> None:
-        self._dispatcher.resume()
-        await self.history.on_members(members)
-
-    def _on_answer(self, xid: str, answered: Answered) -> None:
-        self._driver.on_answer(xid, answered)
-
-    def _is_outstanding(self, call: Call) -> bool:
-        return self._driver.is_outstanding(call)
-
-    # ------------------------------------------------------------ starting transactions
-
-    def submit(self, requests: Sequence[StartRequest], *, is_repeated: bool = False) -> None:
-        """Start, join or reject the transaction of each request.
-
-        The `reply` of each request is called exactly once, possibly before this returns, unless the
-        request is cancelled. A request whose transaction exists is never rejected.
-
-        Args:
-            requests: the requests.
-            is_repeated: whether registrations were exchanged since the first attempt.
-        """
-        overloaded = False
-        rejections: list[Rejection] = []
-        for request in requests:
-            if request.xid in self._driver:
-                self._join(request)
-            # The first rejection applies to the rest of the batch.
-            elif overloaded or (overloaded := self._admission.is_overloaded()):
-                rejections.append((request, None))
-            elif (error := self._start(request)) is not None:
-                rejections.append((request, error))
-        if self._journal.cluster and not is_repeated:
-            rejections = self._repeat_unregistered(rejections)
-        if rejections:
-            self._reject([each for each in rejections if each[0].xid_is_new])
-            self._reject_unless_stored([each for each in rejections if not each[0].xid_is_new])
-
-    def _repeat_unregistered(self, rejections: list[Rejection]) -> list[Rejection]:
-        """Repeat requests whose participants may have registered with another coordinator.
-
-        Returns the other rejections.
-        """
-        requests = [request for request, error in rejections if isinstance(error, _NOT_REGISTERED)]
-        if not requests:
-            return rejections
-
-        async def repeat_after_exchange() -> None:
-            try:
-                await self._registry_exchange.next()
-            except CoordinatorError as error:
-                for request in requests:
-                    if not request.cancelled:
-                        request.reply(error)
-            else:
-                waiting = [request for request in requests if not request.cancelled]
-                self.submit(waiting, is_repeated=True)
-
-        task = asyncio.create_task(repeat_after_exchange())
-        self._repeating.add(task)
-        task.add_done_callback(self._repeating.discard)
-        return [each for each in rejections if not isinstance(each[1], _NOT_REGISTERED)]
-
     async def exchange(self) -> bool:
         """Load the participants and tokens that other coordinators have changed.
 
@@ -421,117 +341,23 @@ class Coordinator:
         """Return the result of a check, which is repeated after an exchange of registrations."""
         try:
             return check()
-        except _NOT_REGISTERED:
+        except NOT_REGISTERED:
             if not await self.exchange():
                 raise
         return check()
 
-    def cancel(self, request: StartRequest) -> None:
-        """Stop waiting for a request's transaction. The transaction continues."""
-        request.cancelled = True
-        if request in self._joins:
-            self._joins[request].cancel()
-        else:
-            self._driver.unwatch(request.xid, request.on_result)
+    def _is_oldest(self) -> bool:
+        return self.membership.is_oldest()
 
-    def on_read_backlog(self, seconds: float) -> None:
-        """Report a message that a stream has read; see `ReadBacklogDetector.on_message`."""
-        self._admission.on_read_backlog(seconds)
+    async def _on_renewed(self, members: Sequence[Member]) -> None:
+        self._dispatcher.resume()
+        await self.history.on_members(members)
 
-    def _start(self, request: StartRequest) -> CoordinatorError | None:
-        """Start a new transaction; return the error if it is rejected."""
-        if not _parse(request):
-            return None
-        try:
-            self._driver.open(request.xid, self._admit(request.spec, request.branches))
-        except CoordinatorError as error:
-            # Its traceback would reference the request, which will reference the error.
-            return error.with_traceback(None)
-        except Exception as error:  # a bug, which must not affect the rest of the batch
-            request.reply(error)
-            return None
-        self._driver.watch(request.xid, request.condition, request.on_result)
-        return None
+    def _on_answer(self, xid: str, answered: Answered) -> None:
+        self._driver.on_answer(xid, answered)
 
-    def _admit(self, spec: Spec, branches: tuple[BranchSpec, ...]) -> StepResult:
-        """Return the first step of a new transaction. Raises CoordinatorError to reject it."""
-        if self._stopping:
-            raise ShuttingDown
-        self._admission.check_participants(branches)
-        branches = self.registry.expand_topics(branches)
-        try:
-            self.registry.check(branches)
-        except CoordinatorError:
-            # An invalid field is a better explanation than the unknown name that results from it.
-            check_spec(spec)
-            check_branches(branches, interactive=spec.interactive)
-            raise
-        step = begin(spec, branches, self.clock.now(), self._driver.epoch, self.policy)
-        self._admission.on_admitted()
-        return step
-
-    def _join(self, request: StartRequest) -> None:
-        """Reply once the active transaction fulfils the request's condition."""
-        if _parse(request):
-            self._driver.watch(request.xid, request.condition, request.on_result)
-
-    def _reject_unless_stored(self, rejections: list[Rejection]) -> None:
-        """Join the transactions that the journal has, and reject the other requests."""
-        if rejections:
-            xids = [request.xid for request, _ in rejections]
-            self._xid_lookup.submit(xids, partial(self._on_xids_found, rejections))
-
-    def _on_xids_found(self, rejections: list[Rejection], found: LookupResult) -> None:
-        not_found = []
-        for request, error in rejections:
-            if request.cancelled:
-                continue
-            if request.xid in self._driver:
-                self._join(request)
-            elif isinstance(found, CoordinatorError):
-                request.reply(found)
-            elif request.xid not in found:
-                not_found.append((request, error))
-            elif _parse(request):
-                task = asyncio.create_task(self._join_stored(request))
-                self._joins[request] = task
-                task.add_done_callback(partial(self._on_joined, request))
-        self._reject(not_found)
-
-    def _on_joined(self, request: StartRequest, _: object) -> None:
-        del self._joins[request]
-
-    async def _join_stored(self, request: StartRequest) -> None:
-        """Reply once a transaction that may not be in memory fulfils the request's condition."""
-        try:
-            request.on_result(await self._driver.wait(request.xid, request.condition))
-        except Exception as error:
-            request.reply(error)
-
-    def _reject(self, rejections: list[Rejection]) -> None:
-        """Reply with the errors. Requests rejected for overload share one retry delay."""
-        overloaded = [request for request, error in rejections if error is None]
-        if overloaded:
-            shared = self._admission.reject(overloaded[0].xid, len(overloaded))
-            for request in overloaded:
-                request.reply(shared)
-        for request, error in rejections:
-            if error is not None:
-                self.stats.on_rejected(error.reason)
-                request.reply(error)
-
-    async def _submit_and_wait(
-        self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition
-    ) -> Transaction:
-        request = LocalStartRequest(spec, branches, condition)
-        self.submit((request,))
-        try:
-            return await request.result
-        finally:
-            if request.result.cancelled():
-                self.cancel(request)
-            # Otherwise an error, its traceback and the request reference each other.
-            del request
+    def _is_outstanding(self, call: Call) -> bool:
+        return self._driver.is_outstanding(call)
 
     # ------------------------------------------------------------ initiators
 
@@ -543,11 +369,13 @@ class Coordinator:
         Returns it when it is decided or settled. Raises CallerError, Overloaded, ShuttingDown or
         JournalError.
         """
-        return await self._submit_and_wait(spec, branches, settled_or_conflicting(spec, until))
+        return await self.starter.submit_and_wait(
+            spec, branches, settled_or_conflicting(spec, until)
+        )
 
     async def begin(self, spec: Spec) -> Transaction:
         """Start an interactive transaction, or join the existing one with the same content."""
-        return await self._submit_and_wait(spec, (), exists)
+        return await self.starter.submit_and_wait(spec, (), exists)
 
     async def try_branch(
         self,
@@ -579,7 +407,7 @@ class Coordinator:
             tx = await self.get(xid)
         else:
             check_deliveries(deliveries)
-            tx = await self._submit_and_wait(spec, (branch, *deliveries), exists)
+            tx = await self.starter.submit_and_wait(spec, (branch, *deliveries), exists)
         if tx.branch(branch.id) is None and not tx.decided:
             await self._check_registered(lambda: self.registry.check((branch,)))
         new = await self._new_deliveries(xid, deliveries)
@@ -792,13 +620,3 @@ async def _cancel(task: asyncio.Task[None] | None) -> None:
     if task is not None:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-
-
-def _parse(request: StartRequest) -> bool:
-    """Parse a request. If that fails, reply with the error and return False."""
-    try:
-        request.parse()
-    except Exception as error:
-        request.reply(error)
-        return False
-    return True

@@ -51,8 +51,6 @@ class GroupCommit:
             results. A single record may be larger.
         stats: counts commits.
         load: its `records_in_flight` is updated.
-        on_batch_written: called after each batch with two durations in seconds: from the submission
-            of its oldest forced record until its callbacks run, and of the journal's write.
         elapsed: a monotonic clock in seconds.
     """
 
@@ -63,7 +61,6 @@ class GroupCommit:
         settings: RuntimeSettings,
         stats: RuntimeStats,
         load: Load,
-        on_batch_written: Callable[[float, float], None],
         elapsed: Callable[[], float] = time.monotonic,
     ) -> None:
         self._journal = journal
@@ -72,7 +69,6 @@ class GroupCommit:
         self._bytes_in_batch_max = settings.bytes_in_batch_max
         self._stats = stats
         self._load = load
-        self._on_batch_written = on_batch_written
         self._elapsed = elapsed
         self._loop = asyncio.get_running_loop()
         self._queue: deque[Submission] = deque()
@@ -124,8 +120,7 @@ class GroupCommit:
         self._submitted_id += 1
         self._pending_xids.add(xid)
         self._load.records_in_flight = len(self._pending_xids)
-        forced_at = self._elapsed() if record.forced else None
-        self._queue.append(Submission(Write(record, self._submitted_id), callback, forced_at))
+        self._queue.append(Submission(Write(record, self._submitted_id), callback))
         if record.forced:
             self._end_lazy_delay()
         elif self._lazy_timer is None:
@@ -175,25 +170,12 @@ class GroupCommit:
     async def _commit(self, batch: list[Submission]) -> None:
         if not self._queue:
             self._ready.clear()
-        results, write_time = await self._write([submission.write for submission in batch])
+        results = await self._write([submission.write for submission in batch])
         for submission in batch:
             self._pending_xids.discard(submission.write.record.transaction.xid)
         self._load.records_in_flight = len(self._pending_xids)
         # In a later turn, so that the write of the next batch starts first.
-        self._loop.call_soon(self._on_written, batch, results, write_time, not self._queue)
-
-    def _on_written(
-        self,
-        batch: list[Submission],
-        results: Sequence[WriteResult],
-        write_time: float | None,
-        is_last: bool,
-    ) -> None:
-        """Report the latency, then call the callbacks; `write_time` is None after a failure."""
-        submitted_at = min((at for _, _, at in batch if at is not None), default=None)
-        if submitted_at is not None and write_time is not None:
-            self._on_batch_written(self._elapsed() - submitted_at, write_time)
-        self._notifier.notify(batch, results, is_last)
+        self._loop.call_soon(self._notifier.notify, batch, results, not self._queue)
 
     def _on_notified(self, last_id: int) -> None:
         # The second half of a batch can be notified after the next batch.
@@ -211,11 +193,8 @@ class GroupCommit:
             batch.append(queue.popleft())
         return batch
 
-    async def _write(self, batch: list[Write]) -> tuple[Sequence[WriteResult], float | None]:
-        """Write a batch, and retry while the journal is unavailable: a result must be known.
-
-        Returns the results and the seconds of the write; None if no more attempts are made.
-        """
+    async def _write(self, batch: list[Write]) -> Sequence[WriteResult]:
+        """Write a batch, and retry while the journal is unavailable: a result must be known."""
         retry_delay = _RETRY_SECONDS_FIRST
         self._writing_since = self._elapsed()
         while self._failure is None:
@@ -240,10 +219,9 @@ class GroupCommit:
             else:
                 self._observe(appended.database_time)
                 self._writing_since, self._last_error = None, ""
-                write_time = self._elapsed() - started_at
-                self._stats.on_commit(len(batch), write_time)
-                return appended.statuses, write_time
-        return [self._failure or JournalUnavailable()] * len(batch), None
+                self._stats.on_commit(len(batch), self._elapsed() - started_at)
+                return appended.statuses
+        return [self._failure or JournalUnavailable()] * len(batch)
 
 
 def _content_bytes(record: Record) -> int:

@@ -46,5 +46,8 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     heartbeat_interval_ms: int = 5_000
     heartbeat_timeout_ms: int = 15_000
 
+    # With so many records in flight to the journal, new transactions are rejected. It is four
+    # full batches, because a lower limit rejects bursts: see decision 0011.
+    records_in_flight_max: int = 2_048
     records_in_batch_max: int = 512
     bytes_in_batch_max: int = 8 * 1024 * 1024

@@ -159,6 +159,6 @@ class RuntimeStats:
         self.commit_seconds.observe(seconds)
         self.batch_records.observe(records)
 
-    def on_rejected(self, reason: str, count: int = 1) -> None:
-        """Count rejected transactions."""
-        self.rejections[reason] = self.rejections.get(reason, 0) + count
+    def on_rejected(self, reason: str) -> None:
+        """Count a rejected transaction."""
+        self.rejections[reason] = self.rejections.get(reason, 0) + 1

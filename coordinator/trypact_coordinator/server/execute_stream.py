@@ -16,7 +16,6 @@ from trypact.v1 import initiator_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, Overloaded
 from trypact_coordinator.core.transaction import Transaction
-from trypact_coordinator.runtime.admission.read_backlog import ReadBacklogDetector
 from trypact_coordinator.runtime.admission.start_request import StartRequest
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.wait_conditions import settled_or_conflicting
@@ -98,7 +97,7 @@ class ExecuteStream:
 
     def __init__(self, coordinator: Coordinator, unary_methods: Mapping[str, UnaryMethod]) -> None:
         self.default_timeout_ms = coordinator.policy.default_timeout_ms
-        self._coordinator = coordinator
+        self._starter = coordinator.starter
         self._unary_methods = unary_methods
         self._replies: SendBuffer[tuple[int, Result]] = SendBuffer()
         # Requests without a reply.
@@ -148,12 +147,9 @@ class ExecuteStream:
         self._replies.put(_DRAINING, 0)
 
     async def _read(self, requests: AsyncIterator[initiator_pb2.ExecuteStreamRequest]) -> None:
-        backlog = ReadBacklogDetector()
-        backlog.on_read_started()
         try:
             async for message in requests:
-                self._coordinator.on_read_backlog(backlog.on_message())
-                # The coordinator receives all Executes of a message together.
+                # The starter receives all Executes of a message together.
                 batch: list[_ExecuteRequest] = []
                 for item in message.items:
                     while self._is_full():
@@ -161,14 +157,12 @@ class ExecuteStream:
                         self._submit(batch)
                         batch = []
                         await self._wait_for_write()
-                        backlog.on_reader_paused()
                     self._unwritten += 1
                     if item.HasField("execute"):
                         batch.append(_ExecuteRequest(self, item))
                     else:
                         self._call_unary_method(item)
                 self._submit(batch)
-                backlog.on_read_started()
             while self._unwritten:
                 await self._wait_for_write()
         finally:
@@ -178,7 +172,7 @@ class ExecuteStream:
         if not batch:
             return
         self._pending.update(batch)
-        self._coordinator.submit(batch)
+        self._starter.submit(batch)
         for request in batch:
             # Most rejected requests have their reply now.
             if request in self._pending:
@@ -238,7 +232,7 @@ class ExecuteStream:
     def _cancel(self, request: Request) -> None:
         """Stop waiting for a request's result. Its transaction continues."""
         if isinstance(request, _ExecuteRequest):
-            self._coordinator.cancel(request)
+            self._starter.cancel(request)
         elif request.task is not None:
             request.task.cancel()
 

@@ -49,7 +49,6 @@ async def writer(faulty_journal: FaultyJournal) -> AsyncIterator[GroupCommit]:
         RuntimeSettings(records_in_batch_max=16),
         RuntimeStats(),
         Load(),
-        lambda latency, write_time: None,
     )
     group_commit.start()
     yield group_commit

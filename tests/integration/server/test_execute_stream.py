@@ -11,7 +11,6 @@ from google.rpc import status_pb2
 from grpc.aio import EOF  # type: ignore[attr-defined]
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact.v1.transaction_pb2 import BranchState, Decision
-from trypact_coordinator.runtime.admission.read_backlog import ReadBacklogDetector
 from trypact_coordinator.server import execute_stream
 from trypact_coordinator.server.execute_stream import ExecuteStream
 
@@ -258,20 +257,6 @@ async def test_pending_request_does_not_reference_its_message(harness: Harness) 
 
     xids = [one.commit.outcome.xid async for each in responses for one in each.items]
     assert xids == ["mine"]
-
-
-async def test_full_stream_resets_read_backlog(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(execute_stream, "REQUESTS_MAX", 2)
-    pauses: list[ReadBacklogDetector] = []
-    monkeypatch.setattr(ReadBacklogDetector, "on_reader_paused", lambda self: pauses.append(self))
-    stream = harness.transactions.ExecuteStream()
-
-    await send(stream, *(item(number, f"x{number}", "b") for number in range(1, 5)))
-    await replies(stream, 4)
-
-    assert pauses
 
 
 async def test_transaction_continues_after_its_request_timed_out(harness: Harness) -> None:

@@ -501,7 +501,7 @@ async def test_stopping_coordinator_accepts_branches_of_active_transactions() ->
 async def test_stopping_coordinator_rejects_new_transactions() -> None:
     async with run_harness() as harness:
         await harness.execute(branch())
-        harness.coordinator._stopping = True
+        harness.coordinator.starter.is_stopping = True
         with refused("UNAVAILABLE", "SHUTTING_DOWN"):
             await harness.execute(branch(), xid="y")
         assert (await harness.execute(branch())).state == CONFIRMED

@@ -10,10 +10,10 @@ import grpc
 import pytest
 from google.rpc import error_details_pb2, status_pb2
 from trypact.v1 import admin_pb2, initiator_pb2
-from trypact_coordinator.runtime.admission.adaptive_limiter import LIMIT_INITIAL, READ_BACKLOG_LIMIT
-from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.admission.starter import Starter
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.load import Load
+from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import execute_stream
 from trypact_coordinator.server.admin import service as admin_service
 
@@ -111,7 +111,7 @@ async def test_new_xid_is_rejected_without_journal_lookup(harness: Harness) -> N
     new.execute.xid_is_new = True
     overload(harness)
     # Lookups fail with ShuttingDown from now on.
-    await harness.coordinator._xid_lookup.close()
+    await harness.coordinator.starter.close()
 
     await send(stream, new, unknown)
     results = await replies(stream, 2)
@@ -126,13 +126,13 @@ async def test_rejected_request_is_admitted_once(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, xid_is_new: bool
 ) -> None:
     admitted: list[str] = []
-    admit = Coordinator._admit
+    admit = Starter._admit
 
-    def counting(self: Coordinator, spec: Any, branches: Any) -> Any:
+    def counting(self: Starter, spec: Any, branches: Any) -> Any:
         admitted.append(spec.xid)
         return admit(self, spec, branches)
 
-    monkeypatch.setattr(Coordinator, "_admit", counting)
+    monkeypatch.setattr(Starter, "_admit", counting)
     request = item(1, "stream", action="unknown.reserve")
     request.execute.xid_is_new = xid_is_new
     reply = await call(harness.transactions.ExecuteStream(), request)
@@ -172,28 +172,29 @@ async def test_retry_of_known_xid_is_not_counted_as_rejected(harness: Harness) -
     assert (await harness.execute(branch(), xid="settled")).state == CONFIRMED
     stream = harness.transactions.ExecuteStream()
     await call(stream, item(1, "settled"))
-    limiter = harness.coordinator._admission._limiter
-    assert (rejections(harness), limiter._rejected) == ({}, 0)
+    assert rejections(harness) == {}
 
     with refused("RESOURCE_EXHAUSTED", "OVERLOADED"):
         await harness.execute(branch(), xid="new")
-    assert (rejections(harness), limiter._rejected) == ({"OVERLOADED": 1}, 1)
+    assert rejections(harness) == {"OVERLOADED": 1}
 
 
-async def test_limiter_counts_records_in_flight_and_not_transactions(
+async def test_admission_limits_records_in_flight_and_not_transactions(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal_is_open = hold_journal(harness, monkeypatch)
-    coordinator = harness.coordinator
-    # The limit stays active, however slow this machine is.
-    monkeypatch.setattr(coordinator._admission, "_elapsed", lambda: 0.0)
-    coordinator.on_read_backlog(READ_BACKLOG_LIMIT)
-    begun = [asyncio.create_task(harness.begin(f"x{number}")) for number in range(LIMIT_INITIAL)]
-    await turns_until(lambda: coordinator._load.records_in_flight == LIMIT_INITIAL)
-    with refused("RESOURCE_EXHAUSTED", "OVERLOADED"):
-        await harness.begin("y")
+    limit = RuntimeSettings().records_in_flight_max
+    stream = harness.transactions.ExecuteStream()
+    begins = [initiator_pb2.Begin(xid=f"x{number}", name="test") for number in range(limit + 1)]
+    requests = [initiator_pb2.BeginRequest(begin=begin) for begin in begins]
+    await send(stream, *(Item(id=id_, begin=request) for id_, request in enumerate(requests)))
+
+    ((id_, rejected),) = (await replies(stream, 1)).items()
+    assert id_ == limit
+    assert b"The coordinator is overloaded" in rejected.status
+    assert harness.coordinator._load.records_in_flight == limit
     journal_is_open.set()
-    await asyncio.gather(*begun)
+    assert not any(reply.status for reply in (await replies(stream, limit)).values())
     # Those transactions wait for their initiators, without a record in flight.
     assert (await harness.execute(branch(), xid="y")).state == CONFIRMED
 

@@ -4,6 +4,7 @@ import asyncio
 
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step import begin
+from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import Spec
 from trypact_coordinator.ports import Write, WriteStatus
 from trypact_coordinator.runtime.batch_notifier import (
@@ -29,8 +30,8 @@ class Batches:
     ) -> list[list[str]]:
         """Return the xids whose callbacks were called in the first, second and third turn."""
         called: list[str] = []
-        batch = [self._submission(xid, None, called) for xid in lazy]
-        batch += [self._submission(xid, 1.0, called) for xid in forced]
+        batch = [self._submission(xid, False, called) for xid in lazy]
+        batch += [self._submission(xid, True, called) for xid in forced]
         self._notifier.notify(batch, [WriteStatus.APPLIED] * len(batch), is_last)
         turns = []
         for _ in range(3):
@@ -40,12 +41,12 @@ class Batches:
         assert self.notified_ids[-1] == self._write_id
         return [turn for turn in turns if turn]
 
-    def _submission(self, xid: str, forced_at: float | None, called: list[str]) -> Submission:
+    def _submission(self, xid: str, forced: bool, called: list[str]) -> Submission:
         self._write_id += 1
         record = begin(Spec(xid, "test", 1_000, b"f"), (branch(),), 1, 1, Policy()).record
         assert record is not None
-        write = Write(record, self._write_id)
-        return Submission(write, lambda _: called.append(xid), forced_at)
+        write = Write(Record(record.transaction, forced), self._write_id)
+        return Submission(write, lambda _: called.append(xid))
 
 
 def xids(count: int, prefix: str = "x") -> list[str]:

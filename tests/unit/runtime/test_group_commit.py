@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -38,19 +37,6 @@ class CountingJournal(MemoryJournal):
         return await super().append(batch)
 
 
-class SlowJournal(CountingJournal):
-    """Advances its clock by the given seconds for each batch."""
-
-    def __init__(self, seconds: list[float]) -> None:
-        super().__init__()
-        self._seconds = seconds
-        self.now = 0.0
-
-    async def append(self, batch: Sequence[Write]) -> AppendResult:
-        self.now += self._seconds.pop(0)
-        return await super().append(batch)
-
-
 def record(xid: str, payload: bytes = b"") -> Record:
     spec = Spec(xid, "test", 1_000, b"f")
     branch = BranchSpec("b", Kind.TCC, "inventory.reserve", payload)
@@ -81,8 +67,6 @@ def group_commit(
     observe: Callable[[int], None] = lambda database_time: None,
     stats: RuntimeStats | None = None,
     load: Load | None = None,
-    on_batch_written: Callable[[float, float], None] = lambda latency, write_time: None,
-    elapsed: Callable[[], float] = time.monotonic,
 ) -> GroupCommit:
     return GroupCommit(
         journal,
@@ -90,8 +74,6 @@ def group_commit(
         RuntimeSettings(records_in_batch_max=records_max, bytes_in_batch_max=bytes_max),
         stats or RuntimeStats(),
         load or Load(),
-        on_batch_written,
-        elapsed,
     )
 
 
@@ -164,25 +146,17 @@ async def test_stalled_journal_is_reported_with_its_error() -> None:
     await writer.close()
 
 
-async def test_records_in_flight_and_batch_latency_are_reported() -> None:
-    journal, load, latencies = SlowJournal([5.0, 70.0]), Load(), list[tuple[float, float]]()
+async def test_records_in_flight_are_counted() -> None:
+    journal, load = CountingJournal(), Load()
     await journal.open("test")
-    writer = group_commit(
-        journal,
-        load=load,
-        on_batch_written=lambda *each: latencies.append(each),
-        elapsed=lambda: journal.now,
-    )
+    writer = group_commit(journal, load=load)
     for number in range(4):
         writer.submit(record(f"x{number}"), lambda result: None)
     assert load.records_in_flight == 4
-    assert latencies == []
     writer.start()
     assert await results(writer, record("x4")) == [WriteStatus.APPLIED]
     assert load.records_in_flight == 0
     assert journal.sizes == [3, 2]
-    # The second batch was submitted before the first was written.
-    assert latencies == [(75.0, 5.0), (75.0, 70.0)]
     await writer.close()
 
 

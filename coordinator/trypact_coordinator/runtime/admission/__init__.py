@@ -1,1 +1,1 @@
-"""Admission control: overload limits for new transactions."""
+"""Starts new transactions, or rejects them under overload."""

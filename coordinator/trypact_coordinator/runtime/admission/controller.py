@@ -1,21 +1,22 @@
 """Admission control for new transactions.
 
-Three limits apply: `AdaptiveLimiter` limits the records in flight to the journal,
-`ParticipantOverloadDetector` rejects transactions that name an overloaded participant, and the
-transactions in memory have a maximum number and a maximum size. Requests for existing transactions
-are not subject to admission control.
+The transactions in memory and the records in flight to the journal have fixed limits, and
+`ParticipantOverloadDetector` rejects transactions that name an overloaded participant. Requests for
+existing transactions are not subject to admission control.
 """
 
 from collections.abc import Callable
 
 from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.transaction import BranchSpec
-from trypact_coordinator.runtime.admission.adaptive_limiter import AdaptiveLimiter
 from trypact_coordinator.runtime.admission.participant_overload import ParticipantOverloadDetector
 from trypact_coordinator.runtime.dispatch.dispatcher import QueueStatus
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
+
+# Clients add their own back-off with jitter.
+RETRY_AFTER_MS = 100
 
 
 class AdmissionController:
@@ -24,7 +25,7 @@ class AdmissionController:
     Args:
         load: current number of transactions and records.
         settings: the limits.
-        stats: counts rejections, and has the number of answers of each participant.
+        stats: has the number of answers of each participant.
         elapsed: a monotonic clock in seconds.
         queue_status: returns the state of a participant's queue.
     """
@@ -41,7 +42,6 @@ class AdmissionController:
         self._settings = settings
         self._stats = stats
         self._elapsed = elapsed
-        self._limiter = AdaptiveLimiter(2 * settings.records_in_batch_max)
         self._participants = ParticipantOverloadDetector(
             stats.attempts.keys,
             queue_status,
@@ -50,35 +50,19 @@ class AdmissionController:
             settings.participant_queue_max,
         )
 
-    def on_batch_written(self, latency: float, write_time: float) -> None:
-        """Update the limit after a group commit; both arguments are seconds, see GroupCommit."""
-        self._limiter.on_batch_written(self._elapsed(), latency, write_time)
-
-    def on_read_backlog(self, seconds: float) -> None:
-        """Update the limit after a stream read a message; see `ReadBacklogDetector.on_message`."""
-        self._limiter.on_read_backlog(self._elapsed(), seconds)
-
-    def is_overloaded(self) -> bool:
-        """Whether every new transaction must be rejected."""
-        if self._load.memory_use(self._settings) >= 1:
-            return True
-        return self._limiter.is_full(self._elapsed(), self._load.records_in_flight)
-
-    def reject(self, xid: str, count: int) -> Overloaded:
-        """Count transactions that are rejected because of `is_overloaded`; return their error.
-
-        `xid` is the id of one of them.
-        """
-        self._stats.on_rejected(Overloaded.reason, count)
-        retry_after_ms = self._limiter.on_rejected(self._elapsed(), xid, count)
-        if self._load.active_transactions >= self._settings.max_active_transactions:
+    def overload(self) -> Overloaded | None:
+        """Return the error for all new transactions, or None while they are admitted."""
+        load, settings = self._load, self._settings
+        if load.active_transactions >= settings.max_active_transactions:
             reason = "Too many transactions are active"
-        elif self._load.active_bytes >= self._settings.active_bytes_max:
-            mebibytes = self._settings.active_bytes_max >> 20
+        elif load.active_bytes >= settings.active_bytes_max:
+            mebibytes = settings.active_bytes_max >> 20
             reason = f"The payloads of the active transactions exceed {mebibytes} MiB"
-        else:
+        elif load.records_in_flight >= settings.records_in_flight_max:
             reason = "The coordinator is overloaded"
-        return _overloaded(reason, retry_after_ms)
+        else:
+            return None
+        return _overloaded(reason, RETRY_AFTER_MS)
 
     def check_participants(self, branches: tuple[BranchSpec, ...]) -> None:
         """Raise Overloaded if a branch calls an overloaded participant."""
@@ -90,10 +74,6 @@ class AdmissionController:
             # The dispatcher moves a backlog of deliveries to the journal.
             if not branch.is_delivery and (found := overloaded.get(branch.participant)):
                 raise _overloaded(found.reason, found.retry_after_ms)
-
-    def on_admitted(self) -> None:
-        """Count a new transaction."""
-        self._limiter.on_admitted(self._elapsed())
 
     def _answers(self, participant: str) -> int:
         attempts = self._stats.attempts[participant]

@@ -1,0 +1,244 @@
+"""Starts new transactions, or joins the existing transaction of a repeated request.
+
+A request whose transaction exists is never rejected, because its initiator would conclude that
+nothing has happened. So a rejection waits for a lookup in the journal, unless the xid is new.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from trypact_coordinator.core.errors import (
+    CoordinatorError,
+    KindNotServed,
+    ParticipantUnavailable,
+    ShuttingDown,
+    UnknownAction,
+    UnknownParticipant,
+    UnknownTopic,
+)
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.step import begin
+from trypact_coordinator.core.step_result import StepResult
+from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
+from trypact_coordinator.core.validation import check_branches, check_spec
+from trypact_coordinator.ports import Clock, Journal
+from trypact_coordinator.runtime.active_transaction import Condition
+from trypact_coordinator.runtime.admission.controller import AdmissionController
+from trypact_coordinator.runtime.admission.start_request import LocalStartRequest, StartRequest
+from trypact_coordinator.runtime.admission.xid_lookup import LookupResult, XidLookup
+from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
+from trypact_coordinator.runtime.driver import Driver
+from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.stats import RuntimeStats
+
+# Errors that a registration with another coordinator may have made obsolete.
+NOT_REGISTERED = (
+    UnknownParticipant,
+    UnknownAction,
+    KindNotServed,
+    UnknownTopic,
+    ParticipantUnavailable,
+)
+
+Rejection = tuple[StartRequest, CoordinatorError]
+
+
+class Starter:
+    """Starts, joins or rejects the transaction of each request.
+
+    Args:
+        journal: has the transactions that are not in memory.
+        driver: runs the transactions.
+        admission: detects overload.
+        registry: has the participants and topics.
+        registry_exchange: loads the registrations with other coordinators.
+        clock: the journal's time.
+        policy: the core's durations and budgets.
+        stats: counts rejections.
+
+    Attributes:
+        is_stopping: set it to reject new transactions with ShuttingDown.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        driver: Driver,
+        admission: AdmissionController,
+        registry: Registry,
+        registry_exchange: RegistryExchange,
+        clock: Clock,
+        policy: Policy,
+        stats: RuntimeStats,
+    ) -> None:
+        self.is_stopping = False
+        self._journal = journal
+        self._driver = driver
+        self._admission = admission
+        self._registry = registry
+        self._xid_lookup = XidLookup(journal)
+        self._registry_exchange = registry_exchange
+        self._clock = clock
+        self._policy = policy
+        self._stats = stats
+        # Requests that wait for a transaction in the journal.
+        self._joins: dict[StartRequest, asyncio.Task[None]] = {}
+        # Requests that wait for an exchange of registrations.
+        self._repeating: set[asyncio.Task[None]] = set()
+
+    def submit(self, requests: Sequence[StartRequest]) -> None:
+        """Start, join or reject the transaction of each request.
+
+        The `reply` of each request is called exactly once, possibly before this returns, unless the
+        request is cancelled.
+        """
+        rejections = self._start_or_join(requests)
+        if self._journal.cluster:
+            unregistered = [each for each, error in rejections if isinstance(error, NOT_REGISTERED)]
+            if unregistered:
+                task = asyncio.create_task(self._repeat(unregistered))
+                self._repeating.add(task)
+                task.add_done_callback(self._repeating.discard)
+                rejections = [
+                    each for each in rejections if not isinstance(each[1], NOT_REGISTERED)
+                ]
+        self._reject_unless_stored(rejections)
+
+    async def submit_and_wait(
+        self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition
+    ) -> Transaction:
+        """Start or join a transaction, and return it when it fulfils the condition."""
+        request = LocalStartRequest(spec, branches, condition)
+        self.submit((request,))
+        try:
+            return await request.result
+        finally:
+            if request.result.cancelled():
+                self.cancel(request)
+            # Otherwise an error, its traceback and the request reference each other.
+            del request
+
+    def cancel(self, request: StartRequest) -> None:
+        """Stop waiting for a request's transaction. The transaction continues."""
+        request.cancelled = True
+        if request in self._joins:
+            self._joins[request].cancel()
+        else:
+            self._driver.unwatch(request.xid, request.on_result)
+
+    async def close(self) -> None:
+        """Fail the requests that wait for a lookup with ShuttingDown."""
+        await self._xid_lookup.close()
+
+    def _start_or_join(self, requests: Sequence[StartRequest]) -> list[Rejection]:
+        """Return the requests that were neither started nor joined, with their errors."""
+        overload = None
+        rejections: list[Rejection] = []
+        for request in requests:
+            if request.xid in self._driver:
+                self._join(request)
+            # The rest of the batch shares the first error, which makes rejections cheap.
+            elif overload := overload or self._admission.overload():
+                rejections.append((request, overload))
+            elif (error := self._start(request)) is not None:
+                rejections.append((request, error))
+        return rejections
+
+    async def _repeat(self, requests: list[StartRequest]) -> None:
+        """Repeat requests whose participants may have registered with another coordinator."""
+        try:
+            await self._registry_exchange.next()
+        except CoordinatorError as error:
+            for request in requests:
+                if not request.cancelled:
+                    request.reply(error)
+        else:
+            waiting = [request for request in requests if not request.cancelled]
+            self._reject_unless_stored(self._start_or_join(waiting))
+
+    def _start(self, request: StartRequest) -> CoordinatorError | None:
+        """Start a new transaction; return the error if it is rejected."""
+        if not _parse(request):
+            return None
+        try:
+            self._driver.open(request.xid, self._admit(request.spec, request.branches))
+        except CoordinatorError as error:
+            # Its traceback would reference the request, which will reference the error.
+            return error.with_traceback(None)
+        except Exception as error:  # a bug, which must not affect the rest of the batch
+            request.reply(error)
+            return None
+        self._driver.watch(request.xid, request.condition, request.on_result)
+        return None
+
+    def _admit(self, spec: Spec, branches: tuple[BranchSpec, ...]) -> StepResult:
+        """Return the first step of a new transaction. Raises CoordinatorError to reject it."""
+        if self.is_stopping:
+            raise ShuttingDown
+        self._admission.check_participants(branches)
+        branches = self._registry.expand_topics(branches)
+        try:
+            self._registry.check(branches)
+        except CoordinatorError:
+            # An invalid field is a better explanation than the unknown name that results from it.
+            check_spec(spec)
+            check_branches(branches, interactive=spec.interactive)
+            raise
+        return begin(spec, branches, self._clock.now(), self._driver.epoch, self._policy)
+
+    def _join(self, request: StartRequest) -> None:
+        """Reply once the active transaction fulfils the request's condition."""
+        if _parse(request):
+            self._driver.watch(request.xid, request.condition, request.on_result)
+
+    def _reject_unless_stored(self, rejections: list[Rejection]) -> None:
+        """Join the transactions that the journal has, and reject the other requests."""
+        maybe_stored = []
+        for request, error in rejections:
+            if request.xid_is_new:
+                self._reject(request, error)
+            else:
+                maybe_stored.append((request, error))
+        if maybe_stored:
+            xids = [request.xid for request, _ in maybe_stored]
+            self._xid_lookup.submit(xids, partial(self._on_xids_found, maybe_stored))
+
+    def _on_xids_found(self, rejections: list[Rejection], found: LookupResult) -> None:
+        for request, error in rejections:
+            if request.cancelled:
+                continue
+            if request.xid in self._driver:
+                self._join(request)
+            elif isinstance(found, CoordinatorError):
+                request.reply(found)
+            elif request.xid not in found:
+                self._reject(request, error)
+            elif _parse(request):
+                task = asyncio.create_task(self._join_stored(request))
+                self._joins[request] = task
+                task.add_done_callback(partial(self._on_joined, request))
+
+    def _on_joined(self, request: StartRequest, _: object) -> None:
+        del self._joins[request]
+
+    async def _join_stored(self, request: StartRequest) -> None:
+        """Reply once a transaction that may not be in memory fulfils the request's condition."""
+        try:
+            request.on_result(await self._driver.wait(request.xid, request.condition))
+        except Exception as error:
+            request.reply(error)
+
+    def _reject(self, request: StartRequest, error: CoordinatorError) -> None:
+        self._stats.on_rejected(error.reason)
+        request.reply(error)
+
+
+def _parse(request: StartRequest) -> bool:
+    """Parse a request. If that fails, reply with the error and return False."""
+    try:
+        request.parse()
+    except Exception as error:
+        request.reply(error)
+        return False
+    return True
