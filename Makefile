@@ -93,7 +93,8 @@ soak: .venv/.dev ## Run load and faults for ten minutes each, and 4,000 seeds of
 	@$(PYTHON_IN_VENV) -m tests.sim --cluster --count 1000
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600 --shop
-	@$(PYTHON_IN_VENV) -m tests.bench --cases soak --soak-seconds 600 $(ARGS)
+	@$(PYTHON_IN_VENV) -m tests.bench --cases overload,soak \
+		--overload-seconds 300 --soak-seconds 600 $(ARGS)
 
 .PHONY: reliability
 reliability: .venv/.dev ## Run all suites with faults, and update docs/reliability.md

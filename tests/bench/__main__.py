@@ -18,8 +18,11 @@ from rich.table import Table as PrintedTable
 
 from tests.bench import cases, plots, report, turns
 from tests.bench import results as results_file
+from tests.bench.burst import burst
 from tests.bench.coordinators import coordinators
 from tests.bench.host_info import describe_host
+from tests.bench.overload import overload
+from tests.bench.participant_isolation import isolation
 from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery
@@ -27,7 +30,6 @@ from tests.bench.results import BenchmarkResults, Table
 from tests.bench.shop import shop
 from tests.bench.slowdown import slowdown
 from tests.bench.soak import soak
-from tests.bench.special_cases import isolation, overload
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.case import transfer
 from tests.repo_rules.repository import ROOT
@@ -39,6 +41,7 @@ CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "interactive": cases.interactive,
     "saga": cases.saga,
     "shop": shop,
+    "burst": burst,
     "overload": overload,
     "isolation": isolation,
     "slowdown": slowdown,
@@ -75,6 +78,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--journals", type=_words, help=f"any of {','.join(DEFAULT_PLAN.journals)}")
     parser.add_argument("--seconds", type=float, help="measured time of each load")
     parser.add_argument("--soak-seconds", type=float, help="measured time of the soak test")
+    parser.add_argument(
+        "--overload-seconds", type=float, help="measured time at twice the capacity"
+    )
     parser.add_argument(
         "--slowdown-seconds", type=float, help="how long a participant is ten times slower"
     )

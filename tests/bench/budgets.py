@@ -1,6 +1,7 @@
 """Performance budgets, compared with the results of a run."""
 
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -16,13 +17,17 @@ STATEMENT_INSTANCES_RATIO_MIN = 0.5
 ORDER_MS_MAX = 12.0
 RECORDS_MAX = 3.0
 P99_GROWTH_MAX = 4.0
+BURST_RATIO_MIN = 0.9
+OVERLOAD_RATIO_MIN = 0.7
+# The limit on records in flight admits about 3,000 transactions, 12 times as many as 256 clients.
+OVERLOAD_P99_GROWTH_MAX = 20.0
 RECOVERY_SECONDS_MAX = 2.0
 # Allowed differences, within the noise of a run.
 ISOLATION_RATIO_MIN = 0.97
 ISOLATION_P50_RATIO_MAX = 1.1
 IDLE_MIB_MAX = 120.0
 IN_FLIGHT_MIB_MAX = 300.0
-SOAK_GROWTH_MAX = 1.1
+MEMORY_GROWTH_MAX = 1.1
 MANY, FEW = 64, 8
 _JOURNAL = "postgresql"
 
@@ -101,6 +106,27 @@ def _tail(results: BenchmarkResults) -> Iterator[Budget]:
         yield at_most(name, many.p99_ms / few.p99_ms, P99_GROWTH_MAX, "{:.1f} x")
 
 
+def _bursts(results: BenchmarkResults) -> Iterator[Budget]:
+    for small, large in pairwise(results.bursts):
+        if small.journal == large.journal:
+            name = f"burst of {large.size:,} / burst of {small.size:,}, {large.journal}"
+            yield at_least(name, large.rate / small.rate, BURST_RATIO_MIN, "{:.0%}")
+
+
+def _overload(results: BenchmarkResults) -> Iterator[Budget]:
+    if not results.overloads or not results.overloads[-1].coordinator_mib:
+        return
+    *loads, last = results.overloads
+    where = f"{last.seconds:.0f} s at twice the capacity"
+    ratio = last.rate / max(one.rate for one in loads)
+    yield at_least(f"{where}: throughput / capacity", ratio, OVERLOAD_RATIO_MIN, "{:.0%}")
+    name, growth = f"{where}: p99 / p99 of {loads[0].load}", last.p99_ms / loads[0].p99_ms
+    yield at_most(name, growth, OVERLOAD_P99_GROWTH_MAX, "{:.1f} x")
+    mib = last.coordinator_mib
+    name = f"{where}: memory at the end / after {last.seconds / len(mib):.0f} s"
+    yield at_most(name, mib[-1] / mib[0], MEMORY_GROWTH_MAX, "{:.2f} x")
+
+
 def _isolation(results: BenchmarkResults) -> Iterator[Budget]:
     """Compare slow with fast participants: their transactions have a cost in both cases."""
     found = {(one.journal, one.load, one.other_load): one for one in results.isolation}
@@ -150,7 +176,7 @@ def _soak(results: BenchmarkResults) -> Iterator[Budget]:
         if first.coordinator_mib:
             growth = last.coordinator_mib / first.coordinator_mib
             name = f"soak test: memory after {one.seconds:.0f} s / after {one.seconds / 10:.0f} s"
-            yield at_most(name, growth, SOAK_GROWTH_MAX, "{:.2f} x")
+            yield at_most(name, growth, MEMORY_GROWTH_MAX, "{:.2f} x")
 
 
 _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
@@ -158,6 +184,8 @@ _ALL: tuple[Callable[[BenchmarkResults], Iterator[Budget]], ...] = (
     _order_cpu,
     _records,
     _tail,
+    _bursts,
+    _overload,
     _isolation,
     _recovery,
     _memory,

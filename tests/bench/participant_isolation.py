@@ -18,8 +18,9 @@ from trypact_coordinator.bootstrap import run
 
 from tests.bench.closed_loop_client import PARTICIPANTS, register
 from tests.bench.open_loop_client import LoadStats, StreamInitiator
+from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes, start_module
-from tests.bench.results import Isolation
+from tests.bench.results import BenchmarkResults, Isolation
 
 CLIENTS = 64
 ARRIVALS = 1000.0
@@ -84,6 +85,21 @@ async def _run_with_other_load(
 def _row(journal: str, load: str, beside: str, seen: LoadStats) -> Isolation:
     p50_ms, p99_ms = seen.quantile(0.50), seen.quantile(0.99)
     return Isolation(journal, load, beside, seen.rate, p50_ms, p99_ms, seen.rejected)
+
+
+def isolation(plan: Plan) -> Iterator[Step]:
+    """The effect of slow participants on others."""
+
+    def measure(processes: Processes, results: BenchmarkResults) -> str:
+        found = list(rows(processes, journal, plan.seconds))
+        results.isolation.extend(found)
+        fast, slow = found[-2:]
+        return f"{slow.rate / fast.rate:.0%} of the throughput with fast participants"
+
+    for journal in plan.journals[-1:]:
+        settling = 1.0 + 2 * SETTLE_SECONDS
+        seconds = LOADS * (settling + 3 * plan.seconds)
+        yield Step(f"participant isolation on {journal}", seconds, measure)
 
 
 def main() -> int:

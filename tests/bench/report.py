@@ -71,6 +71,8 @@ def tables(results: BenchmarkResults) -> Iterator[Table]:
             COLUMNS,
             [_load_row(load) for load in loads],
         )
+    if results.bursts:
+        yield _burst_table(results)
     if results.overloads:
         yield _overload_table(results)
     if results.isolation:
@@ -114,6 +116,16 @@ def _load_row(load: Load) -> list[str]:
         "-" if load.records is None else f"{load.records:.2f}",
         "-" if load.journal_bytes is None else f"{load.journal_bytes:,.0f}",
     ]
+
+
+def _burst_table(results: BenchmarkResults) -> Table:
+    return Table(
+        "Bursts",
+        "The SDK's client starts all transactions at once, and repeats those that are rejected. "
+        "The rate is the size of the burst divided by the time until all are settled.",
+        ["journal", "transactions", "tx/s"],
+        [[one.journal, f"{one.size:,}", f"{one.rate:,.0f}"] for one in results.bursts],
+    )
 
 
 def _overload_table(results: BenchmarkResults) -> Table:

@@ -101,6 +101,9 @@ class Overload(msgspec.Struct, frozen=True):
     p50_ms: float
     p99_ms: float
     rejected_per_second: float
+    seconds: float = 0.0
+    # At equal intervals; only for the load at twice the capacity.
+    coordinator_mib: tuple[float, ...] = ()
 
     @property
     def load(self) -> str:
@@ -108,6 +111,14 @@ class Overload(msgspec.Struct, frozen=True):
         if self.clients:
             return f"{self.clients} clients"
         return f"{self.arrivals:,.0f} arrivals/s"
+
+
+class Burst(msgspec.Struct, frozen=True):
+    """The rate at which transactions that were started at once are settled."""
+
+    journal: str
+    size: int
+    rate: float
 
 
 class Isolation(msgspec.Struct, frozen=True):
@@ -177,6 +188,7 @@ class BenchmarkResults(msgspec.Struct):
     recoveries: list[Recovery] = []
     soaks: list[Soak] = []
     overloads: list[Overload] = []
+    bursts: list[Burst] = []
     isolation: list[Isolation] = []
     slowdowns: list[Slowdown] = []
     tables: list[Table] = []

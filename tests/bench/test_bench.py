@@ -12,6 +12,7 @@ from trypact.client.branches import write_branch
 from trypact.v1 import initiator_pb2, transaction_pb2
 
 from tests.bench import (
+    burst,
     cases,
     coordinators,
     participant_isolation,
@@ -22,9 +23,10 @@ from tests.bench import (
 )
 from tests.bench import processes as processes_module
 from tests.bench.__main__ import PAGE, with_other_cases
-from tests.bench.budgets import at_least, at_most
+from tests.bench.budgets import at_least, at_most, budgets
 from tests.bench.closed_loop_client import TRANSACTIONS
 from tests.bench.open_loop_client import StreamInitiator, encode_requests
+from tests.bench.overload import overload
 from tests.bench.plan import Plan
 from tests.bench.processes import Processes
 from tests.bench.recovery import recovery, split
@@ -32,7 +34,6 @@ from tests.bench.results import BenchmarkResults
 from tests.bench.shop import shop
 from tests.bench.slowdown import slowdown
 from tests.bench.soak import soak
-from tests.bench.special_cases import overload
 from tests.bench.transfer import accounts
 from tests.bench.transfer import case as transfer_case
 from tests.bench.transfer import tables as transfer_tables
@@ -45,6 +46,7 @@ TINY = Plan(
     warm_up_seconds=0.0,
     seconds=0.2,
     soak_seconds=1.0,
+    overload_seconds=0.0001,
     slowdown_seconds=0.5,
     in_flight=(20,),
 )
@@ -213,10 +215,31 @@ def test_overload_ends_with_twice_the_capacity(
     for step in overload(replace(TINY, seconds=0.0001)):
         step.run(processes, collected)
 
-    assert [one.rate > 0 for one in collected.overloads] == [True] * 8
-    assert collected.overloads[-1].arrivals == 2 * max(
-        one.rate for one in collected.overloads[1:-1]
-    )
+    *loads, last = collected.overloads
+    assert [one.rate > 0 for one in collected.overloads] == [True] * 7
+    assert last.arrivals == 2 * max(one.rate for one in loads)
+    assert [mib > 0 for mib in last.coordinator_mib] == [True] * 5
+
+
+@pytest.mark.long
+def test_burst_measures_each_size(
+    processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(burst, "SIZES", (2, 8))
+    for step in burst.burst(TINY):
+        step.run(processes, collected)
+
+    assert [(one.size, one.rate > 0) for one in collected.bursts] == [(2, True), (8, True)]
+
+
+def test_budgets_of_bursts_and_overload_are_ratios_within_the_run() -> None:
+    found = {one.name: (one.measured, one.verdict) for one in budgets(EXAMPLE)}
+
+    assert found["burst of 2,000 / burst of 500, sqlite"] == ("72%", "missed by 20%")
+    where = "30 s at twice the capacity"
+    assert found[f"{where}: throughput / capacity"] == ("95%", "met")
+    assert found[f"{where}: p99 / p99 of 8 clients"] == ("5.2 x", "met")
+    assert found[f"{where}: memory at the end / after 10 s"] == ("1.32 x", "missed by 20%")
 
 
 def test_recovery_splits_transactions_over_clients() -> None:
@@ -309,8 +332,11 @@ EXAMPLE = BenchmarkResults(
     overloads=[
         results.Overload("postgresql", 8, 0.0, 1700.0, 4.0, 6.0, 0.0),
         results.Overload("postgresql", 0, 4000.0, 3900.0, 19.0, 30.0, 100.0),
-        results.Overload("postgresql", 0, 7800.0, 3705.0, 20.0, 31.0, 4100.0),
+        results.Overload(
+            "postgresql", 0, 7800.0, 3705.0, 20.0, 31.0, 4100.0, 30.0, (50.0, 60.0, 66.0)
+        ),
     ],
+    bursts=[results.Burst("sqlite", 500, 1000.0), results.Burst("sqlite", 2000, 720.0)],
     isolation=[
         results.Isolation(
             "postgresql", "64 clients", participant_isolation.TWO_FAST, 100.0, 2.0, 3.0, 0
