@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import structlog
 
@@ -19,13 +20,7 @@ from trypact_coordinator.core.errors import (
     invariant,
 )
 from trypact_coordinator.core.step_result import Record
-from trypact_coordinator.ports import AppendResult, Journal, Write
-from trypact_coordinator.runtime.batch_notifier import (
-    BatchNotifier,
-    Submission,
-    WriteCallback,
-    WriteResult,
-)
+from trypact_coordinator.ports import AppendResult, Journal, Write, WriteStatus
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
@@ -39,6 +34,16 @@ STALL_SECONDS = 1.0
 
 _RETRY_SECONDS_FIRST = 0.05
 _RETRY_SECONDS_MAX = 2.0
+
+WriteResult = WriteStatus | JournalError
+WriteCallback = Callable[[WriteResult], None]
+
+
+class Submission(NamedTuple):
+    """A record that waits for its result."""
+
+    write: Write
+    callback: WriteCallback
 
 
 class GroupCommit:
@@ -82,7 +87,6 @@ class GroupCommit:
         self._submitted_id = 0
         self._notified_id = 0
         self._notified = asyncio.Event()
-        self._notifier = BatchNotifier(self._on_notified)
         # When the write of the current batch began, and the error of the last attempt.
         self._writing_since: float | None = None
         self._last_error = ""
@@ -165,7 +169,7 @@ class GroupCommit:
             self._queue.clear()
             self._pending_xids.clear()
             self._load.records_in_flight = 0
-            self._notifier.notify(failed, [self._failure] * len(failed), is_last=True)
+            self._notify(failed, [self._failure] * len(failed))
 
     async def _commit(self, batch: list[Submission]) -> None:
         if not self._queue:
@@ -175,11 +179,18 @@ class GroupCommit:
             self._pending_xids.discard(submission.write.record.transaction.xid)
         self._load.records_in_flight = len(self._pending_xids)
         # In a later turn, so that the write of the next batch starts first.
-        self._loop.call_soon(self._notifier.notify, batch, results, not self._queue)
+        self._loop.call_soon(self._notify, batch, results)
 
-    def _on_notified(self, last_id: int) -> None:
-        # The second half of a batch can be notified after the next batch.
-        self._notified_id = max(self._notified_id, last_id)
+    def _notify(self, batch: list[Submission], results: Sequence[WriteResult]) -> None:
+        for (write, callback), result in zip(batch, results, strict=True):
+            try:
+                callback(result)
+            except Exception as error:  # a bug in one callback must not affect the others
+                xid = write.record.transaction.xid
+                log.critical("callback of a written record failed", xid=xid, exc_info=error)
+        if batch:
+            # After a bug, the failed records can be notified before the previous batch.
+            self._notified_id = max(self._notified_id, batch[-1].write.write_id)
         self._notified.set()
 
     def _next_batch(self) -> list[Submission]:

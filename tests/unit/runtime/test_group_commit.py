@@ -178,6 +178,19 @@ async def test_bug_in_group_commit_fails_pending_and_later_records() -> None:
     await writer.close()
 
 
+async def test_callback_that_raises_does_not_affect_its_batch() -> None:
+    journal = CountingJournal()
+    writer, _ = await started(journal)
+
+    def fail(result: object) -> None:
+        raise ValueError("a bug")
+
+    writer.submit(record("x"), fail)
+    assert await results(writer, record("y")) == [WriteStatus.APPLIED]
+    assert journal.sizes == [2]
+    await writer.close()
+
+
 async def test_batch_bytes_include_try_results() -> None:
     journal = CountingJournal()
     writer, _ = await started(journal, bytes_max=100)
