@@ -61,12 +61,8 @@ lint: .venv/.dev ## Check style, types, layers, links, manifests and generated f
 	$(PYTHON_IN_VENV) -m tests.repo_rules
 	cd proto && ../$(BIN)/buf lint
 	$(PYTHON_IN_VENV) tools/stubs.py --check
-	$(PYTHON_IN_VENV) tools/diagrams.py --check
-	$(PYTHON_IN_VENV) tools/flow_diagrams.py --check
-	$(PYTHON_IN_VENV) tools/reference.py --check
-	$(PYTHON_IN_VENV) tools/command_reference.py --check
-	$(PYTHON_IN_VENV) tools/sdk_reference.py --check
-	$(PYTHON_IN_VENV) tools/protocol_reference.py --check
+	$(PYTHON_IN_VENV) tools/pages.py --check
+	$(PYTHON_IN_VENV) tools/docs_site.py build
 	$(BIN)/pytest -q -m lint
 
 .PHONY: model
@@ -122,12 +118,16 @@ stubs: .venv/.dev ## Generate the Python stubs from proto/
 
 .PHONY: docs
 docs: .venv/.dev ## Generate diagrams and reference pages from the code
-	$(PYTHON_IN_VENV) tools/diagrams.py
-	$(PYTHON_IN_VENV) tools/flow_diagrams.py
-	$(PYTHON_IN_VENV) tools/reference.py
-	$(PYTHON_IN_VENV) tools/command_reference.py
-	$(PYTHON_IN_VENV) tools/sdk_reference.py
-	$(PYTHON_IN_VENV) tools/protocol_reference.py
+	$(PYTHON_IN_VENV) tools/pages.py
+
+.PHONY: docs-serve
+docs-serve: .venv/.dev ## Serve the documentation site at http://localhost:8000
+	@if command -v npm >/dev/null; then $(MAKE) --no-print-directory -s build/mermaid.min.js; fi
+	@$(PYTHON_IN_VENV) tools/docs_site.py serve $(ARGS)
+
+build/mermaid.min.js:
+	mkdir -p build
+	cd build && tar -xzOf "$$(npm pack --silent mermaid@12.4.0)" package/dist/$(@F) > $(@F)
 
 PIN := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes \
 	--no-annotate --no-emit-package trypact --no-emit-package trypact-shop \
@@ -145,5 +145,5 @@ dist: .venv/.dev ## Build both distributions, and try their wheels in empty envi
 
 .PHONY: clean
 clean: ## Remove generated and cached files, including .venv
-	rm -rf .venv build dist .trypact .hypothesis .*_cache
+	rm -rf .venv build dist .trypact .hypothesis .cache .*_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,4 @@
-"""Generate the command-line reference: `python tools/command_reference.py [--check]`.
+"""Generate the command-line reference.
 
 `docs/reference/commands.md` lists every command with its options, from the `--help` texts. A
 command or an option without help fails the build.
@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from inspect import cleandoc
 
 import click
-from pages import GENERATED, write_or_check
 from trypact_coordinator.cli.main import cli
 
 HEAD = """\
@@ -51,13 +50,10 @@ def row(context: click.Context, option: click.Parameter) -> str:
     if record is None or not getattr(option, "help", None):
         sys.exit(f"{context.command_path} {option.opts[0]} has no help")
     flags, meaning = (" ".join(text.split()).replace("|", "\\|") for text in record)
-    return f"| `{flags}` | {meaning} |"
+    # Markdown would take "[default 50] [x>=1]" for a link.
+    return f"| `{flags}` | {meaning.replace('] [', '; ')} |"
 
 
 def page() -> str:
     found = commands(cli, click.Context(cli, info_name="trypact"))
-    return GENERATED + HEAD + "\n".join(map(section, found)).rstrip("\n") + "\n"
-
-
-if __name__ == "__main__":
-    sys.exit(write_or_check(__doc__, "docs/reference", {"commands.md": page()}))
+    return HEAD + "\n".join(map(section, found)).rstrip("\n") + "\n"

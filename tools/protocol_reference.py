@@ -1,4 +1,4 @@
-"""Write the reference of the wire protocol: `python tools/protocol_reference.py [--check]`.
+"""Generate the reference of the wire protocol.
 
 `docs/reference/protocol.md` contains every service, method, message, field and enum of
 `proto/trypact`, with the comments of the .proto files.
@@ -18,8 +18,8 @@ from google.protobuf.descriptor_pb2 import (
     FileDescriptorSet,
     ServiceDescriptorProto,
 )
-from pages import GENERATED, ROOT, write_or_check
 
+ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = "trypact/v1"
 # In the order of the page: shared types first.
 FILES = ("transaction", "initiator", "participant", "registry", "admin", "access")
@@ -149,8 +149,4 @@ def page() -> str:
     if existing != set(FILES):
         difference = sorted(existing ^ set(FILES))
         sys.exit(f"FILES in tools/protocol_reference.py differs from proto/{PACKAGE}: {difference}")
-    return GENERATED + HEAD + "".join(text for name in FILES for text in Page(by_name[name]).text())
-
-
-if __name__ == "__main__":
-    sys.exit(write_or_check(__doc__, "docs/reference", {"protocol.md": page()}))
+    return HEAD + "".join(text for name in FILES for text in Page(by_name[name]).text())

@@ -1,4 +1,4 @@
-"""Generate reference pages from the code: `python tools/reference.py [--check]`.
+"""Generate reference pages from the code.
 
 The sources are `cli/error_help` for `errors.md` and the page of each error, `protocol/limits.py`
 for `limits.md`, `settings.py` for `configuration.md`, and `metric_definitions.py` for `metrics.md`.
@@ -7,7 +7,6 @@ An error without help or a limit without a description below fails the build.
 
 import sys
 
-from pages import GENERATED, write_or_check
 from trypact.protocol import limits
 from trypact_coordinator import settings
 from trypact_coordinator.cli.error_help.catalog import ErrorEntry, ErrorSource, entries
@@ -104,7 +103,7 @@ LIMIT_DESCRIPTIONS = {
 
 def errors_page() -> str:
     coordinator, services, fences = (errors_table(source) for source in ErrorSource)
-    page = GENERATED + ERRORS_HEAD + coordinator + SERVICES_HEAD + services
+    page = ERRORS_HEAD + coordinator + SERVICES_HEAD + services
     return page + FENCES_HEAD + fences
 
 
@@ -122,7 +121,7 @@ def errors_table(source: ErrorSource) -> str:
 
 def error_page(entry: ErrorEntry) -> str:
     text = "\n\n".join(f"**{title}.** {text}" for title, text in entry.paragraphs())
-    head = f"{GENERATED}# {entry.reason}\n\n{entry.summary}\n\n"
+    head = f"# {entry.reason}\n\n{entry.summary}\n\n"
     return f"{head}{text}\n\n[All errors](../errors.md)\n"
 
 
@@ -138,7 +137,7 @@ def limits_page() -> str:
         if name.isupper():
             rows.append(f"| `{name}` | {readable(name, value)} | {limit_description(name)} |")
     head = "| limit | value | applies to |\n| --- | --- | --- |\n"
-    return GENERATED + LIMITS_HEAD + head + "\n".join(rows) + "\n"
+    return LIMITS_HEAD + head + "\n".join(rows) + "\n"
 
 
 def readable(name: str, value: int) -> str:
@@ -176,7 +175,7 @@ def configuration_page() -> str:
         key, variable = settings.key_of(name), settings.variable_of(name)
         rows.append(f"| `--{key}` | `{variable}` | {shown} | {help_} |")
     head = "| flag | variable | default | meaning |\n| --- | --- | --- | --- |\n"
-    return GENERATED + CONFIGURATION_HEAD + head + "\n".join(rows) + "\n"
+    return CONFIGURATION_HEAD + head + "\n".join(rows) + "\n"
 
 
 METRICS_HEAD = """\
@@ -199,7 +198,7 @@ def metrics_page() -> str:
         labels = ", ".join(f"`{label}`" for label in metric.labels) or "-"
         rows.append(f"| `{name}` | {metric.kind.value} | {labels} | {metric.help} |")
     head = "| metric | kind | labels | meaning |\n| --- | --- | --- | --- |\n"
-    return GENERATED + METRICS_HEAD + head + "\n".join(rows) + "\n"
+    return METRICS_HEAD + head + "\n".join(rows) + "\n"
 
 
 def pages() -> dict[str, str]:
@@ -212,7 +211,3 @@ def pages() -> dict[str, str]:
     return written | {
         f"errors/{entry.reason}.md": error_page(entry) for entry in entries().values()
     }
-
-
-if __name__ == "__main__":
-    sys.exit(write_or_check(__doc__, "docs/reference", pages(), whole="errors/*.md"))

@@ -1,14 +1,13 @@
 """Python code in pages and examples is valid and uses only documented names of trypact."""
 
 import ast
-import re
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
 
 from tests.docs.pages import Block, sections
+from tests.docs.sdk_reference import exported
 from tests.repo_rules.repository import ROOT, texts
 
 pytestmark = pytest.mark.reads_repository
@@ -43,15 +42,6 @@ def parsed(path: str, block: Block) -> ast.Module:
     return tree
 
 
-@cache
-def referenced(module: str) -> set[str]:
-    """Return the names on the reference page of a module."""
-    page = ROOT / f"docs/reference/sdk/{module}.md"
-    return (
-        set(re.findall(r"^## (\w+)$", page.read_text(), re.MULTILINE)) if page.exists() else set()
-    )
-
-
 def missing(tree: ast.Module) -> Iterator[str]:
     """Yield the names of trypact that the code uses and the reference lacks."""
     for node in ast.walk(tree):
@@ -62,7 +52,7 @@ def missing(tree: ast.Module) -> Iterator[str]:
         else:
             continue
         for module, name in taken:
-            if name not in referenced(module) and not referenced(f"{module}.{name}"):
+            if name not in exported(module) and not exported(f"{module}.{name}"):
                 yield f"{module}.{name}"
 
 

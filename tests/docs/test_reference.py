@@ -1,4 +1,4 @@
-"""The generated reference contains all public names of the SDK and of the wire contract."""
+"""The reference contains all public modules of the SDK, and the whole wire contract."""
 
 import importlib
 import pkgutil
@@ -15,6 +15,7 @@ from trypact.v1 import (
     transaction_pb2,
 )
 
+from tests.docs.sdk_reference import documented_modules
 from tests.repo_rules.repository import ROOT
 
 REFERENCE = ROOT / "docs/reference"
@@ -38,29 +39,8 @@ def headings(page: str) -> set[str]:
     return set(re.findall(r"^##+ (.*)$", page, re.MULTILINE))
 
 
-@pytest.mark.parametrize("name", public_modules())
-def test_sdk_reference_contains_all_exported_names(name: str) -> None:
-    exported = getattr(importlib.import_module(name), "__all__", [])
-
-    assert set(exported) <= headings((REFERENCE / f"sdk/{name}.md").read_text())
-
-
-def test_sdk_reference_shows_signature_and_docstring() -> None:
-    page = (REFERENCE / "sdk/trypact.md").read_text()
-
-    decision = page.partition("### Client.decision\n")[2].partition("\n###")[0]
-    signature = "async def decision(xid: str, *, cancel_if_unknown: bool = False) -> DecisionStatus"
-    assert signature in decision
-    assert "The decision is UNKNOWN" in decision
-    tcc = page.partition("\n## tcc\n")[2].partition("\n## ")[0]
-    assert "**Args:**\n\n* `action`: " in tcc
-
-
-def test_sdk_reference_formats_examples_as_code() -> None:
-    for path in (REFERENCE / "sdk").iterdir():
-        prose = re.sub(r"^```.*?^```$", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
-
-        assert re.findall(r"^(?: {4}.*|.*>>> .*|.*├──.*)$", prose, re.MULTILINE) == []
+def test_sdk_reference_has_a_page_for_each_public_module() -> None:
+    assert set(public_modules()) <= set(documented_modules())
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ import doctest
 import importlib
 import inspect
 import io
-import re
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,16 +26,14 @@ from sqlalchemy.engine import make_url
 from trypact.fence import sqlite_engine
 
 from tests.conformance.fence.django_stock import add_database
+from tests.docs.sdk_reference import documented_modules, exported
 from tests.examples.conftest import NATS_SHOWN, POSTGRES_SHOWN, RABBITMQ_SHOWN, REDIS_SHOWN
 from tests.examples.services import participants, serving
-from tests.repo_rules.repository import ROOT
 from tests.servers.nats import NatsServer
 from tests.servers.programs import PROGRAMS
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 
-# The reference page of each public module lists all names that it exports.
-PAGES = ROOT / "docs/reference/sdk"
 # Address in the examples -> the fixture with the real address.
 SERVERS = {
     "127.0.0.1:7000": "coordinator",
@@ -58,11 +55,6 @@ class Documented(NamedTuple):
     doc: str
 
 
-def exported(module: str) -> list[str]:
-    """The names that a public module exports."""
-    return re.findall(r"^## (\w+)$", (PAGES / f"{module}.md").read_text(), re.MULTILINE)
-
-
 def names_of(module: str) -> dict[str, Any]:
     """The values that a public module exports, by name."""
     imported = importlib.import_module(module)
@@ -72,7 +64,7 @@ def names_of(module: str) -> dict[str, Any]:
 def public() -> list[Documented]:
     """Return all public modules and the names that they export, without duplicates."""
     found: dict[int, Documented] = {}
-    for module in sorted(path.stem for path in PAGES.glob("*.md")):
+    for module in documented_modules():
         doc = importlib.import_module(module).__doc__ or ""
         found[id(importlib.import_module(module))] = Documented(module, module, doc)
         for name, value in names_of(module).items():

@@ -1,7 +1,6 @@
-"""Documentation pages: links, commands, index and structure."""
+"""Documentation pages: commands and structure. The build of the site checks their links."""
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -16,32 +15,6 @@ ENTRY_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"
 
 def pages() -> tuple[Source, ...]:
     return texts(".md")
-
-
-def anchors(page: Source) -> set[str]:
-    """Return the anchors that GitHub generates for the headings of a page."""
-    titles = re.findall(r"^#+ +(.*)$", page.text, re.MULTILINE)
-    return {
-        re.sub(r"[^\w\- ]", "", title.replace("`", "").lower()).strip().replace(" ", "-")
-        for title in titles
-    }
-
-
-def broken_links(page: Source) -> list[str]:
-    """Return a complaint for each relative link whose target does not exist."""
-    prose = re.sub(r"^```.*?^```", "", page.text, flags=re.MULTILINE | re.DOTALL)
-    broken = []
-    for target in re.findall(r"\]\(([^)\s]+)\)|<img[^>]* src=\"([^\"]+)\"", prose):
-        link = target[0] or target[1]
-        if re.match(r"[a-z]+:", link):
-            continue
-        name, _, anchor = link.partition("#")
-        path = (ROOT / page.path).parent / name if name else ROOT / page.path
-        if not path.exists():
-            broken.append(f"{page.path}: {link}: no such file")
-        elif anchor and anchor not in anchors(read(str(path.resolve().relative_to(ROOT)))):
-            broken.append(f"{page.path}: {link}: no such heading")
-    return broken
 
 
 def test_entry_pages_exist() -> None:
@@ -65,21 +38,6 @@ def test_example_programs_use_separate_ports_and_files() -> None:
     assert shared_values(r"\"([\w.]+\.db)\"", *examples) == []
     one, other = Source("a", 'x.run("127.0.0.1:1")'), Source("b", 'y.run("127.0.0.1:1")')
     assert shared_values(r"127\.0\.0\.1:(\d+)", one, other) == ["1: ['a', 'b']"]
-
-
-def test_links_have_existing_targets() -> None:
-    broken = [line for page in pages() for line in broken_links(page)]
-
-    assert not broken, "\n".join(["", *broken])
-
-
-def test_link_check_reports_broken_links() -> None:
-    page = Source("docs/x.md", "[a](nowhere.md) [b](../README.md#nothing) [c](../README.md)")
-
-    assert broken_links(page) == [
-        "docs/x.md: nowhere.md: no such file",
-        "docs/x.md: ../README.md#nothing: no such heading",
-    ]
 
 
 def test_commands_in_pages_are_valid() -> None:
@@ -149,34 +107,3 @@ def test_decisions_have_required_sections(section: str) -> None:
 
     assert paths
     assert incomplete == []
-
-
-def test_docs_index_lists_every_page() -> None:
-    index = (ROOT / "docs/README.md").read_text()
-    # These folders have an index page each.
-    indexed_elsewhere = ("docs/README.md", "docs/reference/errors/", "docs/reference/sdk/")
-    unlisted = [
-        page.path
-        for page in pages()
-        if page.path.startswith("docs/")
-        and not page.path.startswith(indexed_elsewhere)
-        and f"]({page.path.removeprefix('docs/')})" not in index
-    ]
-
-    assert unlisted == []
-
-
-def test_docs_index_links_reach_every_page() -> None:
-    reached, queue = set(), [ROOT / "docs/README.md"]
-    while queue:
-        page = queue.pop()
-        if page in reached:
-            continue
-        reached.add(page)
-        for link in re.findall(r"\]\(([^)#\s]+\.md)[^)]*\)", page.read_text()):
-            target = Path(page.parent / link).resolve()
-            if target.is_relative_to(ROOT / "docs") and target.is_file():
-                queue.append(target)
-    unreachable = {ROOT / page.path for page in pages() if page.path.startswith("docs/")} - reached
-
-    assert unreachable == set()

@@ -1,0 +1,27 @@
+"""An extension of Griffe, the parser of mkdocstrings, for the conventions of our docstrings."""
+
+import re
+import textwrap
+from itertools import takewhile
+from typing import Any
+
+import griffe
+
+# A doctest after an empty line, with all further examples of the same indentation.
+EXAMPLE = re.compile(r"(?<=\n\n)( *)>>> .*(?:\n.+|\n\n\1>>> .*)*")
+
+
+class Conventions(griffe.Extension):
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        """Show doctests as code, although they are not in a section `Examples:`."""
+        if obj.docstring:
+            obj.docstring.value = EXAMPLE.sub(
+                lambda example: f"```pycon\n{textwrap.dedent(example[0])}\n```", obj.docstring.value
+            )
+
+    def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
+        """Use the comment above a field or a constant as its docstring."""
+        above = map(str.strip, reversed(attr.lines_collection[attr.filepath][: attr.lineno - 1]))
+        comment = [line[2:] for line in takewhile(lambda line: line.startswith("# "), above)]
+        if comment and not attr.docstring:
+            attr.docstring = griffe.Docstring("\n".join(reversed(comment)), parent=attr)
