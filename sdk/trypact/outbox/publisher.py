@@ -60,6 +60,7 @@ class Unknown:
     reason: str
 
 
+# The result of publishing one message.
 PublishResult = Delivered | Sent | Failed | Unknown
 
 
