@@ -27,7 +27,7 @@ class Action(Generic[RequestT, ResultT]):
     Args:
         name: "participant.verb".
         request: the type of the payload, such as a dataclass, `dict` or `bytes`.
-        result: the type of the result of Try or Deliver; None if not given.
+        result: the type of the result of Try or Deliver; optional.
 
     Raises ValueError for an invalid name.
 
@@ -58,10 +58,10 @@ class Action(Generic[RequestT, ResultT]):
 
     @property
     def participant(self) -> str:
-        """The first half of the name."""
+        """The participant's name: the part of the action's name before the dot."""
         return self.name.partition(".")[0]
 
     @property
     def verb(self) -> str:
-        """The second half of the name."""
+        """The part of the action's name after the dot."""
         return self.name.partition(".")[2]

@@ -48,9 +48,10 @@ class Call(Generic[RequestT]):
     def try_result(self, as_type: Any = Any) -> Any:
         """In a Confirm or Cancel, return the result of the branch's Try as the given type.
 
-        The result comes from the fence row, so a Cancel has it even if the answer to the Try was
-        lost. Without a type it is a plain JSON value. It is None if the Try returned nothing, or is
-        still PENDING. Raises PayloadError if the result does not fit the type.
+        The result comes from the fence row, so a Cancel can read it even if the answer to the Try
+        was lost. Without a type, it is returned as a plain JSON value. It is None if the Try
+        returned nothing, or is still PENDING. Raises PayloadError if the result does not fit the
+        type.
         """
         return decode(self.encoded_try_result, as_type)
 

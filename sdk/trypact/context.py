@@ -9,7 +9,8 @@
 
     structlog.configure(processors=[trypact.context.add_context, ...])
 
-It is only for logging and error messages. It is never sent, and does not affect transactions.
+The context is only for logging and error messages. It is never sent, and does not affect
+transactions.
 
     >>> async with client.transaction("order", xid="order-18"):
     ...     print(context.current().xid)

@@ -2,7 +2,7 @@
 
 A service that starts transactions usually reads and writes a few rows for each request. A separate
 query for each of them needs a connection, a thread and a round trip. `Grouped` collects the
-requests that arrive while a query runs, and handles them with the next one.
+requests that arrive while a query runs, and handles them all with the next query.
 
     >>> double = trypact.grouping.Grouped(lambda numbers: [number * 2 for number in numbers])
     >>> await double(4)
@@ -35,17 +35,17 @@ class _Queued(NamedTuple, Generic[ItemT, ResultT]):
 
 
 class Grouped(Generic[ItemT, ResultT]):
-    """Makes an async function of one item from a function of many.
+    """Combines concurrent calls for single items into one call of a function for many items.
 
     The items that arrive while one group runs form the next group. After a group of several items,
-    the next one collects items for as long as that group took, and at most 50 ms. So a single
-    caller never waits.
+    the next group collects items for as long as the previous group took, but for at most 50 ms. A
+    lone caller therefore never waits.
 
     Args:
         function: receives the items of a group, and returns a result or an exception for each, in
             the same order. A plain function runs on a thread. If it raises, it is called again for
-            each item alone, so that one item cannot fail the others. It must have no effect then:
-            write in one database transaction.
+            each item alone, so that one item cannot fail the others. A call that raises must
+            therefore have no effect, so write in a single database transaction.
         size: the maximum number of items in a group.
 
     Use an instance in one event loop only.

@@ -6,8 +6,8 @@ from trypact.protocol.ids import uuid7
 def new_xid() -> str:
     """Return a fresh xid, a UUID of version 7 (RFC 9562). These sort roughly by time.
 
-    Store it before the first call, so that a retry after a crash is the same transaction. Not
-    needed where the business has an id of its own, such as an order number.
+    Store it before the first call, so that a retry after a crash is the same transaction. You do
+    not need it if your data already has a suitable id, such as an order number.
 
     >>> xid = new_xid()
     >>> (await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})], xid=xid)).state

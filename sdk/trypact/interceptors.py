@@ -7,7 +7,7 @@
     server = grpc.server(executor, interceptors=[SyncServerInterceptor()])
 
 Inside a transaction's block, the client interceptors add the metadata `trypact-xid` and
-`trypact-call`, the call's id, to unary calls. To make a call repeatable, pass an id of your own:
+`trypact-call`, the call's id, to unary calls. To make a call repeatable, pass your own id:
 `stub.Reserve(request, metadata=[("trypact-call", "first")])`. After UNAVAILABLE, DEADLINE_EXCEEDED
 and other ambiguous statuses the block does not commit unless the call is repeated successfully.
 Calls outside of a block are not changed.

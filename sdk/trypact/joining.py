@@ -3,8 +3,8 @@
 `joins` turns a method into a branch. A method can also add branches with `client.joined()`. In both
 cases the coordinator registers the branch durably and calls the participant's Try.
 
-Only unary methods can join. The end of a stream would not show the caller that all branches were
-added.
+Only unary methods can join, because the end of a stream would not show the caller that all branches
+were added.
 """
 
 import asyncio
@@ -51,8 +51,9 @@ def joins(
             @trypact.joins(client, RESERVE)
             async def Reserve(self, request, context): ...
 
-    A call with a transaction becomes a branch of the action: the request is its payload, and the
-    result of Try is the response. The method itself runs only for calls without a transaction.
+    A call that carries a transaction becomes a branch of the action: the request is its payload,
+    and the result of Try is the response. The method itself runs only for calls without a
+    transaction.
 
     Args:
         client: registers the branch; a SyncClient for methods that are not coroutines.

@@ -4,7 +4,7 @@
     inventory = trypact.Participant("inventory", fence=fence, observer=HandlerSpans())
 
 A handler's span is a child of the span in which the transaction was opened. The coordinator stores
-the W3C traceparent and sends it with every call, also after a restart.
+the W3C traceparent and sends it with every call, even after a restart.
 
     >>> observed = Client("127.0.0.1:7000", observer=ClientSpans())
 """
@@ -48,8 +48,8 @@ class HandlerSpans:
     that ended with a timeout or a deadlock.
 
     Args:
-        provider: the tracer provider; the global one if not given.
-        meter_provider: the meter provider; the global one if not given.
+        provider: the tracer provider; by default, the global provider.
+        meter_provider: the meter provider; by default, the global provider.
 
         >>> from opentelemetry.sdk.trace import TracerProvider
         >>> from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -133,7 +133,7 @@ class ClientSpans:
     "cancelled". Other exceptions are recorded as errors.
 
     Args:
-        provider: the tracer provider; the global one if not given.
+        provider: the tracer provider; by default, the global provider.
 
         >>> from opentelemetry.sdk.trace import TracerProvider
         >>> from opentelemetry.sdk.trace.export import SimpleSpanProcessor

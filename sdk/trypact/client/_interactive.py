@@ -289,9 +289,9 @@ class InitiatedTransaction(BranchRegistrar):
     ) -> str:
         """Add a message that is delivered after the decision; return its branch id.
 
-        The arguments are those of `trypact.message`. A message with `on="cancel"` or `on="any"` is
+        Takes the same arguments as `trypact.message`. A message with `on="cancel"` or `on="any"` is
         sent to the coordinator with the next Try, so that it is also delivered if a refusal or the
-        deadline cancels the transaction. Others are sent with Commit.
+        deadline cancels the transaction. Other messages are sent with the commit.
         """
         return self._add_delivery(
             message(action, payload, topic=topic, id=id, after=after, on=on, delay=delay)
@@ -311,7 +311,8 @@ class InitiatedTransaction(BranchRegistrar):
     ) -> str:
         """Add a notice that is delivered after the decision; return its branch id.
 
-        The arguments are those of `trypact.notice`. It is sent to the coordinator as a message is.
+        Takes the same arguments as `trypact.notice`. See `message` for when it is sent to the
+        coordinator.
         """
         return self._add_delivery(
             notice(

@@ -32,18 +32,19 @@ class Client:
 
     Args:
         endpoint: the coordinator's address, HOST:PORT, or another gRPC target
-            ("unix:/run/trypact.sock", "dns:///coordinator:7000"). Several coordinators of one
-            journal have several addresses ("a:7000,b:7000"), or a name with several IP addresses.
-            The client uses a random one, and another if that does not respond.
-        request_timeout: seconds for each method, with its retries. If not given, it is the
-            `timeout` of the transaction and 10 s, or 90 s for a transaction without one. A request
+            ("unix:/run/trypact.sock", "dns:///coordinator:7000"). For several coordinators of one
+            journal, give all their addresses ("a:7000,b:7000"), or a name with several IP
+            addresses. The client picks an address at random, and moves to the next address if it
+            gets no response.
+        request_timeout: the seconds that each method may take, including its retries. The default
+            is the transaction's `timeout` plus 10 s, or 90 s if no `timeout` is given. A request
             that starts a transaction fails within 10 s if there is no connection.
         observer: wraps each transaction, for example `trypact.otel.ClientSpans()`.
 
-    Any number of tasks can share a client, also those of several event loops: a client can be a
-    module's global and used in each `asyncio.run`. It connects once for each loop. Methods raise
-    subclasses of TrypactError: CoordinatorUnavailable if no coordinator answers in time, or
-    OutcomeUnknown if it may have decided the transaction.
+    Any number of tasks can share a client, even in different event loops, because it connects once
+    for each loop. A client can therefore be a global variable that every `asyncio.run` uses. All
+    methods raise subclasses of TrypactError. If no coordinator answers in time, they raise
+    CoordinatorUnavailable, or OutcomeUnknown if the transaction may have been decided.
 
         >>> async with Client("127.0.0.1:7000") as mine:
         ...     outcome = await mine.execute("order", [tcc("inventory.reserve", {"pieces": 2})])
@@ -80,7 +81,7 @@ class Client:
         await self.close()
 
     async def close(self) -> None:
-        """Wait for commits and rollbacks of this event loop in progress, then disconnect."""
+        """Wait for the commits and rollbacks in progress on this event loop, then disconnect."""
         self._closed = True
         connections = self._connections.get(asyncio.get_running_loop())
         if connections is not None:
@@ -104,23 +105,25 @@ class Client:
         Args:
             name: the kind of transaction, for operators: "order.submit".
             branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-            xid: the transaction's id, for example a business key; a new one if not given. Calls
+            xid: the transaction's id, for example a business key; generated if not given. Calls
                 with the same xid and content run one transaction and return its outcome.
             timeout: seconds until an undecided transaction is cancelled; the coordinator's default
                 if not given.
-            labels: for searching; not part of the transaction's identity.
-            metadata: for the participants, for example the tenant; `call.metadata` of every
-                handler. At most 2 KiB, and part of the transaction's identity.
+            labels: keys and values by which operators can search for the transaction. They are not
+                part of the transaction's identity.
+            metadata: values for all participants, for example the tenant, which handlers read in
+                `call.metadata`. They are limited to 2 KiB, and are part of the transaction's
+                identity.
             wait_until: if not given, the method returns when all tcc and saga branches are
                 confirmed, and raises TransactionCancelled as soon as a Cancel is durable. "settled"
-                also waits for the Cancels, "decided" for no branches, and "begun" only until the
-                transaction is durable.
-            trace_parent: the caller's W3C traceparent; the observer's if not given.
+                also waits for the Cancels, "decided" waits only for the decision, and "begun" waits
+                only until the transaction is durable.
+            trace_parent: the caller's W3C traceparent; by default, the observer provides it.
 
         If a Confirm is decided but not settled within the request timeout, the outcome is returned
-        with `confirmed` and without `settled`. Raises TransactionCancelled with the refusing branch
-        and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a RequestRefused for
-        an invalid request.
+        with `confirmed` true and `settled` false. Raises TransactionCancelled with the refusing
+        branch and its reason, OutcomeUnknown, Overloaded, CoordinatorUnavailable, or a
+        RequestRefused for an invalid request.
         """
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         steps = _requests.execute(
@@ -143,11 +146,12 @@ class Client:
         """Open an interactive transaction: `async with client.transaction(...) as tx`.
 
         The end of the block commits it. An exception in the block, or the task's cancellation,
-        rolls it back. Nothing is sent before the first Try. The arguments are those of `execute`.
+        rolls it back. Nothing is sent before the first Try. The arguments have the same meaning as
+        in `execute`.
 
         A block with the same xid and the same Tries can run again, in any process and even at the
         same time. It gets the stored results, continues an undecided transaction, and ends with the
-        same outcome. Other Tries raise XidConflict.
+        same outcome. A run with different Tries raises XidConflict.
         """
         begin = _requests.build_begin(name, xid, timeout, labels, trace_parent, metadata)
         return Transaction(
@@ -163,16 +167,16 @@ class Client:
     def joined(self, metadata: Metadata | None = None) -> JoinedTransaction:
         """Join the transaction of an incoming call: `async with client.joined() as tx`.
 
-        `tx.try_` adds branches. The end of the block decides nothing; the initiator does. An
-        exception cancels the transaction if the block has added a branch. Use one block for each
-        call, unless the server has an interceptor.
+        `tx.try_` adds branches. The end of the block does not commit, because only the initiator
+        decides. An exception cancels the transaction if the block has added a branch. Use one block
+        for each call, unless the server has an interceptor.
 
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler
                 behind `trypact.interceptors.ServerInterceptor` or `trypact.joins`.
 
         Raises NoTransaction if the call has no transaction. A repeated call raises XidConflict
-        unless it adds the branches of the first one.
+        unless it adds the same branches as the first call.
         """
         context = require_incoming(metadata)
         return JoinedTransaction(
@@ -193,8 +197,8 @@ class Client:
         """Wait until a transaction is settled, or "decided", and return its outcome.
 
         A cancelled transaction is returned, not raised. After `request_timeout` seconds (the
-        client's if not given), a decided transaction is returned without `settled`, and an
-        undecided one raises OutcomeUnknown. Raises UnknownTransaction.
+        client's if not given), a decided transaction is returned with `settled` false, and an
+        undecided transaction raises OutcomeUnknown. Raises UnknownTransaction.
         """
         return await self._run(
             _requests.wait_for(self._rpc_client, xid, wait_until, request_timeout)
@@ -203,17 +207,18 @@ class Client:
     async def decision(self, xid: str, *, cancel_if_unknown: bool = False) -> DecisionStatus:
         """Return the decision for an xid.
 
-        The decision is UNKNOWN for an xid that the coordinator has not received. That is not
-        Cancel: a delayed request may still start the transaction. With `cancel_if_unknown` the
-        coordinator durably cancels the xid first, and rejects such a request later.
+        The decision is UNKNOWN for an xid that the coordinator has not received. That does not mean
+        Cancel, because a delayed request may still start the transaction. With `cancel_if_unknown`
+        the coordinator durably cancels the xid first, and rejects such a request later.
         """
         return await self._run(_requests.decision(self._rpc_client, xid, cancel_if_unknown))
 
     async def attempt(self, key: str) -> Attempt:
         """Return the xid for an operation that may be tried again after it was cancelled.
 
-        The attempts have the xids `key`, `key~2`, `key~3` and so on. The result is the first one
-        that is not cancelled, so at most one attempt is confirmed, even with concurrent callers.
+        The attempts have the xids `key`, `key~2`, `key~3` and so on. The result is the first
+        attempt that is not cancelled, so at most one attempt is confirmed, even with concurrent
+        callers.
 
         Args:
             key: identifies the operation, for example the payment of an order: "pay-17".

@@ -80,10 +80,10 @@ def tcc(
         action: "participant.verb", or an Action, which has the payload's type.
         payload: a dataclass, a model of msgspec, pydantic or protobuf, a dict, list, scalar, bytes
             or None; at most 256 KiB as JSON.
-        id: unique in its transaction; the verb if not given.
+        id: the branch's id, unique in its transaction. The default is the action's verb.
         after: ids of branches whose Try must succeed first.
-        attempts: failed calls of Try after which the transaction is cancelled; 0 to retry until
-            the deadline. PENDING is not a failure.
+        attempts: the number of failed Try calls after which the transaction is cancelled; 0 to
+            retry until the deadline. PENDING is not a failure.
         retry_for: seconds from the first failed call until the transaction is cancelled; 0 to
             retry until the deadline.
 
@@ -110,18 +110,11 @@ def saga(
 ) -> Branch:
     """Return a saga step: Try does the work, Cancel compensates it in reverse order of the steps.
 
-    The other arguments and the errors are those of `tcc`.
+    With `pivot=True`, the step cannot be compensated, so its result decides the transaction. All
+    other tcc and saga branches must come before a pivot, or be saga steps after it, which are
+    retried until they succeed. Only `execute` accepts a pivot.
 
-    Args:
-        action: "participant.verb", or an Action.
-        payload: as of `tcc`.
-        id: as of `tcc`.
-        after: as of `tcc`.
-        attempts: as of `tcc`.
-        retry_for: as of `tcc`.
-        pivot: the step cannot be compensated, so its result decides the transaction. All other tcc
-            and saga branches come before it, or are saga steps after it that are retried until
-            they succeed. Only for `execute`.
+    For the other arguments and the errors, see `tcc`.
 
         >>> flight = saga("inventory.book", {"pieces": 1}, id="flight")
         >>> hotel = saga("inventory.book", {"pieces": 1}, id="hotel", after=["flight"])
@@ -153,12 +146,13 @@ def message(
     """Return a message, delivered after the decision and retried until it is acknowledged.
 
     Args:
-        action: "participant.verb", or an Action, which has the payload's type. Not with a topic.
-        topic: for example "order.paid": deliver to all participants that are subscribed when the
-            coordinator accepts the message.
+        action: "participant.verb", or an Action, which has the payload's type. Give either an
+            action or a topic.
+        topic: for example "order.paid". The message is delivered to all participants that are
+            subscribed when the coordinator accepts the message.
         payload: a dataclass, a model of msgspec, pydantic or protobuf, a dict, list, scalar, bytes
             or None; at most 256 KiB as JSON.
-        id: unique in its transaction; the verb if not given.
+        id: the branch's id, unique in its transaction. The default is the action's verb.
         after: ids of branches that must be done first.
         on: the decision after which it is delivered: "confirm", "cancel" or "any".
         delay: seconds between the decision and the first delivery.
@@ -190,18 +184,12 @@ def notice(
 ) -> Branch:
     """Return a notice, delivered after the decision with a limited number of retries.
 
-    The other arguments and the errors are those of `message`.
+    For the other arguments and the errors, see `message`.
 
     Args:
-        action: "participant.verb", or an Action.
-        payload: as of `message`.
-        id: as of `message`.
-        after: as of `message`.
-        on: as of `message`.
-        delay: as of `message`.
-        attempts: the number of deliveries; 0 for the coordinator's default, or only the limit of
-            `retry_for`.
-        retry_for: seconds from the first failed delivery to the last; 0 for no limit in time.
+        attempts: the maximum number of delivery attempts. With 0, only `retry_for` limits them, or
+            the coordinator's default if `retry_for` is 0 too.
+        retry_for: how many seconds after the first failure to keep retrying; 0 for no time limit.
 
         >>> sorry = notice("notification.send", {"text": "sold out"}, on="cancel")
         >>> (await client.execute("order", [sorry])).branch("send").state is BranchState.NOT_NEEDED

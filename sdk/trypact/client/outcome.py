@@ -81,8 +81,8 @@ class Outcome:
     def result(self, branch_id: str, as_type: Any = Any) -> Any:
         """Return the result of a branch's Try or Deliver, decoded as the given type.
 
-        Without a type it is a plain JSON value; None if the participant returned nothing. Raises
-        UnknownBranch, and PayloadError if the result does not fit the type.
+        Without a type, the result is a plain JSON value. It is None if the participant returned
+        nothing. Raises UnknownBranch, and PayloadError if the result does not fit the type.
         """
         return decode(self.branch(branch_id).result, as_type)
 

@@ -44,9 +44,9 @@ class SyncClient:
         with trypact.SyncClient("127.0.0.1:7000") as client:
             outcome = client.execute("order.submit", [trypact.tcc("inventory.reserve", ...)])
 
-    Methods, arguments and errors are those of `Client`, without `await`. Any number of threads can
-    share a client. In a thread with a running event loop it raises InvalidRequest. With gevent,
-    call `grpc.experimental.gevent.init_gevent()` after `gevent.monkey.patch_all()`.
+    It has the same methods, arguments and errors as `Client`, without `await`. Any number of
+    threads can share a client. In a thread with a running event loop it raises InvalidRequest. With
+    gevent, call `grpc.experimental.gevent.init_gevent()` after `gevent.monkey.patch_all()`.
 
         >>> with SyncClient("127.0.0.1:7000") as mine:
         ...     outcome = mine.execute("order", [tcc("inventory.reserve", {"pieces": 2})])

@@ -100,18 +100,19 @@ class _Block(BranchRegistrar):
 
         Args:
             action: "participant.verb", or an Action, which has the types of payload and result.
-            payload: as in `trypact.tcc`.
+            payload: the request for the participant.
             returns: the type of the result if `action` is a name; plain JSON values if not given.
             kind: "tcc" or "saga".
-            id: unique in its block; the verb if not given, and then "reserve-2" and so on, in the
-                order of the calls. Give it if that order can differ in a repeated run.
+            id: the branch's id, unique in its block. By default, branches are named after their
+                verb in the order of the calls: "reserve", "reserve-2" and so on. Give an id if that
+                order can differ in a repeated run.
             after: for a saga step: the steps that are compensated after it.
-            attempts: as in `trypact.tcc`.
-            retry_for: as in `trypact.tcc`.
+
+        For `attempts` and `retry_for`, see `trypact.tcc`.
 
         Raises BranchRefused if a participant refuses, TransactionCancelled if the transaction was
         cancelled for another reason, such as its deadline or a branch's budget, XidConflict if an
-        earlier run had other Tries, and OutcomeUnknown if the result did not arrive. Await it
+        earlier run made different Tries, and OutcomeUnknown if the result did not arrive. Await it
         inside the block: a Try without a result rolls the transaction back with TryUnsettled.
         """
         tried = self._try(

@@ -64,11 +64,12 @@ class Consumer:
         await Consumer(engine, inbox, add_points).run(subscription)
 
     Args:
-        engine: of the inbox's database; with a synchronous one the handler runs on a thread.
-        inbox: of the consumer's group.
+        engine: the engine of the inbox's database. With a sync engine, the handler runs on a
+            thread.
+        inbox: the inbox of the consumer's group.
         handler: takes the message and the connection on which it writes its effects. Use an
-            `async def` with an AsyncEngine. An exception rolls the effects back; the broker
-            delivers the message again, until it is DEAD. So does a handler that ends the
+            `async def` with an AsyncEngine. An exception rolls the effects back, and the broker
+            delivers the message again until it is DEAD. The same happens if the handler ends the
             transaction, hides a database error that aborts it, or omits an `await`.
 
     Raises TypeError for a handler that does not match the engine, and ValueError for an engine in

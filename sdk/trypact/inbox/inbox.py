@@ -81,8 +81,8 @@ class Inbox:
 
     Args:
         group: the consumer group. Each group handles every message once.
-        attempts_max: failed or crashed attempts after which a message is DEAD: it is neither
-            handled nor acknowledged until `retry` or `skip`.
+        attempts_max: the number of failed or crashed attempts after which a message is DEAD: it is
+            neither handled nor acknowledged until `retry` or `skip`.
         table: the result of `inbox_table`, if the service's migrations create the table.
         now: returns microseconds since 1970-01-01T00:00Z.
 
@@ -174,8 +174,8 @@ class Inbox:
         """Reset dead messages, so that their next delivery is handled, and return their number.
 
         Args:
-            connection: with an open transaction.
-            ids: of dead messages; all of them by default.
+            connection: a connection with an open transaction.
+            ids: the ids of the messages to reset. By default, all dead messages are reset.
         """
         values: dict[str, Any] = {"key_group": self.group, "now": self._now()}
         if ids is None:
@@ -193,7 +193,7 @@ class Inbox:
     def purge(self, connection: Connection, older_than: float) -> int:
         """Delete messages that were DONE at least `older_than` seconds ago; return their number.
 
-        A later duplicate would be handled again. So keep messages for longer than a broker or a
+        A later duplicate would be handled again, so keep messages for longer than a broker or a
         stopped relay may delay a delivery, for example a week.
         """
         before = self._now() - round(older_than * 1_000_000)

@@ -38,8 +38,8 @@ class BranchPublisher:
     delivered once its transaction is durable.
 
     Args:
-        client: of the coordinator.
-        name: of the transactions, for operators.
+        client: a client of the coordinator.
+        name: the name under which operators see the transactions.
 
         >>> publisher = BranchPublisher(client)
         >>> points = Message("member.add_points", {"points": 5}, id="order-30-points")

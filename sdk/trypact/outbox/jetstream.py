@@ -23,11 +23,11 @@ class JetStreamPublisher:
     """Publishes each message on the subject of its topic, with its id in `Nats-Msg-Id`.
 
     A stream with these subjects must exist. It drops duplicates within its `duplicate_window`,
-    2 minutes by default. Make that longer than a relay may be down.
+    2 minutes by default. Make that window longer than the longest outage of a relay.
 
     Args:
         jetstream: the result of `nats.jetstream()`.
-        prefix: of the subject, before the topic.
+        prefix: the part of the subject before the topic.
 
         >>> import nats
         >>> async with await nats.connect("nats://127.0.0.1:4222") as connection:
@@ -71,13 +71,13 @@ class JetStreamDelivery:
 
     Args:
         delivered: the message of the NATS client.
-        prefix: as in `JetStreamPublisher`.
+        prefix: the `prefix` of the `JetStreamPublisher`.
 
     Attributes:
         message: the published message.
         redelivered: whether it was delivered before.
 
-    Raises InvalidRequest for a message of another publisher, for example without an id.
+    Raises InvalidRequest for a message from a different publisher, such as a message without an id.
 
     >>> import nats
     >>> async with await nats.connect("nats://127.0.0.1:4222") as connection:

@@ -224,11 +224,11 @@ class Outbox:
         ]
 
     def resend(self, connection: Connection, ids: Sequence[str] | None = None) -> int:
-        """Reset failed messages to NEW, dead ones included, and return their number.
+        """Reset failed and dead messages to NEW, and return their number.
 
         Args:
-            connection: with an open transaction.
-            ids: of failed or skipped messages; by default, all failed ones.
+            connection: a connection with an open transaction.
+            ids: the ids of failed or skipped messages. By default, all failed messages are reset.
         """
         values: dict[str, Any] = {"now": self.now(connection)}
         if ids is None:

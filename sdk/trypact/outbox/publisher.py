@@ -84,9 +84,9 @@ class Publisher(Protocol):
     async def publish(self, messages: Sequence[Message], /) -> Sequence[PublishResult]:
         """Publish messages and return one result for each, in their order.
 
-        A relay publishes a message again until it is `Delivered`. So a message with a known id must
-        not be delivered twice, or its consumers need an inbox. A batch has at most one message of
-        each key. An exception counts as `Unknown` for the whole batch. The call is cancelled after
-        `RelayConfig.publish_timeout`.
+        A relay publishes a message again until it is `Delivered`. The publisher must therefore not
+        deliver the same id twice, unless the consumers use an inbox. A batch has at most one
+        message of each key. An exception counts as `Unknown` for the whole batch. The call is
+        cancelled after `RelayConfig.publish_timeout`.
         """
         ...

@@ -102,7 +102,7 @@ class RabbitDelivery:
         message: the published message.
         redelivered: whether it may have been delivered before.
 
-    Raises InvalidRequest for a message of another publisher, for example without an id.
+    Raises InvalidRequest for a message from a different publisher, such as a message without an id.
 
     >>> import aio_pika
     >>> async with await aio_pika.connect_robust("amqp://127.0.0.1:5672") as connection:
@@ -139,8 +139,8 @@ class RabbitSubscription:
             ...
             await delivery.ack()
 
-    Messages of other publishers are logged and rejected. RabbitMQ moves them to the queue's dead
-    letter exchange, if it has one.
+    Messages that no `RabbitPublisher` has published are logged and rejected. RabbitMQ moves them to
+    the queue's dead letter exchange, if it has one.
 
     Args:
         queue: a durable queue of aio-pika. The `prefetch_count` of its channel limits the

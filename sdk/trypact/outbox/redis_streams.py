@@ -73,11 +73,11 @@ class RedisPublisher:
 
     Args:
         redis: a client of `redis.asyncio`.
-        prefix: of all keys.
-        duplicate_window: seconds during which a message id is not added again. Longer than a relay
-            may be down; at most a year.
-        length_max: approximate number of entries a stream keeps, at most 100 000 000; 0 for all.
-            Unread entries are trimmed too.
+        prefix: the prefix of all keys in Redis.
+        duplicate_window: seconds during which a message id is not added again. Make it longer than
+            the longest outage of a relay; the maximum is a year.
+        length_max: approximate number of entries a stream keeps, at most 100 000 000; 0 keeps all
+            entries. Unread entries are trimmed too.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -102,7 +102,7 @@ class RedisPublisher:
         self._add = redis.register_script(_ADD)
 
     async def publish(self, messages: Sequence[Message], /) -> list[PublishResult]:
-        """Add them in one round trip; see `Publisher.publish`."""
+        """Add the messages in one round trip; see `Publisher.publish`."""
         added = [message for message in messages if message.topic != TRANSACTION_TOPIC]
         async with self._redis.pipeline(transaction=False) as pipeline:
             for message in added:
@@ -176,11 +176,12 @@ class RedisSubscription:
 
     Args:
         redis: a client of `redis.asyncio` with `decode_responses=False`.
-        topic: as in `Message.topic`.
+        topic: the topic of the messages to receive.
         group: the name of the consumer group.
         consumer: the name of this consumer, unique in its group.
-        prefix: as in `RedisPublisher`.
-        idle: seconds; longer than the handlers of a batch take.
+        prefix: the `prefix` of the `RedisPublisher`.
+        idle: seconds until an unacknowledged entry is delivered again. Make it longer than the time
+            needed to handle a whole batch.
         batch_size: entries to fetch at a time, at most 1 000.
 
         >>> from redis.asyncio import Redis

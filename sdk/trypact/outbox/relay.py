@@ -101,8 +101,9 @@ class Relay:
     Any number of relays, in any number of processes, can serve one outbox.
 
     Args:
-        engine: of the outbox's database; a synchronous one runs on a thread.
-        outbox: share it with the code that calls `add`, so that commits notify the relay.
+        engine: the engine of the outbox's database. A sync engine is used on a thread.
+        outbox: the outbox to publish. Share this object with the code that calls `add`, so that
+            commits notify the relay.
         publisher: the destination.
         config: intervals, timeouts and limits.
         jitter: returns a random number from 0 to 1.

@@ -33,10 +33,10 @@ def transaction_message(
     Args:
         name: the kind of transaction, for operators: "order.submit".
         branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-        xid: the transaction's id, at most 64 bytes; a new one if not given.
+        xid: the transaction's id, at most 64 bytes; generated if not given.
         timeout: seconds from the start until an undecided transaction is cancelled.
-        labels: for searching.
-        metadata: for the participants; see `Client.execute`.
+        labels: keys and values by which operators can search for the transaction.
+        metadata: values for all participants; see `Client.execute`.
         key: transactions with the same key are started in write order.
 
     Raises InvalidRequest, and LimitExceeded if the payloads together exceed 256 KiB.

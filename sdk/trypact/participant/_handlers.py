@@ -67,9 +67,9 @@ def batch_handler(handler: MarkedT) -> MarkedT:
         @batch_handler
         def confirm(self, calls: Sequence[Call[Reserve]], connection: Connection) -> None: ...
 
-    It receives at least one call, all of different branches. It returns one item for each call, in
-    the same order: the result, `Refuse(...)`, `RetryLater(...)` or PENDING. None means that all
-    calls succeeded without a result.
+    The handler receives one or more calls, each of a different branch. It returns one item for each
+    call, in the same order: the result, `Refuse(...)`, `RetryLater(...)` or PENDING. None means
+    that all calls succeeded without a result.
 
     Its calls share a local transaction with each other. They share it with the calls of other
     handlers only if the action has `batch=True`.

@@ -7,7 +7,7 @@
     completer.run(xid, branch_id, "try", lambda connection: ...)  # with further writes
 
 Each method writes the effect and the fence row in one local transaction, and then reports the
-result to the coordinator. The report only saves time. If it is lost, the coordinator calls the
+result to the coordinator. The report only saves time: if it is lost, the coordinator calls the
 participant again, and the fence returns the result.
 
     >>> type(inventory.completer(client)).__name__
@@ -67,7 +67,7 @@ class PendingCompleter:
     All methods raise NotPending if the operation is not pending, for example because it is already
     complete, and FenceUnavailable if the database does not respond. For a Try, they raise
     CancelledBeforeCompletion if the decision is Cancel; its `completed` is True if the effect has
-    been written. An unavailable coordinator is no error: `reported` is None.
+    been written. An unavailable coordinator is not an error; the result's `reported` is then None.
 
     >>> try:
     ...     inventory.completer(sync_client).refuse("order-17", "charge", "try", "CARD_DECLINED")

@@ -50,14 +50,14 @@ def statement(sql: Any, *, refuse: str | None = None) -> "Statement":
     the Try's result. The row that RETURNING gives is the branch's result, as a JSON object.
 
     Args:
-        sql: SQL text with parameters such as `:sku`, or a statement of SQLAlchemy Core with
+        sql: a string of SQL with parameters such as `:sku`, or a statement of SQLAlchemy Core with
             `bindparam("sku")`.
-        refuse: the reason with which the call is refused if the statement changes no row. That
-            cancels the transaction of a Try. After a Confirm, Cancel or message, the branch is
+        refuse: the reason with which the call is refused if the statement changes no row. A refused
+            Try cancels the transaction. If a Confirm, Cancel or message is refused, the branch is
             stuck and an operator sees the reason.
 
-    Raises ValueError for anything but one INSERT, UPDATE or DELETE, for a parameter with a value,
-    and for `refuse` with MySQL's ON DUPLICATE KEY UPDATE.
+    Raises ValueError for anything but one INSERT, UPDATE or DELETE, for a parameter that already
+    has a value, and for `refuse` with MySQL's ON DUPLICATE KEY UPDATE.
 
     >>> rows = fence.SqlAlchemyFence(engine)
     >>> rows.create_tables()

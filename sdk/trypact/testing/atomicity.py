@@ -42,10 +42,11 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
 
     Args:
         env: the environment; virtual time advances until its transactions are closed.
-        checks: of the business state; each fails by raising AssertionError or returning False.
+        checks: functions that check the business state. A check fails by raising AssertionError or
+            returning False.
         hours: virtual hours within which all transactions must close; see `run_until_idle`.
 
-    Requires that the effects of confirmed branches are complete, those of cancelled branches are
+    Requires that the effects of confirmed branches are complete, that cancelled branches are
     undone, and that no participant answered OK where the protocol forbids it. Raises NotAtomic.
 
     >>> async with Environment([inventory]) as env:

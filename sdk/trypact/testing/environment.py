@@ -90,7 +90,7 @@ class Environment(Client):
     its tasks, timeouts and background jobs.
 
     Args:
-        participants: to register; their names must be unique.
+        participants: the participants to register. Their names must be unique.
         seed: determines the order of events at the same virtual time.
         request_timeout: virtual seconds that a method of the client may take; see `Client`.
 
@@ -282,7 +282,7 @@ class Environment(Client):
         Args:
             action: for example "inventory.reserve".
             operation: "try", "confirm", "cancel" or "deliver"; by default all of them. The script
-                of an operation precedes that of its action.
+                for an operation is applied before the script for the whole action.
         """
         served = {
             f"{name}.{verb}": kinds

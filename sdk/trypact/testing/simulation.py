@@ -80,7 +80,7 @@ class SimulationResult(NamedTuple):
     virtual_seconds: float
 
     def plus(self, other: "SimulationResult") -> "SimulationResult":
-        """Return the sums of both."""
+        """Return the totals of this result and another result together."""
         return SimulationResult._make(map(operator.add, self, other))
 
 
@@ -101,8 +101,8 @@ def simulate(
             generator as its only source of randomness.
         seeds: the number of runs, or the seeds themselves. The environment variable TRYPACT_SEED
             overrides it.
-        transactions: concurrent transactions of each run.
-        checks: of the business state, after each run; see `assert_atomic`.
+        transactions: the number of concurrent transactions in each run.
+        checks: functions that check the business state after each run; see `assert_atomic`.
 
     Raises SimulationFailed, whose message has a command that reproduces the run. Raises
     InvalidRequest for empty runs, or for a call inside a running event loop.

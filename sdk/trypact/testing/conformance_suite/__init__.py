@@ -54,10 +54,11 @@ async def conformance(
     Args:
         participant: the participant, or a function that returns it. With a function, crashes are
             tested too: each restart calls it again.
-        action: for example "inventory.reserve"; optional if the participant has only one.
-        payload: one that the action accepts about sixty times in a row, or a function that returns
-            it. The function receives a number that is different for each branch.
-        refused_payload: the same, for a payload that the action refuses.
+        action: for example "inventory.reserve"; optional if the participant has only one action.
+        payload: a payload that the action can accept about sixty times in a row, or a function that
+            returns such a payload. The function receives a number that is different for each
+            branch.
+        refused_payload: a payload that the action refuses, or a function that returns it.
         probe: reads the business state as any comparable value; sync or async. Without it, a
             duplicate effect is found only if it changes an answer.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
