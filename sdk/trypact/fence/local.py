@@ -236,15 +236,15 @@ class LocalFence:
                 self._sleep(random.random() * RETRY_SPREAD_S * failures)  # noqa: S311
 
     def expired_xids(self, after: str, before_us: int, limit: int) -> Sequence[str]:
-        """See `RowStore.expired_xids`. Raises FenceUnavailable."""
+        """Call `RowStore.expired_xids` with retries. Raises FenceUnavailable."""
         return self.run_with_retries(lambda: self.store.expired_xids(after, before_us, limit))
 
     def reserved_xids(self, xids: Sequence[str]) -> Sequence[str]:
-        """See `RowStore.reserved_xids`. Raises FenceUnavailable."""
+        """Call `RowStore.reserved_xids` with retries. Raises FenceUnavailable."""
         return self.run_with_retries(lambda: self.store.reserved_xids(xids))
 
     def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
-        """See `RowStore.delete_rows`. Raises FenceUnavailable."""
+        """Call `RowStore.delete_rows` with retries. Raises FenceUnavailable."""
         return self.run_with_retries(lambda: self.store.delete_rows(xids, before_us, removable))
 
     def complete(

@@ -161,7 +161,7 @@ class CleanableFence(Protocol):
 
     @property
     def run(self) -> Callable[..., Any]:
-        """See `Fence.run`, or `AsyncFence.run`."""
+        """The method that answers calls; it shows whether the fence is sync or async."""
         ...
 
     @property

@@ -132,7 +132,7 @@ class _Pipeline(Pipeline):
 
 
 class _Database:
-    """See `RowStore`."""
+    """The `RowStore` of a Redis database."""
 
     def __init__(self, client: Redis, prefix: str) -> None:
         self._client = client
@@ -231,7 +231,7 @@ class _Database:
 
 
 class _Transaction:
-    """See `LocalTransaction`. The pipeline keeps changed rows until EXEC."""
+    """A `LocalTransaction` whose pipeline keeps changed rows until EXEC."""
 
     def __init__(self, pipeline: _Pipeline, prefix: str) -> None:
         self.handle = pipeline

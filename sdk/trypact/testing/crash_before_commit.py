@@ -40,15 +40,15 @@ class CrashBeforeCommit:
         """Give each call a local transaction of its own."""
 
     def answer(self, call: IncomingCall) -> Answer:
-        """See CallHandler. Raises Killed."""
+        """Run the handler, and raise Killed before the commit."""
         return self._participant.answer(call)
 
     async def answer_async(self, call: IncomingCall) -> Answer:
-        """See CallHandler. Raises Killed."""
+        """Run the handler, and raise Killed before the commit."""
         return await self._participant.answer_async(call)
 
     def answer_many(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
-        """See CallHandler. Not called, because nothing is batched."""
+        """Never called, because nothing is batched."""
         raise TypeError("calls that crash are not batched")
 
     async def answer_many_async(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
@@ -56,7 +56,6 @@ class CrashBeforeCommit:
         return self.answer_many(calls)
 
     def report_overdue_handlers(self) -> None:
-        """See CallHandler."""
         self._participant.report_overdue_handlers()
 
 
@@ -67,7 +66,6 @@ class _CrashingFence:
         self._fence = fence
 
     def run(self, call: FenceRequest, handler: Handler, /) -> Answer:
-        """See Fence."""
 
         def crashing(connection: Any, try_result: bytes) -> NoReturn:
             try:
@@ -86,7 +84,6 @@ class _AsyncCrashingFence:
         self._fence = fence
 
     async def run(self, call: FenceRequest, handler: AsyncHandler, /) -> Answer:
-        """See AsyncFence."""
 
         async def crashing(connection: Any, try_result: bytes) -> NoReturn:
             try:

@@ -207,7 +207,6 @@ class _CrashableTransport(LoopbackTransport):
         self._process = process
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
-        """See Transport."""
         process = self._process
         if not process.alive:
             return

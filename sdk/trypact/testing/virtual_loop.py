@@ -37,7 +37,6 @@ class InlineExecutor(Executor):
     def submit(
         self, function: Callable[..., ResultT], /, *args: Any, **kwargs: Any
     ) -> "Future[ResultT]":
-        """See Executor."""
         done: Future[ResultT] = Future()
         try:
             done.set_result(function(*args, **kwargs))

@@ -90,7 +90,6 @@ class RemoteTarget:
         self._kill_delay_s = 0.0
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
-        """See Target."""
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         name = operation.value.capitalize()
@@ -114,7 +113,7 @@ class RemoteTarget:
         restart: Restart,
         fraction: float,
     ) -> Answer:
-        """See Target. The kill is timed by the measured durations of calls and restarts."""
+        """Time the kill by the measured durations of calls and restarts."""
         # The longest call was not a duplicate, for which no handler runs.
         call_s = max(self._durations_s.get(operation, [0.0]))
         restart_after_s = fraction * call_s - self._kill_delay_s
@@ -123,7 +122,7 @@ class RemoteTarget:
         return await call
 
     async def run_restart(self, restart: Restart) -> None:
-        """See Target. Measures how long the command takes to kill the process."""
+        """Run the restart command, and measure how long it takes to kill the process."""
         loop = asyncio.get_running_loop()
         started_at = loop.time()
 
@@ -140,7 +139,6 @@ class RemoteTarget:
             measuring.cancel()
 
     async def wait_ready(self, seconds: float) -> None:
-        """See Target."""
         try:
             async with asyncio.timeout(seconds):
                 await self._channel.channel_ready()
@@ -151,7 +149,6 @@ class RemoteTarget:
             ) from None
 
     async def close(self) -> None:
-        """See Target."""
         await self._channel.close(None)
 
 
@@ -176,7 +173,6 @@ class LocalTarget:
         return self._process.participant
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
-        """See Target."""
         return await self._call(operation, body, crash=False)
 
     async def call_and_crash(
@@ -186,7 +182,7 @@ class LocalTarget:
         restart: Restart,
         fraction: float,
     ) -> Answer:
-        """See Target. The crash is always between the handler and its commit."""
+        """Crash between the handler and its commit."""
         answer = await self._call(operation, body, crash=True)
         await restart()
         return answer
@@ -215,11 +211,10 @@ class LocalTarget:
         return wire.decode(reply)
 
     async def run_restart(self, restart: Restart) -> None:
-        """See Target."""
         await restart()
 
     async def wait_ready(self, seconds: float) -> None:
-        """See Target."""
+        """Return at once, because a participant in this process is ready after its restart."""
 
     async def restart(self) -> None:
         """Replace the participant by a new one, without the state of its memory.
@@ -234,7 +229,6 @@ class LocalTarget:
         self._start()
 
     async def close(self) -> None:
-        """See Target."""
         await self._process.close()
 
 
