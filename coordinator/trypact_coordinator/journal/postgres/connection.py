@@ -192,7 +192,7 @@ class WriterConnection:
         self.next_shard = cycle(self.new_shards)
 
     async def open(self, owner: str, address: str, term_id: str) -> Term:
-        """Take the lock, create or check the schema and begin a lease; see Journal.open."""
+        """Take the lock, create or check the schema and begin a lease."""
         self._closed, self._owner, self._id = False, owner, term_id
         try:
             connection = await self._connect()
