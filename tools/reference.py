@@ -66,6 +66,7 @@ LIMIT_DESCRIPTIONS = {
     "BRANCHES_MAX": "Branches of one transaction",
     "PAYLOAD_BYTES_MAX": "The payload of one branch",
     "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload that the SDK encodes or decodes",
+    "JOINED_CALLS_MAX": "Calls between services that join one transaction",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",
     "REASON_BYTES_MAX": "The reason of a refusal, a rollback or an operator's command",

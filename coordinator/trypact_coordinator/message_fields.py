@@ -41,6 +41,26 @@ def kind_name(number: int) -> str:
     return enum_name(transaction_pb2.BranchKind, number, "BRANCH_KIND_").lower()
 
 
+def operation_name(number: int) -> str:
+    """Return the name of an operation."""
+    return enum_name(transaction_pb2.Operation, number, "OPERATION_")
+
+
+def entry_kind_name(number: int) -> str:
+    """Return the name of a kind of timeline entry."""
+    return enum_name(admin_pb2.EntryKind, number, "ENTRY_KIND_")
+
+
+def answer_name(number: int) -> str:
+    """Return the name of a kind of answer."""
+    return enum_name(admin_pb2.AnswerKind, number, "ANSWER_KIND_")
+
+
+def failure_name(number: int) -> str:
+    """Return the name of the cause of a failed call."""
+    return enum_name(transaction_pb2.Failure, number, "FAILURE_")
+
+
 def audit_row_name(row: Any) -> str:
     """Return the position of a row or a problem of the audit log, such as `3.17`."""
     return f"{row.chain}.{row.number}"

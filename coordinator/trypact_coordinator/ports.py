@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditQuery, AuditRow
-from trypact_coordinator.core.events import Answer, Ok, Refused
+from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call, Record
 from trypact_coordinator.core.transaction import Kind, State, Transaction
 
@@ -528,8 +528,8 @@ class Transport(Protocol):
         """
         ...
 
-    async def ping(self, address: str, timeout_ms: int) -> str:
-        """Call the gRPC health service at an address; return "SERVING" or the error."""
+    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+        """Call the gRPC health service at an address; return the error, or None if it serves."""
         ...
 
     async def close(self) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import grpc.aio
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2, initiator_pb2_grpc
 from trypact_coordinator.audit import AuditQuery, AuditVerifier
+from trypact_coordinator.core.transaction import EntryKind
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.ports import Query
 
@@ -59,8 +60,8 @@ async def test_crash_keeps_each_command_with_its_audit_entry_or_neither(
     assert {transaction.xid for transaction in transactions} == set(XIDS)
     for transaction in transactions:
         xid = transaction.xid
-        events = [entry.event for entry in transaction.timeline]
-        assert audited[xid] == events.count("paused") + events.count("resumed")
+        events = [entry.kind for entry in transaction.timeline]
+        assert audited[xid] == events.count(EntryKind.PAUSED) + events.count(EntryKind.RESUMED)
         assert audited[xid] - answered[xid] in (0, 1)
     assert verifier.finish(await journal.audit.last_deleted()) is None
     await journal.close()

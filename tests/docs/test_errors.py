@@ -13,7 +13,7 @@ from trypact.call import FenceRequest, IncomingCall, Refused
 from trypact.enums import Kind, Operation
 from trypact.fence.rules import Row, Status, resolve
 from trypact.joining import status_of
-from trypact.participant.server import _failure
+from trypact.participant.server import _error
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.cli.error_help.catalog import entries
 from trypact_coordinator.cli.error_help.coordinator_errors import COORDINATOR_ERRORS
@@ -26,6 +26,9 @@ from trypact_coordinator.core.errors import (
     JournalError,
     NothingToChange,
 )
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.transport import wire
 
 from tests.integration.server.harness import MESSAGE, Harness, branch, refused, run_harness
 from tests.repo_rules.repository import ROOT
@@ -126,10 +129,10 @@ def test_fence_refusal_has_help(reason: str) -> None:
 def test_handler_failure_has_help() -> None:
     call = FenceRequest("order-17", "charge", "wallet.charge", Kind.TCC, Operation.CANCEL)
     incoming = IncomingCall(call, b"", 1, Decision.UNDECIDED, "")
-    code, details = _failure(KeyError("amount"), incoming)
+    answer = wire.decode(_error(KeyError("amount"), incoming))
     entry = entries()["HANDLER_FAILED"]
 
-    assert (code.name, details) == (entry.status, f"HANDLER_FAILED: {entry.help.example}")
+    assert answer == Unknown(f"HANDLER_FAILED: {entry.help.example}", Failure.HANDLER_FAILED)
 
 
 @pytest.mark.parametrize(

@@ -44,6 +44,7 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchSpec,
     BranchState,
+    CancelCause,
     Decision,
     Kind,
     Operation,
@@ -397,9 +398,8 @@ class Model:
         if before is None or before.decided or after.decision is not Decision.CANCEL:
             return
         refused = any(branch.state is BranchState.REFUSED for branch in after.branches)
-        given_up = "given up after" in after.reason and any(
-            spec.attempts_max or spec.retry_for_ms for spec in self.specs
-        )
+        spent = after.cancellation is not None and after.cancellation.cause is CancelCause.GIVEN_UP
+        given_up = spent and any(spec.attempts_max or spec.retry_for_ms for spec in self.specs)
         if not (refused or given_up or world.cancel_requested or before.deadline_at <= NOW):
             raise Violation("Cancel was decided without a cause")
 

@@ -18,6 +18,8 @@ from trypact_coordinator.core.transaction import (
     NO_TIMER,
     Branch,
     BranchState,
+    CancelCause,
+    Cancellation,
     Decision,
     DeliverOn,
     Operation,
@@ -106,7 +108,7 @@ def test_model_detects_recovery_that_ignores_resent_tries(
 def test_model_detects_recovery_that_cancels(monkeypatch: pytest.MonkeyPatch):
     def presume(one: Draft, before: list) -> None:
         if not one.tx.decided:
-            one.decide(Decision.CANCEL, "found undecided")
+            one.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     patch_recovery(monkeypatch, presume)
     assert_detected(Model(PARALLEL), "decided without a cause")
@@ -116,7 +118,7 @@ def test_model_detects_recovery_that_reverses_the_decision(monkeypatch: pytest.M
     def decide_again(one: Draft, before: list) -> None:
         if one.tx.state is State.CONFIRMING:
             one.update(state=State.TRYING)
-            one.decide(Decision.CANCEL, "again")
+            one.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     patch_recovery(monkeypatch, decide_again)
     assert_detected(Model(PARALLEL), "I3: CANCEL after CONFIRM")
@@ -214,7 +216,7 @@ def test_model_detects_deadline_after_the_decision(monkeypatch: pytest.MonkeyPat
     def overrules(one: Draft, event: TimerFired) -> None:
         if one.tx.state is State.CONFIRMING:
             one.update(state=State.TRYING)
-            one.decide(Decision.CANCEL, "the deadline passed")
+            one.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     monkeypatch.setitem(step._HANDLERS, TimerFired, overrules)
     assert_detected(Model(PARALLEL), "I3: CANCEL after CONFIRM")

@@ -120,6 +120,9 @@ def normalized_branch(branch: Branch) -> Branch:
         else 0,
         result=b"",
         reason="",
+        last_answer=None,
+        failure=None,
+        tried=False,
         retry_until=relative_or_past(branch.retry_until)
         if branch.state is BranchState.TRYING
         else 0,
@@ -140,9 +143,7 @@ def normalized(tx: Transaction) -> Transaction:
         due_at=due_at,
         decided_at=0,
         settled_at=0,
-        reason="",
-        refused_branch_id="",
-        failed_branch_id="",
+        cancellation=None,
         timeline=(),
     )
 

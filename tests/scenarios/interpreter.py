@@ -56,6 +56,7 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import cancel_reason, entry_detail, entry_event
 from trypact_coordinator.core.step import begin, freeze, step, tombstone
 from trypact_coordinator.core.step_result import Record, StepResult
 from trypact_coordinator.core.topics import as_submitted, fan_out
@@ -234,8 +235,8 @@ class Scenario:
                 yield from self._restart(how)
             case ["timeline"]:
                 for entry in self._tx.timeline:
-                    words = [instant(entry.at), entry.event, entry.branch_id, entry.detail]
-                    yield " ".join(filter(None, words))
+                    words = [instant(entry.at), entry_event(entry), entry.branch_id]
+                    yield " ".join(filter(None, [*words, entry_detail(self._tx, entry)]))
             case _:
                 yield from self._step(self._event(words, branches))
 
@@ -351,7 +352,7 @@ class Scenario:
             [
                 " paused" if tx.paused else "",
                 f" FROZEN ({tx.frozen})" if tx.frozen else "",
-                f" ({tx.reason})" if tx.reason else "",
+                f" ({cancel_reason(tx)})" if cancel_reason(tx) else "",
             ]
         )
         branches = ", ".join(self._branch(branch) for branch in tx.branches)

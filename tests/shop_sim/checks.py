@@ -4,6 +4,7 @@ import asyncio
 import itertools
 from collections.abc import Sequence
 
+from trypact_coordinator.core.sentences import cancel_reason
 from trypact_shop.demo import invariants
 from trypact_shop.demo.orders import Answers
 from trypact_shop.v1 import (
@@ -74,7 +75,7 @@ async def check_shop(shop: Shop, purchases: Sequence[Purchase]) -> int:
         await check_parcels(purchase)
         check_history(purchase)
     # The refund of such a payment balances the books, but the buyer has lost a valid order.
-    lost = [tx.xid for tx in shop.env.transactions() if tx.reason.startswith("not_locked")]
+    lost = [tx.xid for tx in shop.env.transactions() if cancel_reason(tx).startswith("not_locked")]
     assert not lost, f"the stock of an open order was released: {lost}"
     reconciling = shop.stub(payment_pb2_grpc.PaymentServiceStub, "payment").Reconcile
     differences = (await reconciling(payment_pb2.ReconcileRequest())).differences

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 from trypact_coordinator.core.dependencies import compensation_order
 from trypact_coordinator.core.policy import MILLISECOND, deadline
+from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
@@ -18,6 +19,7 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchSpec,
     BranchState,
+    CancelCause,
     Decision,
     DeliverOn,
     Kind,
@@ -211,7 +213,7 @@ class Oracle:
         """Check that every scheduled retry is within its budget."""
         for branch in tx.branches:
             spec, trying = branch.spec, branch.state is BranchState.TRYING and not tx.decided
-            if branch.in_flight or tx.paused or branch.reason in ("", "pending"):
+            if branch.in_flight or tx.paused or branch.pending or not branch.reason:
                 continue
             most, spent = spec.attempts_max if trying else 0, branch.failures
             if branch.state is BranchState.DELIVERING and spec.kind is Kind.NOTICE:
@@ -249,10 +251,9 @@ class Oracle:
         refused = any(b.state is BranchState.REFUSED for b in tx.branches)
         requested = "cancel" in self.cancel_causes.get(tx.xid, ())
         late = tx.decided_at >= tx.deadline_at
-        spent = "given up after" in tx.reason and any(
-            b.spec.attempts_max or b.spec.retry_for_ms for b in tx.branches
-        )
-        self.note(f"journal: {tx.xid} is cancelled: {tx.reason}")
+        given_up = tx.cancellation is not None and tx.cancellation.cause is CancelCause.GIVEN_UP
+        spent = given_up and any(b.spec.attempts_max or b.spec.retry_for_ms for b in tx.branches)
+        self.note(f"journal: {tx.xid} is cancelled: {cancel_reason(tx)}")
         has_cause = refused or requested or late or spent
         self.check(has_cause, "decision", f"{tx.xid} cancelled without a cause")
 

@@ -409,7 +409,7 @@ class Simulation:
         for xid in sorted(blocked):
             tx = self.oracle.durable(xid)
             assert tx is not None
-            self.oracle.check(bool(tx.stuck_reason), "L1", f"{xid} is stuck without a reason")
+            self.oracle.check(tx.stuck, "L1", f"{xid} is stuck without a reason")
             self.exempt.add(xid)
 
     def _check_end_state(self) -> None:

@@ -15,7 +15,7 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Answer, Ok, Retry
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Kind, Operation, Spec
+from trypact_coordinator.core.transaction import BranchSpec, Failure, Kind, Operation, Spec
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import AnswerCallback, Endpoint, Instance, LateAnswer
@@ -73,7 +73,7 @@ class SlowInstance:
             async with asyncio.timeout(waits_seconds):
                 await self._workers.acquire()
         except TimeoutError:
-            return Retry(0, "busy", overloaded=True)
+            return Retry(0, "busy", Failure.OVERLOADED)
         finally:
             self.queue -= 1
         try:

@@ -15,7 +15,7 @@ from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Spec
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Spec
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import AppendResult, DueTransaction, Instance, Write
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -62,7 +62,7 @@ async def accepts(call: Call) -> Answer:
 
 
 async def refuses_connections(call: Call) -> Answer:
-    return Unknown("UNAVAILABLE: Connection refused", unreachable=True)
+    return Unknown("UNAVAILABLE: Connection refused", Failure.UNREACHABLE)
 
 
 async def never_answers(call: Call) -> Answer:

@@ -13,8 +13,10 @@ from trypact_coordinator.core.errors import ShuttingDown
 from trypact_coordinator.core.events import Answer, Ok, Pending, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
+    AnswerKind,
     BranchSpec,
     BranchState,
+    Failure,
     Kind,
     Operation,
     Spec,
@@ -214,7 +216,7 @@ def test_delayed_delivery_is_not_kept_in_memory():
 
 async def fail_confirms(setup: Setup) -> None:
     """The Confirm of `bad` always fails; check that no Try of its action is deferred."""
-    setup.answers[Operation.CONFIRM, "bad"] = Unknown("HANDLER_FAILED: KeyError", responded=True)
+    setup.answers[Operation.CONFIRM, "bad"] = Unknown("KeyError", Failure.HANDLER_FAILED)
 
     async def execute(xid: str, branch_id: str, until: WaitUntil) -> Transaction:
         branches = (tcc(branch_id),)
@@ -226,8 +228,8 @@ async def fail_confirms(setup: Setup) -> None:
     await asyncio.sleep(3)
     for number in range(5):
         tx = await execute(f"good{number}", "good", WaitUntil.SETTLED)
-        events = [entry.event for entry in tx.timeline]
-        assert "try retry" not in events, "the Try was deferred"
+        answers = [entry.answer for entry in tx.timeline]
+        assert AnswerKind.RETRY not in answers, "the Try was deferred"
 
 
 def test_errors_of_a_handler_defer_no_tries_of_its_action():
@@ -256,7 +258,7 @@ async def keep_confirm_pending(setup: Setup) -> None:
     await asyncio.sleep(3_600)
     assert setup.calls.count((Operation.CONFIRM, "a")) <= 20, "the Confirm was called too often"
     timeline = setup.store.transactions["y"][0].timeline
-    assert len([entry for entry in timeline if entry.event == "confirm pending"]) == 1
+    assert len([entry for entry in timeline if entry.answer is AnswerKind.PENDING]) == 1
     await setup.coordinator.report("y", "a", Operation.CONFIRM, Ok())
     assert (await setup.coordinator.wait("y", WaitUntil.SETTLED)).state is State.CONFIRMED
 

@@ -70,7 +70,7 @@ def test_mixed_flow_is_atomic(charge: str, end: State, effects: dict[str, set[st
 
         tx = flow.oracle.durable(MIXED)
         assert tx is not None
-        assert tx.state is end, f"crash after {events} events: {tx.reason}"
+        assert tx.state is end, f"crash after {events} events: {tx.cancellation}"
         assert all(branch.state in SETTLED for branch in tx.branches)
         assert flow.effects_of == effects, f"crash after {events} events"
         if flow.crashed_after_the_last_record:

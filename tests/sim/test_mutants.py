@@ -19,7 +19,10 @@ from trypact_coordinator.core.state_machine import BRANCH, BranchTrigger
 from trypact_coordinator.core.transaction import (
     IN_FLIGHT,
     NO_TIMER,
+    Branch,
     BranchState,
+    CancelCause,
+    Cancellation,
     Decision,
     Operation,
     State,
@@ -126,7 +129,7 @@ def test_simulator_detects_recovery_that_ignores_unrecorded_tries(monkeypatch: p
 def test_simulator_detects_recovery_that_cancels(monkeypatch: pytest.MonkeyPatch):
     def presumes(one: Draft, before: list) -> None:
         if not one.tx.decided:
-            one.decide(Decision.CANCEL, "found undecided")
+            one.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     patch_recovery(monkeypatch, presumes)
     assert_detected("decision: .* cancelled without a cause")
@@ -136,7 +139,7 @@ def test_simulator_detects_recovery_that_reverses_the_decision(monkeypatch: pyte
     def decides(one: Draft, before: list) -> None:
         if one.tx.state is State.CONFIRMING:
             one.update(state=State.TRYING)
-            one.decide(Decision.CANCEL, "again")
+            one.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     patch_recovery(monkeypatch, decides)
     assert_detected("I3")
@@ -183,7 +186,7 @@ def test_simulator_detects_confirm_before_every_try_is_ok(monkeypatch: pytest.Mo
         if self.tx.auto_commit and any(b.state is BranchState.TRIED for b in self.branches):
             self.decide(Decision.CONFIRM)
         elif self.now >= self.tx.deadline_at:
-            self.decide(Decision.CANCEL, "the deadline passed")
+            self.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     monkeypatch.setattr(Draft, "all_tried", lambda self: True)
     monkeypatch.setattr(Draft, "_decide_if_due", decide_if_due)
@@ -288,5 +291,5 @@ def test_simulator_detects_commit_of_the_branches_of_another_run(monkeypatch: py
 
 
 def test_simulator_detects_result_of_a_try_without_an_answer(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Transaction, "has_try_result", lambda self, branch: True)
+    monkeypatch.setattr(Branch, "tried", property(lambda branch: True))
     assert_detected("I5: .* another result")

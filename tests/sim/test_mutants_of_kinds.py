@@ -15,6 +15,8 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchSpec,
     BranchState,
+    CancelCause,
+    Cancellation,
     Decision,
     DeliverOn,
     Operation,
@@ -44,7 +46,7 @@ def test_simulator_detects_deadline_after_the_pivot_was_sent(monkeypatch: pytest
         decide_if_due(self)
         due = deadline(self.tx.created_at, self.tx.spec.timeout_ms)
         if not self.tx.decided and self.now >= due:
-            self.decide(Decision.CANCEL, "the deadline passed")
+            self.decide(Decision.CANCEL, Cancellation(CancelCause.DEADLINE))
 
     monkeypatch.setattr(Draft, "_decide_if_due", overrules)
     assert_detected("decision: .* cancelled without a cause")

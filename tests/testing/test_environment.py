@@ -169,7 +169,7 @@ async def test_delayed_try_does_not_run_after_its_timeout(
     with pytest.raises(trypact.TransactionCancelled, match="deadline"):
         await env.execute("order.submit", [RESERVE], xid="late")
 
-    assert "returned an error: ABORTED" in env.timeline("late")
+    assert "returned an error: TRY_TOO_LATE" in env.timeline("late")
     await assert_atomic(env, warehouse.conserved)
     assert warehouse.shelf == (10, 0, 0)
 
@@ -292,7 +292,7 @@ async def test_assert_atomic_shows_the_timeline_of_an_open_transaction(env: Envi
         await assert_atomic(env)
 
     text = str(raised.value)
-    assert text.startswith("transaction hangs is stuck: reserve: ")
+    assert text.startswith("transaction hangs is stuck: warehouse: Confirm of reserve: ")
     assert "Confirm #1 of reserve (warehouse.reserve): injected fault: call lost" in text
     assert "journal: decided confirm" in text
 

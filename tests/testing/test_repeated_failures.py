@@ -57,7 +57,7 @@ def test_testing_kit_stops_after_a_few_equal_failures(
 ) -> None:
     ship = Ship(warehouse, error)
 
-    with pytest.raises(AssertionError, match="stuck: ship: ") as raised:
+    with pytest.raises(AssertionError, match="stuck: warehouse: Confirm of ship: ") as raised:
         ENTRY_POINTS[entry_point](warehouse.participant)
 
     assert 5 <= max(ship.attempts) <= 20

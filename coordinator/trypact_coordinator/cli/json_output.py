@@ -1,7 +1,7 @@
 """Converts protobuf messages to the values printed by `-o json`. Scripts rely on their shape.
 
 Enums are written as names without prefix, timestamps as RFC 3339 in UTC or null. Every field is
-always present.
+always present; an enum that does not apply is null.
 """
 
 from datetime import UTC, datetime
@@ -9,6 +9,12 @@ from typing import Any
 
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2, transaction_pb2
 
+from trypact_coordinator.message_fields import (
+    answer_name,
+    entry_kind_name,
+    failure_name,
+    operation_name,
+)
 from trypact_coordinator.message_fields import audit_row_name as audit_row_name
 from trypact_coordinator.message_fields import branch_state_name as branch_state_name
 from trypact_coordinator.message_fields import enum_name as enum_name
@@ -26,6 +32,10 @@ def instant(message: Any, field: str) -> str | None:
     return datetime.fromtimestamp(at / 1_000_000, UTC).isoformat().replace("+00:00", "Z")
 
 
+def _failure(message: Any) -> str | None:
+    return failure_name(message.failure) if message.failure else None
+
+
 def branch_view(branch: admin_pb2.BranchDetail) -> dict[str, Any]:
     """Return the JSON of a branch."""
     return {
@@ -36,6 +46,8 @@ def branch_view(branch: admin_pb2.BranchDetail) -> dict[str, Any]:
         "state": branch_state_name(branch.state),
         "attempts": branch.attempts,
         "reason": branch.reason,
+        "last_answer": answer_name(branch.last_answer) if branch.last_answer else None,
+        "failure": _failure(branch),
         "first_failure_at": instant(branch, "first_failure_at"),
         "next_attempt_at": instant(branch, "next_attempt_at"),
         "after": list(branch.after),
@@ -86,9 +98,13 @@ def summary_view(tx: admin_pb2.TransactionSummary) -> dict[str, Any]:
 def detail_view(tx: admin_pb2.TransactionDetail, explanation: str = "") -> dict[str, Any]:
     """Return the JSON of a transaction with its branches and timeline."""
     view = summary_view(tx.summary)
+    cause = enum_name(admin_pb2.CancelCause, tx.cancel_cause, "CANCEL_CAUSE_")
     view |= {
         "decision": enum_name(transaction_pb2.Decision, tx.decision, "DECISION_"),
         "reason": tx.reason,
+        "cancel_cause": cause if tx.cancel_cause else None,
+        "cancelled_by": tx.cancelled_by,
+        "failure": _failure(tx),
         "refused_branch_id": tx.refused_branch_id,
         "failed_branch_id": tx.failed_branch_id,
         "deadline_at": instant(tx, "deadline_at"),
@@ -97,19 +113,25 @@ def detail_view(tx: admin_pb2.TransactionDetail, explanation: str = "") -> dict[
         "version": tx.version,
         "epoch": tx.epoch,
         "branches": [branch_view(branch) for branch in tx.branches],
-        "timeline": [
-            {
-                "at": instant(entry, "at"),
-                "event": entry.event,
-                "branch_id": entry.branch_id,
-                "detail": entry.detail,
-            }
-            for entry in tx.timeline
-        ],
+        "timeline": [_entry_view(entry) for entry in tx.timeline],
     }
     if explanation:
         view["explanation"] = explanation
     return view
+
+
+def _entry_view(entry: admin_pb2.TimelineEntry) -> dict[str, Any]:
+    return {
+        "at": instant(entry, "at"),
+        "event": entry.event,
+        "branch_id": entry.branch_id,
+        "detail": entry.detail,
+        "kind": entry_kind_name(entry.kind),
+        "operation": operation_name(entry.operation) if entry.operation else None,
+        "answer": answer_name(entry.answer) if entry.answer else None,
+        "failure": _failure(entry),
+        "actor": entry.actor,
+    }
 
 
 def participant_view(participant: registry_pb2.Participant) -> dict[str, Any]:
@@ -148,6 +170,7 @@ def ping_view(ping: admin_pb2.Ping) -> dict[str, Any]:
         "instance": ping.instance,
         "endpoint": ping.endpoint,
         "status": ping.status,
+        "failure": _failure(ping),
         "round_trip_us": ping.round_trip_us,
     }
 

@@ -115,7 +115,7 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
     ]
     pings = response.pings
     print_rows(output, pings, views.ping_view, columns, id_of=lambda row: str(row.instance))
-    failing = [row.instance for row in pings if row.status != "SERVING"]
+    failing = [row.instance for row in pings if row.failure]
     if failing:
         raise CommandError(
             f"{len(failing)} of {len(pings)} instances of {name} are not serving",

@@ -14,6 +14,7 @@ from trypact_coordinator.cli.output import (
     style_of,
 )
 from trypact_coordinator.durations import briefly
+from trypact_coordinator.message_fields import answer_name, entry_kind_name
 from trypact_coordinator.text import one_line
 
 _SIGNS = {
@@ -21,6 +22,13 @@ _SIGNS = {
     "REFUSED": "✕", "UNDELIVERED": "✕", "SKIPPED": "◇",
 }  # fmt: skip
 _IN_PROGRESS = "◐"
+# By the entry's answer, or its kind if it has no answer.
+_ENTRY_STYLES = {
+    **dict.fromkeys(("DECIDED_CONFIRM", "DECIDED_CANCEL", "CONFIRMED", "CANCELLED"), "bold"),
+    **dict.fromkeys(("UNKNOWN", "REFUSED", "FAILED", "FROZEN"), "red"),
+    **dict.fromkeys(("RETRY", "PENDING"), "yellow"),
+    "OK": "green",
+}
 
 
 def print_transaction(response: Any, *, wide: bool) -> None:
@@ -113,7 +121,7 @@ def _print_timeline(tx: Any) -> None:
     table.add_column("DETAIL", overflow="fold")
     for entry in tx.timeline:
         at = views.micros(entry, "at") - started
-        style = _event_style(entry.event)
+        style = _entry_style(entry)
         table.add_row(
             _offset(at),
             Text(entry.event, style),
@@ -136,7 +144,7 @@ def print_new_entries(tx: Any, printed: int) -> int:
     # A timeline beyond its limit drops entries from its middle and becomes shorter.
     for entry in tx.timeline[min(printed, len(tx.timeline)) :]:
         line = Text(f"{_offset(views.micros(entry, 'at') - started):>9}  ")
-        line.append(f"{entry.event:<15}", _event_style(entry.event))
+        line.append(f"{entry.event:<15}", _entry_style(entry))
         line.append(f"  {entry.branch_id}  {one_line(entry.detail)}")
         print_rich(line)
     return len(tx.timeline)
@@ -156,11 +164,6 @@ def _offset(at: int) -> str:
     return f"+{briefly(at)}"
 
 
-def _event_style(event: str) -> str:
-    if event.startswith("decided") or event in ("confirmed", "cancelled"):
-        return "bold"
-    if event.endswith(" ok"):
-        return "green"
-    if event.endswith((" unknown", " refused", " failed", "frozen")):
-        return "red"
-    return "yellow" if event.endswith((" retry", " pending")) else ""
+def _entry_style(entry: Any) -> str:
+    name = answer_name(entry.answer) if entry.answer else entry_kind_name(entry.kind)
+    return _ENTRY_STYLES.get(name, "")

@@ -12,7 +12,7 @@ from starlette.responses import HTMLResponse, Response
 
 from trypact_coordinator.console.guard import FormToken
 from trypact_coordinator.console.model import times
-from trypact_coordinator.message_fields import kind_name, mark_name, micros
+from trypact_coordinator.message_fields import answer_name, kind_name, mark_name, micros
 
 FOLDER = Path(__file__).parent
 THEMES = ("light", "dark")
@@ -53,6 +53,7 @@ class Renderer:
             date_and_time=times.date_and_time,
             with_code=_with_code,
             kind=kind_name,
+            answer=answer_name,
             mark=lambda number: mark_name(number).lower().replace("_", "-"),
         )
         self._templates.globals.update(ago=times.ago)

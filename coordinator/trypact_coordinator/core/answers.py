@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import REASON_BYTES_MAX, RETRY_AFTER_MS_MAX
-from trypact.protocol.text import shorten
+from trypact.protocol.limits import RETRY_AFTER_MS_MAX
 
 from trypact_coordinator.core.draft import Draft
+from trypact_coordinator.core.enum_members import ANSWERED, OK, TRY
 from trypact_coordinator.core.events import (
     Answered,
     Ok,
@@ -31,16 +31,20 @@ from trypact_coordinator.core.state_machine import (
 )
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
-    PENDING_REASON,
     VOTING,
+    AnswerKind,
     Branch,
+    CancelCause,
+    Cancellation,
     Decision,
+    Entry,
+    EntryKind,
+    Failure,
     Operation,
     Role,
 )
 
 _OK_TRIGGER = dict.fromkeys(Role, BranchTrigger.OK) | {Role.RETRIABLE: BranchTrigger.DONE}
-_OK_EVENT = {operation: f"{operation.name.lower()} ok" for operation in Operation}
 # Operations whose result is returned to the initiator.
 _WITH_RESULT = frozenset({Operation.TRY, Operation.DELIVER})
 
@@ -79,8 +83,11 @@ def _ok(draft: Draft, index: int, branch: Branch, operation: Operation, answer: 
         result=answer.result if operation in _WITH_RESULT else branch.result,
         reason="",
         stuck=False,
+        last_answer=None,
+        failure=None,
+        tried=branch.tried or operation is TRY,
     )
-    draft.log(_OK_EVENT[operation], branch.spec.id)
+    draft.entries.append(Entry(draft.now, ANSWERED, branch.spec.id, operation, OK))
     if answer.expires_at_us and branch.role in CANCELLABLE and not draft.tx.decided:
         _shorten_deadline(draft, branch, answer.expires_at_us)
     draft.write_late_result()
@@ -91,44 +98,40 @@ def _shorten_deadline(draft: Draft, branch: Branch, expires_at: int) -> None:
     earlier_us = draft.tx.deadline_at - expires_at
     if earlier_us > 0:
         draft.update(deadline_at=expires_at)
-        detail = f"by {earlier_us // MILLISECOND} ms, to the end of the reservation"
-        draft.log("deadline shortened", branch.spec.id, detail)
+        draft.log(EntryKind.DEADLINE_SHORTENED, branch.spec.id, number=earlier_us // MILLISECOND)
 
 
 def _refused(
     draft: Draft, index: int, branch: Branch, operation: Operation, answer: Refused
 ) -> None:
-    reason = answer.reason
-    event = "failed" if answer.failed else "refused"
-    draft.log(f"{operation.name.lower()} {event}", branch.spec.id, reason)
+    kind = AnswerKind.FAILED if answer.failed else AnswerKind.REFUSED
+    branch = _record(draft, index, operation, kind, answer.reason)
     is_final = not (answer.failed and draft.may_have_lost_decision)
     if operation is Operation.TRY and branch.role in VOTING and is_final:
-        draft.move_branch(index, BranchTrigger.REFUSED, in_flight=False, stuck=False, reason=reason)
-        if draft.tx.decided:
-            return
-        if answer.failed:
-            draft.decide(Decision.CANCEL, reason, failed_branch_id=branch.spec.id)
-        else:
-            draft.decide(Decision.CANCEL, reason, refused_branch_id=branch.spec.id)
+        draft.move_branch(index, BranchTrigger.REFUSED, in_flight=False, stuck=False)
+        if not draft.tx.decided:
+            cause = CancelCause.FAILED if answer.failed else CancelCause.REFUSED
+            draft.decide(Decision.CANCEL, Cancellation.by_branch(cause, branch))
     elif answer.failed:
         # Another instance of the participant, or its next release, may be able to process the call.
-        _schedule_retry(draft, index, branch, operation, reason)
+        _schedule_retry(draft, index, branch, operation)
     elif branch.role is Role.NOTICE:
-        draft.move_branch(index, BranchTrigger.GIVE_UP, in_flight=False, reason=reason)
+        draft.move_branch(index, BranchTrigger.GIVE_UP, in_flight=False)
         draft.write_late_result()
     else:
         # The protocol needs an OK to this operation, so it is retried, and needs an operator.
         wait_us = slow_retry_us(draft.policy, draft.jitter_key(branch), branch.attempt)
-        due_at = draft.now + wait_us
-        draft.update_branch(index, in_flight=False, due_at=due_at, reason=reason, stuck=True)
+        draft.update_branch(index, in_flight=False, due_at=draft.now + wait_us, stuck=True)
         draft.write_lazily()
 
 
 def _retry(draft: Draft, index: int, branch: Branch, operation: Operation, answer: Retry) -> None:
-    detail = answer.reason or f"after {answer.after_ms} ms"
-    draft.log(f"{operation.name.lower()} retry", branch.spec.id, detail)
-    wait_us = min(answer.after_ms, RETRY_AFTER_MS_MAX) * MILLISECOND
-    _schedule_retry(draft, index, branch, operation, answer.reason, wait_us=wait_us)
+    after_ms = answer.after_ms
+    branch = _record(
+        draft, index, operation, AnswerKind.RETRY, answer.reason, answer.failure, after_ms
+    )
+    wait_us = min(after_ms, RETRY_AFTER_MS_MAX) * MILLISECOND
+    _schedule_retry(draft, index, branch, operation, wait_us=wait_us)
 
 
 def _pending(
@@ -136,18 +139,37 @@ def _pending(
 ) -> None:
     is_repeated = branch.pending and branch.attempt > 1
     if not is_repeated:
-        draft.log(f"{operation.name.lower()} pending", branch.spec.id)
+        branch = _record(draft, index, operation, AnswerKind.PENDING)
     wait_us = pending_poll_us(draft.policy, branch.attempt - branch.failures)
-    _schedule_retry(draft, index, branch, operation, PENDING_REASON, wait_us=wait_us, failed=False)
+    waiting = replace(branch, reason="pending")
+    _schedule_retry(draft, index, waiting, operation, wait_us=wait_us, failed=False)
 
 
 def _unknown(
     draft: Draft, index: int, branch: Branch, operation: Operation, answer: Unknown
 ) -> None:
-    draft.log(f"{operation.name.lower()} unknown", branch.spec.id, answer.error)
+    branch = _record(draft, index, operation, AnswerKind.UNKNOWN, answer.error, answer.failure)
     # The participant may run the call until its timeout, even if the connection broke earlier.
     running_until = branch.due_at if operation is Operation.TRY else 0
-    _schedule_retry(draft, index, branch, operation, answer.error, try_may_run_until=running_until)
+    _schedule_retry(draft, index, branch, operation, try_may_run_until=running_until)
+
+
+def _record(
+    draft: Draft,
+    index: int,
+    operation: Operation,
+    answer: AnswerKind,
+    reason: str = "",
+    failure: Failure | None = None,
+    after_ms: int = 0,
+) -> Branch:
+    """Write an answer other than OK to its branch and to the timeline; return the branch."""
+    draft.update_branch(index, last_answer=answer, failure=failure, reason=reason)
+    branch = draft.branches[index]
+    draft.entries.append(
+        Entry(draft.now, ANSWERED, branch.spec.id, operation, answer, failure, reason, "", after_ms)
+    )
+    return branch
 
 
 _ANSWERS: dict[type[Any], Callable[[Draft, int, Branch, Operation, Any], None]] = {
@@ -167,7 +189,6 @@ def _schedule_retry(
     index: int,
     branch: Branch,
     operation: Operation,
-    reason: str,
     *,
     wait_us: int = 0,
     try_may_run_until: int = 0,
@@ -178,9 +199,8 @@ def _schedule_retry(
     Args:
         draft: the transaction.
         index: the branch's index.
-        branch: the branch before the answer.
+        branch: the branch with its last answer.
         operation: the operation that has no result yet.
-        reason: why it has none.
         wait_us: the delay before the next call; 0 for the policy's back-off.
         try_may_run_until: see `Branch.try_may_run_until`.
         failed: whether the call counts as a failure.
@@ -207,7 +227,6 @@ def _schedule_retry(
         in_flight=False,
         due_at=0 if superseded else draft.now + wait_us,
         try_may_run_until=max(try_may_run_until, branch.try_may_run_until),
-        reason=reason,
         stuck=stuck,
         failures=failures,
     )
@@ -257,7 +276,4 @@ def _give_up(draft: Draft, index: int, branch: Branch) -> None:
         draft.move_branch(index, BranchTrigger.GIVE_UP)
         draft.write_late_result()
         return
-    calls = "1 call" if branch.attempt == 1 else f"{branch.attempt} calls"
-    last_error = branch.reason or "the participant returned RETRY"
-    reason = shorten(f"given up after {calls}: {last_error}", REASON_BYTES_MAX)
-    draft.decide(Decision.CANCEL, reason, failed_branch_id=branch.spec.id)
+    draft.decide(Decision.CANCEL, Cancellation.by_branch(CancelCause.GIVEN_UP, branch))

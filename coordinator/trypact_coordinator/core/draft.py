@@ -7,8 +7,7 @@ it decides, sends the calls that are due, and settles.
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import REASON_BYTES_MAX, TIMELINE_ENTRIES_MAX
-from trypact.protocol.text import shorten
+from trypact.protocol.limits import TIMELINE_ENTRIES_MAX
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.dependencies import compensation_order, new_branches
@@ -43,8 +42,11 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchSpec,
     BranchState,
+    CancelCause,
+    Cancellation,
     Decision,
     Entry,
+    EntryKind,
     Operation,
     Role,
     State,
@@ -59,11 +61,11 @@ _TRY_DONE = frozenset(
 
 _SUSPENDED_DEADLINE_CHECK_US = 1 * SECOND
 # The timeline's entry for each state that a transaction reaches.
-_STATE_EVENT = {
-    State.CONFIRMING: "decided confirm",
-    State.CANCELLING: "decided cancel",
-    State.CONFIRMED: "confirmed",
-    State.CANCELLED: "cancelled",
+_STATE_ENTRY = {
+    State.CONFIRMING: EntryKind.DECIDED_CONFIRM,
+    State.CANCELLING: EntryKind.DECIDED_CANCEL,
+    State.CONFIRMED: EntryKind.CONFIRMED,
+    State.CANCELLED: EntryKind.CANCELLED,
 }
 
 
@@ -132,17 +134,18 @@ class Draft:
         check_branches(new, known, interactive=True)
         self.branches.extend(new_branches(new))
         for spec in new:
-            self.log("registered", spec.id, spec.action)
+            self.log(EntryKind.REGISTERED, spec.id, spec.action)
         self.write_forced(admits=True)
 
-    def log(self, event: str, branch_id: str = "", detail: str = "") -> None:
+    def log(self, kind: EntryKind, branch_id: str = "", detail: str = "", number: int = 0) -> None:
         """Add an entry to the timeline. The next record contains it."""
-        self.entries.append(Entry(self.now, event, branch_id, detail))
+        self.entries.append(Entry(self.now, kind, branch_id, detail=detail, number=number))
 
-    def log_command(self, event: str, command: OperatorCommand, branch_id: str = "") -> None:
+    def log_command(self, kind: EntryKind, command: OperatorCommand, branch_id: str = "") -> None:
         """Add an operator's command to the timeline and the audit log, in a forced record."""
         self._audit = command.audit
-        self.log(event, branch_id, f"{command.actor}: {command.reason}")
+        entry = Entry(self.now, kind, branch_id, detail=command.reason, actor=command.actor)
+        self.entries.append(entry)
         self.write_forced()
 
     def write_forced(self, *, admits: bool = False) -> None:
@@ -179,28 +182,15 @@ class Draft:
         """Whether only a refusal may cancel; see `Policy.deadlines_suspended_before`."""
         return self.tx.created_at < self.policy.deadlines_suspended_before and not self.tx.decided
 
-    def decide(
-        self,
-        decision: Decision,
-        reason: str = "",
-        *,
-        refused_branch_id: str = "",
-        failed_branch_id: str = "",
-    ) -> None:
+    def decide(self, decision: Decision, cancellation: Cancellation | None = None) -> None:
         """Make the decision, and settle the branches that need no call for it."""
         confirm = decision is Decision.CONFIRM
         invariant(not confirm or self.all_tried(), "Confirm was decided before every Try was OK")
         trigger = Trigger.DECIDE_CONFIRM if confirm else Trigger.DECIDE_CANCEL
         state = next_state(self.tx.state, trigger)
-        self.tx = replace(
-            self.tx,
-            state=state,
-            decided_at=self.now,
-            reason=reason,
-            refused_branch_id=refused_branch_id,
-            failed_branch_id=failed_branch_id,
-        )
-        self.log(_STATE_EVENT[state], refused_branch_id or failed_branch_id, reason)
+        self.tx = tx = replace(self.tx, state=state, decided_at=self.now, cancellation=cancellation)
+        branch_id = "" if confirm else tx.refused_branch_id or tx.failed_branch_id
+        self.log(_STATE_ENTRY[state], branch_id)
         for index, branch in enumerate(self.branches):
             spec = branch.spec
             settled_by = settles_without_call(branch.role, spec.on, decision, branch.state)
@@ -250,16 +240,13 @@ class Draft:
         return before.auto_commit and tried
 
     def _cancel_at_deadline(self) -> None:
-        """Decide Cancel, with the last error of a Try. PENDING is not a failure of its branch."""
-        reason, failed_branch_id = "the deadline passed", ""
+        """Decide Cancel, with the last error of a Try. An error takes precedence over PENDING."""
+        cancellation = Cancellation(CancelCause.DEADLINE)
         trying = [branch for branch in self.branches if branch.state is TRYING]
         if trying:
             last = max(trying, key=lambda branch: (not branch.pending, bool(branch.reason)))
-            failed_branch_id = "" if last.pending else last.spec.id
-            if last.reason:
-                reason = f"{reason}; last error of {last.spec.id}: {last.reason}"
-        reason = shorten(reason, REASON_BYTES_MAX)
-        self.decide(Decision.CANCEL, reason, failed_branch_id=failed_branch_id)
+            cancellation = Cancellation.by_branch(CancelCause.DEADLINE, last)
+        self.decide(Decision.CANCEL, cancellation)
 
     def _send_due_calls(self) -> int:
         """Send every call that is allowed now. Return the instant of the next timer, or NEVER."""
@@ -334,7 +321,7 @@ class Draft:
         From then on only the pivot's answer decides. All other Tries are OK already.
         """
         self.update(deadline_at=NEVER)
-        self.log("pivot sent", pivot.spec.id)
+        self.log(EntryKind.PIVOT_SENT, pivot.spec.id)
         self.write_forced()
 
     def _settle_if_done(self) -> None:
@@ -343,7 +330,7 @@ class Draft:
                 return
         state = next_state(self.tx.state, Trigger.ALL_SETTLED)
         self.tx = replace(self.tx, state=state, settled_at=self.now)
-        self.log(_STATE_EVENT[state])
+        self.log(_STATE_ENTRY[state])
         self.write_lazily()
 
     # ------------------------------------------------------------ the result
@@ -402,5 +389,5 @@ def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
     if len(timeline) <= TIMELINE_ENTRIES_MAX:
         return timeline
     head, tail = TIMELINE_ENTRIES_MAX // 2, TIMELINE_ENTRIES_MAX // 4
-    gap = Entry(timeline[-tail].at, "omitted", detail=f"{len(timeline) - head - tail} entries")
+    gap = Entry(timeline[-tail].at, EntryKind.OMITTED, number=len(timeline) - head - tail)
     return (*timeline[:head], gap, *timeline[-tail:])

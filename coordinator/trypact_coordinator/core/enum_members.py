@@ -6,10 +6,18 @@ instead of 77 us of CPU (measured in turns in one process). Python 3.12 removed 
 this module can go together with the support for 3.11.
 """
 
-from trypact_coordinator.core.transaction import BranchState, Decision, Operation
+from trypact_coordinator.core.transaction import (
+    AnswerKind,
+    BranchState,
+    Decision,
+    EntryKind,
+    Operation,
+)
 
 TRYING = BranchState.TRYING
 TRIED = BranchState.TRIED
 TRY = Operation.TRY
 UNDECIDED = Decision.UNDECIDED
 CANCEL = Decision.CANCEL
+ANSWERED = EntryKind.ANSWERED
+OK = AnswerKind.OK

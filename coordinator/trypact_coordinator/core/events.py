@@ -6,7 +6,10 @@ The runtime converts every answer, timeout, request and operator command into on
 import msgspec
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Operation
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Operation
+
+_UNAVAILABLE = frozenset({Failure.UNREACHABLE, Failure.DATABASE_UNAVAILABLE})
+_NOT_PROCESSED = _UNAVAILABLE | {Failure.TIMED_OUT, Failure.NO_ANSWER, Failure.CALL_KEY_REJECTED}
 
 
 class Ok(msgspec.Struct, frozen=True, gc=False):
@@ -32,8 +35,8 @@ class Retry(msgspec.Struct, frozen=True, gc=False):
     # The delay before the next call. 0: the policy's back-off.
     after_ms: int
     reason: str = ""
-    # The participant had no capacity to start the call in time.
-    overloaded: bool = False
+    # None if the participant's handler requested the retry.
+    failure: Failure | None = None
 
 
 class Pending(msgspec.Struct, frozen=True, gc=False):
@@ -44,10 +47,17 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
     """An error, a timeout or an invalid reply. The operation may have run."""
 
     error: str
-    # The participant responded, so it is reachable. False for a timeout or a broken connection.
-    responded: bool = False
-    # No connection, so the next call should go to another instance.
-    unreachable: bool = False
+    failure: Failure = Failure.NO_ANSWER
+
+    @property
+    def responded(self) -> bool:
+        """Whether the participant processed the call, which proves that it works."""
+        return self.failure not in _NOT_PROCESSED
+
+    @property
+    def unavailable(self) -> bool:
+        """Whether the instance can process no calls, so that the next one should go to another."""
+        return self.failure in _UNAVAILABLE
 
 
 Answer = Ok | Refused | Retry | Pending | Unknown

@@ -10,12 +10,15 @@ from typing import NamedTuple
 
 from trypact_coordinator.core.errors import InvariantViolated
 from trypact_coordinator.core.transaction import (
+    SETTLED,
+    Branch,
     BranchState,
     Decision,
     DeliverOn,
     Operation,
     Role,
     State,
+    Transaction,
 )
 
 
@@ -163,6 +166,13 @@ def next_branch_state(state: BranchState, trigger: BranchTrigger) -> BranchState
         raise IllegalTransition(
             f"a {state.name} branch has no transition for: {trigger.value}"
         ) from None
+
+
+def operation_of_branch(tx: Transaction, branch: Branch) -> Operation | None:
+    """Return the branch's next operation, or None if it has none at present."""
+    if branch.state in SETTLED:
+        return None
+    return next_operation(branch.role, tx.decision, branch.state)
 
 
 def settles_without_call(

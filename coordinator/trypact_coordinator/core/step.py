@@ -7,7 +7,7 @@ decides, sends calls and settles. Every kind of branch and every event takes thi
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
-from trypact.protocol.limits import BRANCHES_MAX
+from trypact.protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX
 
 from trypact_coordinator.core.answers import answered, reported
 from trypact_coordinator.core.dependencies import new_branches
@@ -17,6 +17,7 @@ from trypact_coordinator.core.errors import (
     AlreadyConfirmed,
     BranchSettled,
     InvalidArgument,
+    LimitExceeded,
     NotDecided,
     NothingToChange,
     PivotSent,
@@ -43,6 +44,7 @@ from trypact_coordinator.core.events import (
     TimerFired,
 )
 from trypact_coordinator.core.policy import Policy, deadline
+from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.topics import as_submitted, not_yet_admitted
@@ -51,7 +53,10 @@ from trypact_coordinator.core.transaction import (
     SETTLED,
     BranchSpec,
     BranchState,
+    CancelCause,
+    Cancellation,
     Decision,
+    EntryKind,
     Spec,
     State,
     Transaction,
@@ -60,8 +65,6 @@ from trypact_coordinator.core.validation import check_branches, check_spec
 
 # The states of a branch whose Try has no final answer yet.
 _TRY_OUTSTANDING = frozenset({BranchState.REGISTERED, BranchState.TRYING})
-# The timeline entry of a call whose branches are complete. Its detail is the id of the call.
-_CALL_ENDED = "call ended"
 
 
 def begin(
@@ -91,7 +94,7 @@ def begin(
         auto_commit=not spec.interactive,
     )
     draft = Draft(transaction, now, policy)
-    draft.log("begun", detail=spec.name)
+    draft.log(EntryKind.BEGUN, detail=spec.name)
     draft.write_forced(admits=True)
     return draft.advance()
 
@@ -102,7 +105,7 @@ def tombstone(xid: str, now: int, epoch: int, policy: Policy) -> StepResult:
     transaction = Transaction(spec=spec, branches=(), created_at=now, deadline_at=now, epoch=epoch)
     draft = Draft(transaction, now, policy)
     draft.write_forced(admits=True)
-    draft.decide(Decision.CANCEL, "GetDecision cancelled it before it was started")
+    draft.decide(Decision.CANCEL, Cancellation(CancelCause.NEVER_STARTED))
     return draft.advance()
 
 
@@ -115,7 +118,7 @@ def freeze(transaction: Transaction, why: str, now: int, policy: Policy) -> Step
             # The answer will be ignored.
             running_until = max(branch.due_at, branch.try_may_run_until)
             draft.update_branch(index, in_flight=False, try_may_run_until=running_until)
-    draft.log("frozen", detail=why)
+    draft.log(EntryKind.FROZEN, detail=why)
     draft.write_forced()
     return draft.advance()
 
@@ -161,7 +164,7 @@ def _registered(draft: Draft, event: Registered) -> None:
     new = not_yet_admitted(draft.branches, branches)
     _require_admissible(draft.tx, new)
     for spec in new:
-        if "/" in spec.id and _is_in_call(spec.id, _ended_calls(draft)):
+        if "/" in spec.id and _is_in_call(spec.id, draft.tx.ended_calls):
             raise XidConflict(
                 f"transaction {draft.tx.xid} has a call that ended without a branch {spec.id!r}"
             )
@@ -171,15 +174,20 @@ def _registered(draft: Draft, event: Registered) -> None:
 def _call_ended(draft: Draft, event: CallEnded) -> None:
     tx = draft.tx
     _require_same_branches(draft, f"{event.call_id}/", event.branch_ids, event.call_ids)
-    if not (tx.decided or tx.auto_commit or event.call_id in _ended_calls(draft)):
-        draft.log(_CALL_ENDED, detail=event.call_id)
-        draft.write_forced()
+    if tx.decided or tx.auto_commit or event.call_id in tx.ended_calls:
+        return
+    if len(tx.ended_calls) >= JOINED_CALLS_MAX:
+        why = f"is call {JOINED_CALLS_MAX + 1} that has joined the transaction"
+        raise LimitExceeded("call_id", why, f"at most {JOINED_CALLS_MAX}")
+    draft.update(ended_calls=(*tx.ended_calls, event.call_id))
+    draft.log(EntryKind.CALL_ENDED, detail=event.call_id)
+    draft.write_forced()
 
 
 def _commit_requested(draft: Draft, event: CommitRequested) -> None:
     tx = draft.tx
     if tx.decision is Decision.CANCEL:
-        raise AlreadyCancelled(_cancelled(tx))
+        raise AlreadyCancelled(already_cancelled(tx))
     _require_admissible(tx, not_yet_admitted(draft.branches, event.deliveries))
     added = [as_submitted(spec).id for spec in event.deliveries]
     _require_same_branches(draft, "", event.branch_ids, event.call_ids, added)
@@ -190,7 +198,7 @@ def _commit_requested(draft: Draft, event: CommitRequested) -> None:
         raise TryUnsettled
     draft.admit(event.deliveries)
     draft.update(auto_commit=True)
-    draft.log("commit requested")
+    draft.log(EntryKind.COMMIT_REQUESTED)
     # Even if the decision has to wait, because this record excludes the branches of other runs.
     draft.write_forced()
 
@@ -199,7 +207,7 @@ def _require_admissible(tx: Transaction, new: Sequence[BranchSpec]) -> None:
     """Raise unless a run can continue the transaction with these new branches."""
     if tx.decision is Decision.CANCEL:
         if new:
-            raise AlreadyCancelled(_cancelled(tx))
+            raise AlreadyCancelled(already_cancelled(tx))
     elif tx.decided and tx.pruned:
         raise AlreadyConfirmed(
             f"transaction {tx.xid} is confirmed; its branches and their results were removed after "
@@ -225,7 +233,7 @@ def _require_same_branches(
     known = [as_submitted(branch.spec).id for branch in tx.branches]
     listed, calls = {*branch_ids, *added}, set(call_ids)
     others = [id_ for id_ in known if id_.startswith(prefix) and id_ not in listed]
-    ended = _ended_calls(draft) if others else set()
+    ended = set(tx.ended_calls)
     for other in others:
         if not _is_in_call(other, calls):
             raise XidConflict(
@@ -238,12 +246,6 @@ def _require_same_branches(
             )
     if missing := sorted(listed.difference(known, added)):
         raise XidConflict(f"transaction {tx.xid} has no branch {missing[0]!r}")
-
-
-def _ended_calls(draft: Draft) -> set[str]:
-    """Return the ids of the ended calls. An entry that a long timeline drops prevents Commit."""
-    entries = (*draft.tx.timeline, *draft.entries)
-    return {entry.detail for entry in entries if entry.event == _CALL_ENDED}
 
 
 def _is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
@@ -261,24 +263,20 @@ def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
     tx = draft.tx
     if tx.decision is Decision.CANCEL:
         if not_yet_admitted(draft.branches, event.deliveries):
-            raise AlreadyCancelled(f"{_cancelled(tx)}, without these deliveries")
+            raise AlreadyCancelled(f"{already_cancelled(tx)}, without these deliveries")
         return
     if tx.decision is Decision.CONFIRM:
         raise AlreadyConfirmed
     _require_cancellable(tx)
     draft.admit(event.deliveries)
-    draft.decide(Decision.CANCEL, event.reason or "rolled back by the initiator")
-
-
-def _cancelled(tx: Transaction) -> str:
-    return f"transaction {tx.xid} is cancelled: {tx.reason}"
+    draft.decide(Decision.CANCEL, Cancellation(CancelCause.ROLLBACK, event.reason))
 
 
 def _require_undecided(tx: Transaction) -> None:
     if tx.decision is Decision.CONFIRM:
         raise AlreadyConfirmed
     if tx.decision is Decision.CANCEL:
-        raise AlreadyCancelled(_cancelled(tx))
+        raise AlreadyCancelled(already_cancelled(tx))
 
 
 def _require_cancellable(tx: Transaction) -> None:
@@ -325,7 +323,7 @@ def _recovered(draft: Draft, event: Recovered) -> None:
     first_in_doubt = in_doubt and not draft.tx.recovered
     draft.update(epoch=event.epoch, recovered=draft.tx.recovered or in_doubt)
     if (new_epoch or first_in_doubt) and not draft.tx.settled:
-        draft.log("recovered", detail=f"epoch {event.epoch}")
+        draft.log(EntryKind.RECOVERED, number=event.epoch)
 
 
 # ---------------------------------------------------------------- operators
@@ -335,19 +333,19 @@ def _retry_command(draft: Draft, event: RetryCommand) -> None:
     for index, branch in enumerate(draft.branches):
         if branch.state not in SETTLED and not branch.in_flight and branch.attempt:
             draft.update_branch(index, due_at=0, stuck=False)
-    draft.log_command("retry requested", event)
+    draft.log_command(EntryKind.RETRY_REQUESTED, event)
 
 
 def _pause_command(draft: Draft, event: PauseCommand) -> None:
     _require_open(draft)
     draft.update(paused=True)
-    draft.log_command("paused", event)
+    draft.log_command(EntryKind.PAUSED, event)
 
 
 def _resume_command(draft: Draft, event: ResumeCommand) -> None:
     _require_open(draft)
     draft.update(paused=False)
-    draft.log_command("resumed", event)
+    draft.log_command(EntryKind.RESUMED, event)
 
 
 def _require_open(draft: Draft) -> None:
@@ -372,8 +370,12 @@ def _decide_command(draft: Draft, event: DecideCommand) -> None:
     if event.decision is Decision.CONFIRM and not draft.all_tried():
         raise TryUnsettled
     _require_cancellable(draft.tx)
-    draft.log_command(f"{event.decision.name.lower()} by operator", event)
-    draft.decide(event.decision, f"by {event.actor}: {event.reason}")
+    if event.decision is Decision.CONFIRM:
+        draft.log_command(EntryKind.CONFIRM_BY_OPERATOR, event)
+        draft.decide(Decision.CONFIRM)
+    else:
+        draft.log_command(EntryKind.CANCEL_BY_OPERATOR, event)
+        draft.decide(Decision.CANCEL, Cancellation(CancelCause.OPERATOR, event.reason, event.actor))
 
 
 def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
@@ -408,7 +410,7 @@ def _skip_command(draft: Draft, event: SkipCommand) -> None:
     if branch.state in SETTLED:
         raise BranchSettled
     draft.move_branch(index, BranchTrigger.SKIP, in_flight=False, stuck=False)
-    draft.log_command("skipped", event, event.branch_id)
+    draft.log_command(EntryKind.SKIPPED, event, event.branch_id)
 
 
 _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {

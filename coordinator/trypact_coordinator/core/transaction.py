@@ -105,6 +105,36 @@ class BranchState(IntEnum):
     SKIPPED = 13
 
 
+class AnswerKind(IntEnum):
+    """How a call ended. The wire and the journal use the same numbers."""
+
+    OK = 1
+    REFUSED = 2
+    # Refused because the participant cannot process the call.
+    FAILED = 3
+    RETRY = 4
+    PENDING = 5
+    UNKNOWN = 6
+
+
+class Failure(IntEnum):
+    """Why a call has no result. transaction.proto has the same numbers, and describes each."""
+
+    PARTICIPANT_ERROR = 1
+    HANDLER_FAILED = 2
+    DATABASE_UNAVAILABLE = 3
+    NO_HANDLER = 4
+    TRY_TOO_LATE = 5
+    UNREACHABLE = 6
+    TIMED_OUT = 7
+    NO_ANSWER = 8
+    CALL_KEY_REJECTED = 9
+    INVALID_ANSWER = 10
+    OVERLOADED = 11
+    NO_INSTANCE = 12
+    QUEUE_FULL = 13
+
+
 class BranchSpec(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
@@ -142,10 +172,6 @@ def participant_of(action: str) -> str:
     return action.partition(".")[0]
 
 
-# The `reason` of a branch whose last answer was PENDING.
-PENDING_REASON = "pending"
-
-
 class Branch(msgspec.Struct, frozen=True, gc=False):
     """A branch and its progress."""
 
@@ -162,7 +188,7 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     try_may_run_until: int = 0
     # The result of Try or Deliver.
     result: bytes = b""
-    # The reason of the refusal, or the last error.
+    # The reason of the refusal, or the last error. It is free text, for people only.
     reason: str = ""
     # An operator is needed: Confirm, Cancel or Deliver was refused or has failed too often.
     stuck: bool = False
@@ -170,11 +196,16 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     retry_until: int = 0
     # Failed calls of the current operation. PENDING and calls lost by a restart do not count.
     failures: int = 0
+    # The answer that `reason` belongs to, and its cause. None before the first one and after an OK.
+    last_answer: AnswerKind | None = None
+    failure: Failure | None = None
+    # The Try has returned OK, even if the branch was cancelled since.
+    tried: bool = False
 
     @property
     def pending(self) -> bool:
         """Whether the participant's last answer was PENDING."""
-        return self.reason == PENDING_REASON
+        return self.last_answer is AnswerKind.PENDING
 
 
 class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -194,16 +225,89 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     metadata: tuple[tuple[str, str], ...] = ()
 
 
+class EntryKind(IntEnum):
+    """What an entry of a timeline records. The wire and the journal use the same numbers."""
+
+    BEGUN = 1
+    REGISTERED = 2
+    CALL_ENDED = 3
+    COMMIT_REQUESTED = 4
+    PIVOT_SENT = 5
+    ANSWERED = 6
+    DEADLINE_SHORTENED = 7
+    DECIDED_CONFIRM = 8
+    DECIDED_CANCEL = 9
+    CONFIRMED = 10
+    CANCELLED = 11
+    RECOVERED = 12
+    FROZEN = 13
+    OMITTED = 14
+    RETRY_REQUESTED = 15
+    PAUSED = 16
+    RESUMED = 17
+    CONFIRM_BY_OPERATOR = 18
+    CANCEL_BY_OPERATOR = 19
+    SKIPPED = 20
+
+
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One line of a transaction's timeline."""
+    """One event of a transaction's timeline. `sentences` describes it."""
 
     at: int
-    event: str
+    kind: EntryKind
     branch_id: str = ""
+    # For ANSWERED.
+    operation: Operation | None = None
+    answer: AnswerKind | None = None
+    failure: Failure | None = None
+    # A name, or the reason or error that a participant or an operator gave.
     detail: str = ""
+    # For an operator's command.
+    actor: str = ""
+    # Milliseconds for RETRY and DEADLINE_SHORTENED, the epoch for RECOVERED, entries for OMITTED.
+    number: int = 0
 
 
-TRY_OK_EVENT = "try ok"
+class CancelCause(IntEnum):
+    """Why a transaction was cancelled. admin.proto has the same numbers, and describes each."""
+
+    REFUSED = 1
+    FAILED = 2
+    GIVEN_UP = 3
+    DEADLINE = 4
+    ROLLBACK = 5
+    OPERATOR = 6
+    NEVER_STARTED = 7
+
+
+class Cancellation(
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
+):
+    """Why a transaction was cancelled. It outlives the branches and the timeline."""
+
+    cause: CancelCause
+    # The reason or error that the participant, the initiator or the operator gave.
+    detail: str = ""
+    # For OPERATOR.
+    actor: str = ""
+    # The branch whose Try was not OK, with the number of its calls and its last answer.
+    branch_id: str = ""
+    calls: int = 0
+    last_answer: AnswerKind | None = None
+    failure: Failure | None = None
+
+    @classmethod
+    def by_branch(cls, cause: CancelCause, branch: Branch) -> "Cancellation":
+        """Return the cancellation for a branch whose Try was not OK."""
+        return cls(
+            cause,
+            branch.reason,
+            branch_id=branch.spec.id,
+            calls=branch.attempt,
+            last_answer=branch.last_answer,
+            failure=branch.failure,
+        )
+
 
 # Later than every real instant.
 NEVER = 1 << 62
@@ -238,11 +342,10 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
     due_at: int | None = IN_FLIGHT
     decided_at: int = 0
     settled_at: int = 0
-    # Why it was cancelled, and the branch that refused or failed. Both ids are empty if neither was
-    # the cause, for example after a rollback.
-    reason: str = ""
-    refused_branch_id: str = ""
-    failed_branch_id: str = ""
+    # None unless the decision is Cancel.
+    cancellation: Cancellation | None = None
+    # The incoming calls to which joined services have added all their branches.
+    ended_calls: tuple[str, ...] = ()
     timeline: tuple[Entry, ...] = ()
 
     @property
@@ -276,22 +379,26 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         return not self.branches and not self.timeline
 
     @property
-    def stuck_reason(self) -> str:
-        """Why an operator is needed; empty if none is."""
-        if self.frozen:
-            return self.frozen
+    def stuck(self) -> bool:
+        """Whether an operator is needed."""
         for branch in self.branches:
             if branch.stuck:
-                return f"{branch.spec.id}: {branch.reason}"
-        return ""
+                return True
+        return bool(self.frozen)
 
-    def has_try_result(self, branch: Branch) -> bool:
-        """Whether the Try of a branch has returned OK, even if the branch was cancelled since."""
-        # The states after a Cancel do not distinguish an empty result from a missing one.
-        return bool(branch.result) or any(
-            entry.event == TRY_OK_EVENT and entry.branch_id == branch.spec.id
-            for entry in self.timeline
-        )
+    @property
+    def refused_branch_id(self) -> str:
+        """The branch whose refusal cancelled the transaction; empty if none did."""
+        why = self.cancellation
+        return why.branch_id if why and why.cause is CancelCause.REFUSED else ""
+
+    @property
+    def failed_branch_id(self) -> str:
+        """The branch whose failure cancelled the transaction. PENDING is not a failure."""
+        why = self.cancellation
+        if not why or why.cause is CancelCause.REFUSED or why.last_answer is AnswerKind.PENDING:
+            return ""
+        return why.branch_id
 
     def branch(self, branch_id: str) -> Branch | None:
         """Return the branch with that id, or None."""

@@ -17,10 +17,13 @@ import msgspec
 from trypact_coordinator.core.dependencies import roles_of
 from trypact_coordinator.core.errors import UnreadableRow
 from trypact_coordinator.core.transaction import (
+    AnswerKind,
     Branch,
     BranchSpec,
     BranchState,
+    Cancellation,
     Entry,
+    Failure,
     Spec,
     State,
     Transaction,
@@ -46,6 +49,9 @@ class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     stuck: bool
     retry_until: int
     failures: int
+    last_answer: AnswerKind | None
+    failure: Failure | None
+    tried: bool
 
 
 class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -60,11 +66,10 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     due_at: int | None
     decided_at: int
     settled_at: int
-    reason: str
-    refused_branch_id: str
+    cancellation: Cancellation | None
+    ended_calls: tuple[str, ...]
     timeline: tuple[Entry, ...]
     deadline_at: int
-    failed_branch_id: str
 
 
 _FORMAT = b"\x01"
@@ -93,6 +98,9 @@ def encode_progress(tx: Transaction) -> bytes:
             b.stuck,
             b.retry_until,
             b.failures,
+            b.last_answer,
+            b.failure,
+            b.tried,
         )
         for b in tx.branches
     ]
@@ -109,11 +117,10 @@ def encode_progress(tx: Transaction) -> bytes:
             tx.due_at,
             tx.decided_at,
             tx.settled_at,
-            tx.reason,
-            tx.refused_branch_id,
+            tx.cancellation,
+            tx.ended_calls,
             tx.timeline,
             tx.deadline_at,
-            tx.failed_branch_id,
         )
     )
 
@@ -146,6 +153,9 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
             b.stuck,
             b.retry_until,
             b.failures,
+            b.last_answer,
+            b.failure,
+            b.tried,
         )
         for spec, role, b in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True
@@ -166,8 +176,7 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
         due_at=progress.due_at,
         decided_at=progress.decided_at,
         settled_at=progress.settled_at,
-        reason=progress.reason,
-        refused_branch_id=progress.refused_branch_id,
-        failed_branch_id=progress.failed_branch_id,
+        cancellation=progress.cancellation,
+        ended_calls=progress.ended_calls,
         timeline=progress.timeline,
     )

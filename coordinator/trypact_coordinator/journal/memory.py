@@ -271,7 +271,7 @@ class MemoryJournal:
                 created_at.setdefault(tx.state, []).append(tx.created_at)
         return Backlog(
             tuple(OpenCount(state, len(at), min(at)) for state, at in sorted(created_at.items())),
-            sum(bool(tx.stuck_reason) for tx in self.transactions()),
+            sum(tx.stuck for tx in self.transactions()),
         )
 
     async def prune(self, settled_before: int, limit: int) -> int:

@@ -30,7 +30,7 @@ class OutcomeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def outcome_of(tx: Transaction) -> Transaction:
     """Return a closed transaction without everything that its outcome does not need."""
     spec = replace(tx.spec, labels=(), trace_parent="", metadata=())
-    return replace(tx, spec=spec, branches=(), timeline=())
+    return replace(tx, spec=spec, branches=(), ended_calls=(), timeline=())
 
 
 def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]:

@@ -14,6 +14,7 @@ import structlog
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import UnreadableRow, invariant
+from trypact_coordinator.core.sentences import stuck_reason
 from trypact_coordinator.core.transaction import SETTLED, Transaction, participant_of
 from trypact_coordinator.journal.codec import decode, encode_progress, encode_spec
 from trypact_coordinator.ports import AppendResult, Write, WriteStatus
@@ -70,7 +71,7 @@ def row_of(write: Write) -> Row:
         state=int(tx.state),
         due_at=tx.due_at,
         settled_at=tx.settled_at if tx.settled else None,
-        stuck=without_nul(tx.stuck_reason) or None,
+        stuck=without_nul(stuck_reason(tx)) or None,
         paused=tx.paused,
         progress=encode_progress(tx),
         created_at=tx.created_at,
@@ -217,7 +218,7 @@ _EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
     "due_at": lambda tx: tx.due_at,
     "created_at": lambda tx: tx.created_at,
     "settled_at": lambda tx: tx.settled_at if tx.settled else None,
-    "stuck": lambda tx: without_nul(tx.stuck_reason) or None,
+    "stuck": lambda tx: without_nul(stuck_reason(tx)) or None,
     "paused": lambda tx: tx.paused,
     "labels": labels_of,
     "participants": participants_of,

@@ -136,7 +136,7 @@ def matches(tx: Transaction, query: Query) -> bool:
         and (query.label is None or label_of(*query.label) in labels_of(tx))
         and (not query.text or _has_text(tx, query))
         and (not query.participant or query.participant in participants_of(tx))
-        and (query.stuck is None or bool(tx.stuck_reason) == query.stuck)
+        and (query.stuck is None or tx.stuck == query.stuck)
         and (query.paused is None or tx.paused == query.paused)
         and (query.open is None or (tx.due_at is not None) == query.open)
         and (query.created_before is None or tx.created_at < query.created_before)

@@ -41,8 +41,10 @@ from trypact_coordinator.core.events import (
     Registered,
     Reported,
     RollbackRequested,
+    Unknown,
 )
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.step_result import Call
@@ -51,6 +53,7 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchSpec,
     Decision,
+    Failure,
     Operation,
     Spec,
     Transaction,
@@ -112,7 +115,8 @@ class PingResult(msgspec.Struct, frozen=True):
 
     instance: str
     endpoint: str
-    status: str
+    # None if the instance is serving.
+    error: Unknown | None
     round_trip_us: int
 
 
@@ -417,9 +421,9 @@ class Coordinator:
         if registered is None:
             raise UnknownBranch(f"transaction {xid} has no branch {branch.id!r}")
         if tx.decision is Decision.CANCEL and not (
-            tx.refused_branch_id == branch.id or tx.has_try_result(registered)
+            tx.refused_branch_id == branch.id or registered.tried
         ):
-            raise AlreadyCancelled(f"transaction {xid} is cancelled: {tx.reason}")
+            raise AlreadyCancelled(already_cancelled(tx))
         return registered
 
     async def end_call(self, xid: str, call: CallEnded) -> None:
@@ -552,20 +556,20 @@ class Coordinator:
         first transactions time out. Raises InvalidArgument or LimitExceeded.
         """
         warning = await self.registry.register(instance)
-        status = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
+        failed = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
         # The health service is optional.
-        if status == "SERVING" or status.startswith("UNIMPLEMENTED"):
+        if failed is None or failed.failure is Failure.NO_HANDLER:
             return warning
         log.warning(
             "registered instance cannot be called",
             participant=instance.participant,
             instance=instance.instance,
             endpoint=instance.endpoint,
-            why=status,
+            why=failed.error,
         )
         unreachable = (
             f"the coordinator cannot call {instance.participant!r} at {instance.endpoint}: "
-            f"{status}. Transactions that call it will fail. Register an address that the "
+            f"{failed.error}. Transactions that call it will fail. Register an address that the "
             "coordinator can reach (`advertise`)"
         )
         return "; ".join(filter(None, (unreachable, warning)))
@@ -592,9 +596,9 @@ class Coordinator:
 
     async def _ping(self, instance: Instance, timeout_ms: int) -> PingResult:
         sent_at = self.clock.elapsed()
-        status = await self._transport.ping(instance.endpoint, timeout_ms)
+        failed = await self._transport.ping(instance.endpoint, timeout_ms)
         round_trip_us = round((self.clock.elapsed() - sent_at) * 1e6)
-        return PingResult(instance.instance, instance.endpoint, status, round_trip_us)
+        return PingResult(instance.instance, instance.endpoint, failed, round_trip_us)
 
     async def _new_deliveries(
         self, xid: str, deliveries: tuple[BranchSpec, ...]

@@ -14,6 +14,7 @@ from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, Ok, Refused
+from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.transaction import (
     NEVER,
     Branch,
@@ -242,9 +243,9 @@ def journal_position(position: JournalPosition) -> registry_pb2.JournalPosition:
     )
 
 
-def number(member: Enum) -> Any:
-    """Return an enum member's number; Any, because every generated enum has its own type."""
-    return member.value
+def number(member: Enum | None) -> Any:
+    """Return an enum member's number, 0 for None. Any, as each generated enum has its own type."""
+    return 0 if member is None else member.value
 
 
 def timestamp(at: int) -> Timestamp | None:
@@ -278,11 +279,9 @@ def write_outcome(outcome: Any, tx: Transaction) -> None:
     outcome.name = tx.spec.name
     outcome.state = tx.state
     outcome.decision = tx.decision
-    if tx.reason:
-        outcome.reason = tx.reason
-    if tx.refused_branch_id:
+    if tx.cancellation is not None:
+        outcome.reason = cancel_reason(tx)
         outcome.refused_branch_id = tx.refused_branch_id
-    if tx.failed_branch_id:
         outcome.failed_branch_id = tx.failed_branch_id
     add = outcome.branches.add
     for branch in tx.branches:

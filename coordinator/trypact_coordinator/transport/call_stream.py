@@ -18,6 +18,7 @@ from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.ports import AnswerCallback, LateAnswer
 from trypact_coordinator.transport import wire
 
@@ -33,6 +34,7 @@ _TIMEOUT_INTERVAL = 0.05
 TIMED_OUT_CALLS_MAX = 4_096
 # Approximate size of a call without its payload.
 _CALL_BYTES = 256
+_TIMED_OUT = Unknown("DEADLINE_EXCEEDED: no answer within the call's timeout", Failure.TIMED_OUT)
 
 
 class CallStream:
@@ -78,8 +80,8 @@ class CallStream:
                 self.has_received = True
                 if (response := _read(data)) is None:
                     stream.cancel()
-                    why = f"DATA_LOSS: {len(data)} bytes are not a valid CallStreamResponse"
-                    return grpc.StatusCode.DATA_LOSS, Unknown(why)
+                    why = f"{len(data)} bytes are not a valid CallStreamResponse"
+                    return grpc.StatusCode.DATA_LOSS, wire.invalid_answer(why)
                 for item in response.items:
                     self._on_answer(item)
             code, details = await stream.code(), await stream.details()
@@ -126,8 +128,6 @@ class CallStream:
                 done(call, LateAnswer(answer))
             return
         call, done, _ = pending
-        if answer is wire.EMPTY_ANSWER and item.error:
-            answer = wire.from_error(item.error)
         done(call, answer)
 
     def _check_timeouts(self) -> None:
@@ -144,7 +144,7 @@ class CallStream:
             self._timed_out[key] = without_payload, done
             if len(self._timed_out) > TIMED_OUT_CALLS_MAX:
                 self._timed_out.popitem(last=False)
-            done(call, Unknown("DEADLINE_EXCEEDED: no answer within the call's timeout"))
+            done(call, _TIMED_OUT)
         if self._pending and self._timeout_handle is None:
             self._timeout_handle = self._loop.call_later(_TIMEOUT_INTERVAL, self._check_timeouts)
 

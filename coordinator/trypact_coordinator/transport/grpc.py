@@ -14,8 +14,9 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from trypact.protocol.channels import TLS_PREFIX, ping_options
 from trypact.v1 import participant_pb2
 
-from trypact_coordinator.core.events import Answer
+from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.ports import AnswerCallback, Endpoint
 from trypact_coordinator.transport import wire
 from trypact_coordinator.transport.call_stream import CallStream
@@ -75,10 +76,10 @@ class GrpcTransport:
         else:
             self._connection(endpoint).send(call, done)
 
-    async def ping(self, address: str, timeout_ms: int) -> str:
-        """Return the status of the health service at an address, or the error."""
+    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+        """Call the health service at an address; return the error, or None if it serves."""
         if self._closed:
-            return wire.CLOSED.error
+            return wire.CLOSED
         request = health_pb2.HealthCheckRequest()
         try:
             # The connection for calls may be in back-off, and would then return its last error.
@@ -86,9 +87,11 @@ class GrpcTransport:
                 check = health_pb2_grpc.HealthStub(channel).Check
                 response = await check(request, timeout=timeout_ms / 1_000)
         except Exception as error:  # a gRPC status, or any error of a malformed endpoint
-            return wire.from_exception(error).error
-        name: str = health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
-        return name
+            return wire.from_exception(error)
+        if response.status == health_pb2.HealthCheckResponse.SERVING:
+            return None
+        name = health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
+        return Unknown(name, Failure.PARTICIPANT_ERROR)
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
 
 EndpointHandler = Callable[[Call], Awaitable[Answer]]
@@ -35,7 +36,7 @@ class LoopbackTransport:
         pending = _PendingCall(self._pending, call, done)
         serve = self._endpoints.get(endpoint.address)
         if serve is None:
-            loop.call_soon(pending.answer, Unknown(f"nothing serves {endpoint.address}"))
+            loop.call_soon(pending.answer, _nothing_serves(endpoint.address))
             return
         pending.timer = loop.call_later(call.timeout_ms / 1000, pending.time_out)
         task = loop.create_task(_run(serve, call))
@@ -43,9 +44,9 @@ class LoopbackTransport:
         task.add_done_callback(self._running.discard)
         task.add_done_callback(pending.on_finished)
 
-    async def ping(self, address: str, timeout_ms: int) -> str:
-        """Return "SERVING" if the endpoint exists."""
-        return "SERVING" if address in self._endpoints else f"nothing serves {address}"
+    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+        """Return an error unless the endpoint exists."""
+        return None if address in self._endpoints else _nothing_serves(address)
 
     async def close(self) -> None:
         """Answer all pending calls with Unknown."""
@@ -67,7 +68,7 @@ class _PendingCall:
     def time_out(self) -> None:
         """Answer the call with Unknown. Its endpoint may still return a result."""
         self._timed_out = True
-        self.answer(Unknown(f"no answer within {self._call.timeout_ms} ms"))
+        self.answer(Unknown(f"no answer within {self._call.timeout_ms} ms", Failure.TIMED_OUT))
 
     def answer(self, answer: Answer) -> None:
         """Answer the call. After a timeout, only results are passed on."""
@@ -88,6 +89,10 @@ class _PendingCall:
             self.answer(Unknown(f"{type(error).__name__}: {error}"))
         else:
             self.answer(task.result())
+
+
+def _nothing_serves(address: str) -> Unknown:
+    return Unknown(f"nothing serves {address}", Failure.UNREACHABLE)
 
 
 async def _run(serve: EndpointHandler, call: Call) -> Answer:

@@ -7,7 +7,7 @@ from google.protobuf.message import DecodeError
 from trypact.protocol.metadata import Metadata
 from trypact.v1 import participant_pb2
 
-from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Operation
 from trypact_coordinator.transport import wire
@@ -53,6 +53,6 @@ class Unary:
         try:
             answer = response_type.FromString(data).answer
         except DecodeError:
-            why = f"DATA_LOSS: {len(data)} bytes are not a valid {response_type.DESCRIPTOR.name}"
-            return Unknown(why, responded=True)
+            name = response_type.DESCRIPTOR.name
+            return wire.invalid_answer(f"{len(data)} bytes are not a valid {name}")
         return wire.decode(answer)

@@ -11,15 +11,21 @@ from trypact.v1 import participant_pb2, transaction_pb2
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.core.transaction import Failure, Operation
 from trypact_coordinator.ports import Endpoint
 
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
 
 CLOSED = Unknown("CANCELLED: the coordinator is shutting down")
-EMPTY_ANSWER = Unknown("DATA_LOSS: the answer has none of ok, refused, retry, pending", True)
-# Status codes of calls that the participant did not process. All others are its response.
-_NO_RESPONSE = frozenset({"UNAVAILABLE", "UNAUTHENTICATED", "DEADLINE_EXCEEDED", "CANCELLED"})
+# The failures that gRPC statuses stand for. Any other status is an error of the participant.
+_STATUS_FAILURES = {
+    grpc.StatusCode.UNAVAILABLE: Failure.UNREACHABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED: Failure.TIMED_OUT,
+    grpc.StatusCode.CANCELLED: Failure.NO_ANSWER,
+    grpc.StatusCode.UNAUTHENTICATED: Failure.CALL_KEY_REJECTED,
+    grpc.StatusCode.UNIMPLEMENTED: Failure.NO_HANDLER,
+}
+_FAILURES = {failure.value: failure for failure in Failure}
 
 _DELIVER = Operation.DELIVER
 _OK = Ok()
@@ -76,20 +82,30 @@ def decode(answer: transaction_pb2.Answer) -> Answer:
             return _OK
         if len(result) > limits.RESULT_BYTES_MAX:
             most = limits.RESULT_BYTES_MAX
-            return Unknown(
-                f"OUT_OF_RANGE: the result has {len(result)} bytes; at most {most} are allowed",
-                responded=True,
-            )
+            return invalid_answer(f"the result has {len(result)} bytes; at most {most} are allowed")
         return Ok(result, max(expires_at_us, 0))
     if kind == "refused":
         refused = answer.refused
         return Refused(shorten(refused.reason, limits.REASON_BYTES_MAX), refused.failed)
     if kind == "retry":
         reason = shorten(answer.retry.reason, limits.REASON_BYTES_MAX)
-        return Retry(max(answer.retry.after_ms, 0), reason, answer.retry.overloaded)
+        overload = Failure.OVERLOADED if answer.retry.overloaded else None
+        return Retry(max(answer.retry.after_ms, 0), reason, overload)
     if kind == "pending":
         return Pending()
-    return EMPTY_ANSWER
+    if kind == "error":
+        failure = _FAILURES.get(answer.error.failure, Failure.PARTICIPANT_ERROR)
+        return _unknown(failure.name, answer.error.message, failure)
+    return invalid_answer("the answer has none of ok, refused, retry, pending, error")
+
+
+def invalid_answer(why: str) -> Unknown:
+    """Return the answer for a reply that violates the protocol."""
+    return _unknown(Failure.INVALID_ANSWER.name, why, Failure.INVALID_ANSWER)
+
+
+def _unknown(code: str, message: str, failure: Failure) -> Unknown:
+    return Unknown(shorten(f"{code}: {message or 'no details'}", limits.REASON_BYTES_MAX), failure)
 
 
 # gRPC's messages for a refused connection. The classic poller's ends with the error number.
@@ -103,23 +119,13 @@ _NO_SETTINGS = "connection attempt timed out before receiving SETTINGS frame"
 
 def from_status(code: grpc.StatusCode, details: str | None) -> Unknown:
     """Return the answer for a call that ended with a gRPC status."""
-    message = _CONNECTING.sub(r"\g<where>: \g<why>", details or "no details")
+    message = _CONNECTING.sub(r"\g<where>: \g<why>", details or "")
     message = message.replace(_NO_SETTINGS, "accepts connections but does not respond")
-    return from_error(f"{code.name}: {message}")
-
-
-def from_error(error: str) -> Unknown:
-    """Return the answer for an error that starts with the name of a gRPC status code."""
-    code = error.partition(":")[0]
-    return Unknown(
-        shorten(error, limits.REASON_BYTES_MAX),
-        responded=code not in _NO_RESPONSE,
-        unreachable=code == "UNAVAILABLE",
-    )
+    return _unknown(code.name, message, _STATUS_FAILURES.get(code, Failure.PARTICIPANT_ERROR))
 
 
 def from_exception(error: BaseException) -> Unknown:
     """Return the answer for a call that failed with an exception."""
     if isinstance(error, grpc.aio.AioRpcError):
         return from_status(error.code(), error.details())
-    return Unknown(shorten(f"{type(error).__name__}: {error}", limits.REASON_BYTES_MAX))
+    return _unknown(type(error).__name__, str(error), Failure.NO_ANSWER)

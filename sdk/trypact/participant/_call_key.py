@@ -76,10 +76,5 @@ async def _reject(
 ) -> NoReturn:
     if requests is not None:
         await discard_first_request(requests)
-    await abort(context, status, message)
-
-
-async def abort(context: Any, status: grpc.StatusCode, message: str) -> NoReturn:
-    """End a call with an error."""
     await context.abort(status, shorten(message))
     raise RuntimeError("gRPC's abort returned")

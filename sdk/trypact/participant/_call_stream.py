@@ -7,9 +7,6 @@ The coordinator then writes one batch of records for all of them, which halves i
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import NamedTuple
-
-import grpc
 
 from trypact.enums import Operation, from_wire
 from trypact.protocol.send_buffer import SendBuffer
@@ -24,15 +21,16 @@ ANSWER_INTERVAL_S = 0.01
 ANSWER_INTERVALS_MAX = 10
 
 
-class CallError(NamedTuple):
-    """The gRPC status of a failed call. Its outcome is unknown to the coordinator."""
-
-    status: grpc.StatusCode
-    message: str
+def error_answer(
+    failure: transaction_pb2.Failure.ValueType, message: str
+) -> transaction_pb2.Answer:
+    """Return the answer to a failed call, whose outcome is unknown to the coordinator."""
+    error = transaction_pb2.Answer.Error(failure=failure, message=shorten(message))
+    return transaction_pb2.Answer(error=error)
 
 
 _Answer = participant_pb2.CallStreamResponse.Item
-Reply = Callable[[transaction_pb2.Answer | CallError], None]
+Reply = Callable[[transaction_pb2.Answer], None]
 # Takes a call, its operation and decision, a callback, which is called exactly once, and the call's
 # timeout in milliseconds.
 HandleCall = Callable[[participant_pb2.BranchCall, Operation, int, Reply, int], None]
@@ -146,8 +144,7 @@ class CallStreamHandler:
         reply = partial(self._reply, item, answers)
         operation = from_wire(Operation, item.operation)
         if operation is None:
-            status = grpc.StatusCode.INVALID_ARGUMENT
-            reply(CallError(status, "operation is missing"))
+            reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, "operation is missing"))
         else:
             self._handle_call(item.call, operation, item.decision, reply, item.timeout_ms)
 
@@ -155,7 +152,7 @@ class CallStreamHandler:
         self,
         item: participant_pb2.CallStreamRequest.Item,
         answers: _Answers,
-        answer: transaction_pb2.Answer | CallError,
+        answer: transaction_pb2.Answer,
     ) -> None:
         call = item.call
         reply = participant_pb2.CallStreamResponse.Item(
@@ -164,10 +161,7 @@ class CallStreamHandler:
             operation=item.operation,
             attempt=call.attempt,
         )
-        if isinstance(answer, CallError):
-            reply.error = shorten(f"{answer.status.name}: {answer.message}")
-        else:
-            reply.answer.CopyFrom(answer)
+        reply.answer.CopyFrom(answer)
         answers.add(reply)
 
     def _send(self, replies: list[_Answer]) -> None:

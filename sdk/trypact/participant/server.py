@@ -35,8 +35,8 @@ from trypact.errors import (
     TryTooLate,
 )
 from trypact.fence.protocols import CleanableFence
-from trypact.participant._call_key import CallKey, abort
-from trypact.participant._call_stream import CallError, CallStreamHandler, Reply
+from trypact.participant._call_key import CallKey
+from trypact.participant._call_stream import CallStreamHandler, Reply, error_answer
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import CallHandler, HandlerExecutor, Overloaded
 from trypact.participant._fence_cleanup import FenceCleanupTask
@@ -400,10 +400,9 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         decision: int = 0,
     ) -> transaction_pb2.Answer:
         await self._call_key.authenticate(context)
-        result: asyncio.Future[transaction_pb2.Answer | CallError]
-        result = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
 
-        def reply(answer: transaction_pb2.Answer | CallError) -> None:
+        def reply(answer: transaction_pb2.Answer) -> None:
             if not result.done():  # it is cancelled if the caller has disconnected
                 result.set_result(answer)
 
@@ -411,10 +410,7 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         remaining_s = context.time_remaining()
         timeout_ms = 0 if remaining_s is None else max(1, round(remaining_s * 1000))
         self.handle_call(call, operation, decision, reply, timeout_ms)
-        answer = await result
-        if isinstance(answer, CallError):
-            return await abort(context, answer.status, answer.message)
-        return answer
+        return await result
 
     def handle_call(
         self,
@@ -430,8 +426,8 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         """
         incoming = _from_wire(call, operation, decision, max(0, timeout_ms), self._clock)
         if incoming is None:
-            status = grpc.StatusCode.INVALID_ARGUMENT
-            reply(CallError(status, "xid, branch_id, kind or action is missing"))
+            missing = "xid, branch_id, kind or action is missing"
+            reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, missing))
         else:
             self._executor.submit(
                 incoming, lambda result: reply(_to_wire(result, incoming, self._clock))
@@ -471,7 +467,7 @@ def _from_wire(
 
 def _to_wire(
     result: Answer | BaseException, call: IncomingCall, clock: CoordinatorClock
-) -> transaction_pb2.Answer | CallError:
+) -> transaction_pb2.Answer:
     """Return the reply for a call's result."""
     match result:
         case Ok(encoded):
@@ -488,7 +484,7 @@ def _to_wire(
         case RetryLater():
             return _retry(result)
         case BaseException():
-            return CallError(*_failure(result, call))
+            return _error(result, call)
     return transaction_pb2.Answer(pending=transaction_pb2.Answer.Pending())
 
 
@@ -505,23 +501,24 @@ def _describe(call: FenceRequest) -> str:
     return f"{call.action} {call.operation} of {call.xid}"
 
 
-def _failure(error: BaseException, incoming: IncomingCall) -> tuple[grpc.StatusCode, str]:
-    """Return the gRPC status and message for an error. The outcome of the call is unknown."""
+def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answer:
+    """Log the error of a call, and return the answer with its cause."""
     call = incoming.fenced
     subject = f"{call.action} {call.operation}"
     match error:
         case HandlerNotFound():
-            return grpc.StatusCode.UNIMPLEMENTED, str(error)
+            return error_answer(transaction_pb2.FAILURE_NO_HANDLER, str(error))
         case TryTooLate():
-            return grpc.StatusCode.ABORTED, f"{subject}: {error}"
+            return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")
         case FenceUnavailable():
             logger.warning("%s: %s", _describe(call), error)
-            return grpc.StatusCode.UNAVAILABLE, f"{subject}: the participant's database: {error}"
+            return error_answer(transaction_pb2.FAILURE_DATABASE_UNAVAILABLE, f"{subject}: {error}")
         case asyncio.CancelledError():
-            return grpc.StatusCode.UNAVAILABLE, f"{subject}: the participant has stopped"
+            stopped = f"{subject}: the participant has stopped"
+            return error_answer(transaction_pb2.FAILURE_UNREACHABLE, stopped)
         case ParticipantError():
             logger.error("%s: %s", _describe(call), error)
-            return grpc.StatusCode.INTERNAL, str(error)
+            return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, str(error))
     # The exception's message may contain business data, so only its type is sent.
     name = type(error).__name__
     if incoming.attempt <= 1:
@@ -532,5 +529,5 @@ def _failure(error: BaseException, incoming: IncomingCall) -> tuple[grpc.StatusC
         place = "".join(f" at {frame.filename}:{frame.lineno}" for frame in where)
         again = "%s failed again in attempt %d: %s%s: %s"
         logger.error(again, _describe(call), incoming.attempt, name, place, error)
-    message = f"HANDLER_FAILED: {subject}: the handler raised {name}; see the participant's log"
-    return grpc.StatusCode.INTERNAL, message
+    message = f"{subject}: the handler raised {name}; see the participant's log"
+    return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, message)

@@ -11,6 +11,8 @@ TOPIC_BYTES_MAX = 128
 # A message to a topic gets a suffix of up to 4 bytes for each subscriber.
 TOPIC_BRANCH_ID_BYTES_MAX = BRANCH_ID_BYTES_MAX - 4
 BRANCHES_MAX = 256
+# Incoming calls of services that have joined one transaction.
+JOINED_CALLS_MAX = 1024
 PAYLOAD_BYTES_MAX = 256 * 1024
 # Nesting of a payload. Python's stack would not hold much more; checked by the SDK only.
 PAYLOAD_DEPTH_MAX = 64

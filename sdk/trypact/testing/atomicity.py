@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeAlias
 
 from trypact_coordinator.core.events import Answer, Ok, Pending
+from trypact_coordinator.core.sentences import stuck_reason
 from trypact_coordinator.core.transaction import (
     Branch,
     BranchState,
@@ -56,7 +57,7 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
     still_open = await env.run_until_idle(hours=hours)
     for tx in still_open:
         waited = f"is still open after {hours:g} virtual hours"
-        raise _not_atomic(env, tx, f"is stuck: {tx.stuck_reason}" if tx.stuck_reason else waited)
+        raise _not_atomic(env, tx, f"is stuck: {stuck_reason(tx)}" if tx.stuck else waited)
     for tx in env.transactions():
         for violation in violations(env, tx):
             raise _not_atomic(env, tx, violation)

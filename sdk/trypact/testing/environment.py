@@ -22,6 +22,7 @@ import structlog
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import entry_event
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import SETTLED, Transaction
 from trypact_coordinator.journal.memory import MemoryStore
@@ -354,7 +355,7 @@ class Environment(Client):
     def _on_record(self, transaction: Transaction, before: Transaction | None) -> None:
         """Add the new events of a durable record to the trace."""
         for entry in transaction.timeline[len(before.timeline) if before else 0 :]:
-            event = f"{entry.event} {entry.branch_id}".rstrip()
+            event = f"{entry_event(entry)} {entry.branch_id}".rstrip()
             self.history.note(self._bridge.loop.now_us, f"  journal: {event}", transaction.xid)
 
     async def _serve(self, call: Call) -> Answer:

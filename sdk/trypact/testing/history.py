@@ -9,6 +9,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.sentences import stuck_reason
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Operation, Transaction
 
@@ -75,7 +76,7 @@ class History:
         numbers = [number for number, line in enumerate(self._lines) if line.xid == xid]
         lines = self._lines[numbers[0] : numbers[-1] + 1] if numbers else []
         head = f"{xid} {transaction.spec.name!r} is {transaction.state.name}"
-        stuck = f", stuck: {transaction.stuck_reason}" if transaction.stuck_reason else ""
+        stuck = f", stuck: {stuck_reason(transaction)}" if transaction.stuck else ""
         return "\n".join([head + stuck, *_folded([one for one in lines if one.xid in (xid, "")])])
 
     def trace(self) -> str:

@@ -6,7 +6,7 @@ import itertools
 import logging
 
 from trypact.enums import Operation
-from trypact.participant._call_stream import CallError, Reply
+from trypact.participant._call_stream import Reply
 from trypact.participant._executor import HandlerExecutor
 from trypact.participant.participant import Participant
 from trypact.participant.server import ParticipantServicer
@@ -62,7 +62,7 @@ class InProcessParticipant:
         error.
         """
 
-        def on_reply(answer: transaction_pb2.Answer | CallError) -> None:
+        def on_reply(answer: transaction_pb2.Answer) -> None:
             self._calls -= 1
             if not self._calls:
                 self._idle.set()

@@ -9,7 +9,6 @@ from trypact_coordinator.transport import wire
 
 from trypact import clock
 from trypact.enums import Operation
-from trypact.participant._call_stream import CallError
 from trypact.testing.faults import Scripts
 from trypact.testing.history import History, describe_call
 from trypact.testing.in_process_participant import InProcessParticipant
@@ -62,16 +61,12 @@ class SimulatedEndpoint:
         wire.write_call(body, replace(call, not_after=not_after))
         operation = Operation(call.operation.name.lower())
 
-        def start(on_reply: Callable[[transaction_pb2.Answer | CallError], None]) -> None:
+        def start(on_reply: Callable[[transaction_pb2.Answer], None]) -> None:
             self._participant.handle_call(
                 body, operation, call.decision.value, on_reply, crash=crash
             )
 
-        reply = await self._bridge.run_in_real_time(describe_call(call), start)
-        if isinstance(reply, CallError):
-            answer: Answer = wire.from_error(f"{reply.status.name}: {reply.message}")
-        else:
-            answer = wire.decode(reply)
+        answer = wire.decode(await self._bridge.run_in_real_time(describe_call(call), start))
         if isinstance(answer, Ok) and answer.expires_at_us:
             answer = replace(answer, expires_at_us=answer.expires_at_us + ahead_us)
         self._history.record_answer(self._bridge.loop.now_us, call, answer)

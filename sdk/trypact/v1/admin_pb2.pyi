@@ -61,6 +61,138 @@ TRANSACTION_MARK_CONFIRMED: TransactionMark.ValueType  # 6
 TRANSACTION_MARK_CANCELLED: TransactionMark.ValueType  # 7
 Global___TransactionMark: _TypeAlias = TransactionMark  # noqa: Y015
 
+class _AnswerKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AnswerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AnswerKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ANSWER_KIND_UNSPECIFIED: _AnswerKind.ValueType  # 0
+    ANSWER_KIND_OK: _AnswerKind.ValueType  # 1
+    ANSWER_KIND_REFUSED: _AnswerKind.ValueType  # 2
+    """Refused for a business reason."""
+    ANSWER_KIND_FAILED: _AnswerKind.ValueType  # 3
+    """Refused because the participant cannot process the call."""
+    ANSWER_KIND_RETRY: _AnswerKind.ValueType  # 4
+    """The participant returned RETRY, or the coordinator did not send the call. A call that an open
+    circuit breaker defers has the failure that opened the circuit.
+    """
+    ANSWER_KIND_PENDING: _AnswerKind.ValueType  # 5
+    ANSWER_KIND_UNKNOWN: _AnswerKind.ValueType  # 6
+    """An error or a timeout. The operation may have run."""
+
+class AnswerKind(_AnswerKind, metaclass=_AnswerKindEnumTypeWrapper):
+    """How a call ended."""
+
+ANSWER_KIND_UNSPECIFIED: AnswerKind.ValueType  # 0
+ANSWER_KIND_OK: AnswerKind.ValueType  # 1
+ANSWER_KIND_REFUSED: AnswerKind.ValueType  # 2
+"""Refused for a business reason."""
+ANSWER_KIND_FAILED: AnswerKind.ValueType  # 3
+"""Refused because the participant cannot process the call."""
+ANSWER_KIND_RETRY: AnswerKind.ValueType  # 4
+"""The participant returned RETRY, or the coordinator did not send the call. A call that an open
+circuit breaker defers has the failure that opened the circuit.
+"""
+ANSWER_KIND_PENDING: AnswerKind.ValueType  # 5
+ANSWER_KIND_UNKNOWN: AnswerKind.ValueType  # 6
+"""An error or a timeout. The operation may have run."""
+Global___AnswerKind: _TypeAlias = AnswerKind  # noqa: Y015
+
+class _EntryKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENTRY_KIND_UNSPECIFIED: _EntryKind.ValueType  # 0
+    ENTRY_KIND_BEGUN: _EntryKind.ValueType  # 1
+    ENTRY_KIND_REGISTERED: _EntryKind.ValueType  # 2
+    ENTRY_KIND_CALL_ENDED: _EntryKind.ValueType  # 3
+    ENTRY_KIND_COMMIT_REQUESTED: _EntryKind.ValueType  # 4
+    ENTRY_KIND_PIVOT_SENT: _EntryKind.ValueType  # 5
+    ENTRY_KIND_ANSWERED: _EntryKind.ValueType  # 6
+    ENTRY_KIND_DEADLINE_SHORTENED: _EntryKind.ValueType  # 7
+    ENTRY_KIND_DECIDED_CONFIRM: _EntryKind.ValueType  # 8
+    ENTRY_KIND_DECIDED_CANCEL: _EntryKind.ValueType  # 9
+    ENTRY_KIND_CONFIRMED: _EntryKind.ValueType  # 10
+    ENTRY_KIND_CANCELLED: _EntryKind.ValueType  # 11
+    ENTRY_KIND_RECOVERED: _EntryKind.ValueType  # 12
+    ENTRY_KIND_FROZEN: _EntryKind.ValueType  # 13
+    ENTRY_KIND_OMITTED: _EntryKind.ValueType  # 14
+    """Replaces the middle of a timeline that exceeds its limit."""
+    ENTRY_KIND_RETRY_REQUESTED: _EntryKind.ValueType  # 15
+    ENTRY_KIND_PAUSED: _EntryKind.ValueType  # 16
+    ENTRY_KIND_RESUMED: _EntryKind.ValueType  # 17
+    ENTRY_KIND_CONFIRM_BY_OPERATOR: _EntryKind.ValueType  # 18
+    ENTRY_KIND_CANCEL_BY_OPERATOR: _EntryKind.ValueType  # 19
+    ENTRY_KIND_SKIPPED: _EntryKind.ValueType  # 20
+
+class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
+    """What an entry of a timeline records."""
+
+ENTRY_KIND_UNSPECIFIED: EntryKind.ValueType  # 0
+ENTRY_KIND_BEGUN: EntryKind.ValueType  # 1
+ENTRY_KIND_REGISTERED: EntryKind.ValueType  # 2
+ENTRY_KIND_CALL_ENDED: EntryKind.ValueType  # 3
+ENTRY_KIND_COMMIT_REQUESTED: EntryKind.ValueType  # 4
+ENTRY_KIND_PIVOT_SENT: EntryKind.ValueType  # 5
+ENTRY_KIND_ANSWERED: EntryKind.ValueType  # 6
+ENTRY_KIND_DEADLINE_SHORTENED: EntryKind.ValueType  # 7
+ENTRY_KIND_DECIDED_CONFIRM: EntryKind.ValueType  # 8
+ENTRY_KIND_DECIDED_CANCEL: EntryKind.ValueType  # 9
+ENTRY_KIND_CONFIRMED: EntryKind.ValueType  # 10
+ENTRY_KIND_CANCELLED: EntryKind.ValueType  # 11
+ENTRY_KIND_RECOVERED: EntryKind.ValueType  # 12
+ENTRY_KIND_FROZEN: EntryKind.ValueType  # 13
+ENTRY_KIND_OMITTED: EntryKind.ValueType  # 14
+"""Replaces the middle of a timeline that exceeds its limit."""
+ENTRY_KIND_RETRY_REQUESTED: EntryKind.ValueType  # 15
+ENTRY_KIND_PAUSED: EntryKind.ValueType  # 16
+ENTRY_KIND_RESUMED: EntryKind.ValueType  # 17
+ENTRY_KIND_CONFIRM_BY_OPERATOR: EntryKind.ValueType  # 18
+ENTRY_KIND_CANCEL_BY_OPERATOR: EntryKind.ValueType  # 19
+ENTRY_KIND_SKIPPED: EntryKind.ValueType  # 20
+Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
+
+class _CancelCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CancelCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CancelCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CANCEL_CAUSE_UNSPECIFIED: _CancelCause.ValueType  # 0
+    CANCEL_CAUSE_REFUSED: _CancelCause.ValueType  # 1
+    """A Try was refused for a business reason."""
+    CANCEL_CAUSE_FAILED: _CancelCause.ValueType  # 2
+    """A participant cannot process a Try."""
+    CANCEL_CAUSE_GIVEN_UP: _CancelCause.ValueType  # 3
+    """A Try has spent its retry budget."""
+    CANCEL_CAUSE_DEADLINE: _CancelCause.ValueType  # 4
+    CANCEL_CAUSE_ROLLBACK: _CancelCause.ValueType  # 5
+    """The initiator rolled it back."""
+    CANCEL_CAUSE_OPERATOR: _CancelCause.ValueType  # 6
+    CANCEL_CAUSE_NEVER_STARTED: _CancelCause.ValueType  # 7
+    """GetDecision cancelled its xid before any request started it."""
+
+class CancelCause(_CancelCause, metaclass=_CancelCauseEnumTypeWrapper):
+    """Why a transaction was cancelled."""
+
+CANCEL_CAUSE_UNSPECIFIED: CancelCause.ValueType  # 0
+CANCEL_CAUSE_REFUSED: CancelCause.ValueType  # 1
+"""A Try was refused for a business reason."""
+CANCEL_CAUSE_FAILED: CancelCause.ValueType  # 2
+"""A participant cannot process a Try."""
+CANCEL_CAUSE_GIVEN_UP: CancelCause.ValueType  # 3
+"""A Try has spent its retry budget."""
+CANCEL_CAUSE_DEADLINE: CancelCause.ValueType  # 4
+CANCEL_CAUSE_ROLLBACK: CancelCause.ValueType  # 5
+"""The initiator rolled it back."""
+CANCEL_CAUSE_OPERATOR: CancelCause.ValueType  # 6
+CANCEL_CAUSE_NEVER_STARTED: CancelCause.ValueType  # 7
+"""GetDecision cancelled its xid before any request started it."""
+Global___CancelCause: _TypeAlias = CancelCause  # noqa: Y015
+
 class _CommandKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -247,6 +379,8 @@ class BranchDetail(_message.Message):
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     RETRY_FOR_MS_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
+    LAST_ANSWER_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
     action: _builtins.str
@@ -264,6 +398,10 @@ class BranchDetail(_message.Message):
     retry_for_ms: _builtins.int
     topic: _builtins.str
     """The topic of a message that was sent to a topic."""
+    last_answer: Global___AnswerKind.ValueType
+    """The answer that `reason` describes; unspecified before the first answer and after an OK."""
+    failure: _transaction_pb2.Failure.ValueType
+    """The cause of that answer, if the call failed or was not sent."""
     @_builtins.property
     def next_attempt_at(self) -> _timestamp_pb2.Timestamp:
         """Time of the next call; unset while a call is in flight or none is scheduled."""
@@ -293,10 +431,12 @@ class BranchDetail(_message.Message):
         attempts_max: _builtins.int = ...,
         retry_for_ms: _builtins.int = ...,
         topic: _builtins.str = ...,
+        last_answer: Global___AnswerKind.ValueType = ...,
+        failure: _transaction_pb2.Failure.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "failure", b"failure", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -304,16 +444,30 @@ Global___BranchDetail: _TypeAlias = BranchDetail  # noqa: Y015
 
 @_typing.final
 class TimelineEntry(_message.Message):
+    """`event` and `detail` are for people, and may be reworded. Programs read the other fields."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     AT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     BRANCH_ID_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    ANSWER_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     """What happened: "begun", "try ok", "decided confirm", "confirm unknown" ..."""
     branch_id: _builtins.str
     detail: _builtins.str
+    kind: Global___EntryKind.ValueType
+    operation: _transaction_pb2.Operation.ValueType
+    """For ANSWERED: the call's operation, its answer, and the cause if it failed or was not sent."""
+    answer: Global___AnswerKind.ValueType
+    failure: _transaction_pb2.Failure.ValueType
+    actor: _builtins.str
+    """For an operator's command: the operator."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -323,10 +477,15 @@ class TimelineEntry(_message.Message):
         event: _builtins.str = ...,
         branch_id: _builtins.str = ...,
         detail: _builtins.str = ...,
+        kind: Global___EntryKind.ValueType = ...,
+        operation: _transaction_pb2.Operation.ValueType = ...,
+        answer: Global___AnswerKind.ValueType = ...,
+        failure: _transaction_pb2.Failure.ValueType = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "branch_id", b"branch_id", "detail", b"detail", "event", b"event"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "answer", b"answer", "at", b"at", "branch_id", b"branch_id", "detail", b"detail", "event", b"event", "failure", b"failure", "kind", b"kind", "operation", b"operation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -348,6 +507,9 @@ class TransactionDetail(_message.Message):
     BRANCHES_FIELD_NUMBER: _builtins.int
     TIMELINE_FIELD_NUMBER: _builtins.int
     FAILED_BRANCH_ID_FIELD_NUMBER: _builtins.int
+    CANCEL_CAUSE_FIELD_NUMBER: _builtins.int
+    CANCELLED_BY_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     decision: _transaction_pb2.Decision.ValueType
     reason: _builtins.str
     refused_branch_id: _builtins.str
@@ -355,6 +517,12 @@ class TransactionDetail(_message.Message):
     version: _builtins.int
     epoch: _builtins.int
     failed_branch_id: _builtins.str
+    cancel_cause: Global___CancelCause.ValueType
+    """Unspecified unless the decision is Cancel. `reason` describes it in a sentence."""
+    cancelled_by: _builtins.str
+    """The operator who cancelled it."""
+    failure: _transaction_pb2.Failure.ValueType
+    """Why the last Try of `failed_branch_id` had no result."""
     @_builtins.property
     def summary(self) -> Global___TransactionSummary: ...
     @_builtins.property
@@ -380,10 +548,13 @@ class TransactionDetail(_message.Message):
         branches: _abc.Iterable[Global___BranchDetail] | None = ...,
         timeline: _abc.Iterable[Global___TimelineEntry] | None = ...,
         failed_branch_id: _builtins.str = ...,
+        cancel_cause: Global___CancelCause.ValueType = ...,
+        cancelled_by: _builtins.str = ...,
+        failure: _transaction_pb2.Failure.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deadline_at", b"deadline_at", "decided_at", b"decided_at", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "deadline_at", b"deadline_at", "decided_at", b"decided_at", "decision", b"decision", "epoch", b"epoch", "failed_branch_id", b"failed_branch_id", "interactive", b"interactive", "reason", b"reason", "refused_branch_id", b"refused_branch_id", "summary", b"summary", "timeline", b"timeline", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "cancel_cause", b"cancel_cause", "cancelled_by", b"cancelled_by", "deadline_at", b"deadline_at", "decided_at", b"decided_at", "decision", b"decision", "epoch", b"epoch", "failed_branch_id", b"failed_branch_id", "failure", b"failure", "interactive", b"interactive", "reason", b"reason", "refused_branch_id", b"refused_branch_id", "summary", b"summary", "timeline", b"timeline", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -508,20 +679,22 @@ class Cause(_message.Message):
 
     ACTION_FIELD_NUMBER: _builtins.int
     OPERATION_FIELD_NUMBER: _builtins.int
-    REFUSED_FIELD_NUMBER: _builtins.int
+    ANSWER_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     XIDS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """The action that fails; empty for frozen transactions."""
     operation: _builtins.str
     """"Confirm", "Cancel" ..."""
-    refused: _builtins.bool
-    """The participant refused the call. Otherwise the call failed."""
+    answer: Global___AnswerKind.ValueType
+    """The last answer to the call."""
     reason: _builtins.str
     """The error of the newest transaction."""
     transactions: _builtins.int
+    failure: _transaction_pb2.Failure.ValueType
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the first of these calls failed."""
@@ -535,15 +708,16 @@ class Cause(_message.Message):
         *,
         action: _builtins.str = ...,
         operation: _builtins.str = ...,
-        refused: _builtins.bool = ...,
+        answer: Global___AnswerKind.ValueType = ...,
         reason: _builtins.str = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
         transactions: _builtins.int = ...,
         xids: _abc.Iterable[_builtins.str] | None = ...,
+        failure: _transaction_pb2.Failure.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "operation", b"operation", "reason", b"reason", "refused", b"refused", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1070,11 +1244,14 @@ class Ping(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_US_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     instance: _builtins.str
     endpoint: _builtins.str
     status: _builtins.str
     """"SERVING", or the error."""
     round_trip_us: _builtins.int
+    failure: _transaction_pb2.Failure.ValueType
+    """Unspecified if the instance is serving."""
     def __init__(
         self,
         *,
@@ -1082,10 +1259,11 @@ class Ping(_message.Message):
         endpoint: _builtins.str = ...,
         status: _builtins.str = ...,
         round_trip_us: _builtins.int = ...,
+        failure: _transaction_pb2.Failure.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "instance", b"instance", "round_trip_us", b"round_trip_us", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "failure", b"failure", "instance", b"instance", "round_trip_us", b"round_trip_us", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

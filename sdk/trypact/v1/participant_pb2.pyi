@@ -320,13 +320,10 @@ class CallStreamResponse(_message.Message):
         OPERATION_FIELD_NUMBER: _builtins.int
         ATTEMPT_FIELD_NUMBER: _builtins.int
         ANSWER_FIELD_NUMBER: _builtins.int
-        ERROR_FIELD_NUMBER: _builtins.int
         xid: _builtins.str
         branch_id: _builtins.str
         operation: _transaction_pb2.Operation.ValueType
         attempt: _builtins.int
-        error: _builtins.str
-        """The gRPC status of a failed call, as "CODE: details"."""
         @_builtins.property
         def answer(self) -> _transaction_pb2.Answer: ...
         def __init__(
@@ -337,15 +334,12 @@ class CallStreamResponse(_message.Message):
             operation: _transaction_pb2.Operation.ValueType = ...,
             attempt: _builtins.int = ...,
             answer: _transaction_pb2.Answer | None = ...,
-            error: _builtins.str = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "error", b"error", "reply", b"reply"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "attempt", b"attempt", "branch_id", b"branch_id", "error", b"error", "operation", b"operation", "reply", b"reply", "xid", b"xid"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "attempt", b"attempt", "branch_id", b"branch_id", "operation", b"operation", "xid", b"xid"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        _WhichOneofReturnType_reply: _TypeAlias = _typing.Literal["answer", "error"]  # noqa: Y015
-        _WhichOneofArgType_reply: _TypeAlias = _typing.Literal["reply", b"reply"]  # noqa: Y015
-        def WhichOneof(self, oneof_group: _WhichOneofArgType_reply) -> _WhichOneofReturnType_reply | None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     ITEMS_FIELD_NUMBER: _builtins.int
     @_builtins.property

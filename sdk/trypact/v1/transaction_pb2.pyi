@@ -187,6 +187,74 @@ DECISION_UNKNOWN: Decision.ValueType  # 4
 """The coordinator has no transaction with this xid. This is not CANCEL: see GetDecision."""
 Global___Decision: _TypeAlias = Decision  # noqa: Y015
 
+class _Failure:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FAILURE_UNSPECIFIED: _Failure.ValueType  # 0
+    FAILURE_PARTICIPANT_ERROR: _Failure.ValueType  # 1
+    """Any error of the participant without a code of its own."""
+    FAILURE_HANDLER_FAILED: _Failure.ValueType  # 2
+    """The handler raised an exception."""
+    FAILURE_DATABASE_UNAVAILABLE: _Failure.ValueType  # 3
+    """The participant's database does not respond, or the result of its commit is unknown."""
+    FAILURE_NO_HANDLER: _Failure.ValueType  # 4
+    """The participant has no handler for the call. Also the gRPC status UNIMPLEMENTED."""
+    FAILURE_TRY_TOO_LATE: _Failure.ValueType  # 5
+    """The Try arrived after its `not_after_us`, and was not run."""
+    FAILURE_UNREACHABLE: _Failure.ValueType  # 6
+    """The instance cannot be connected to, or is stopping. Also the gRPC status UNAVAILABLE."""
+    FAILURE_TIMED_OUT: _Failure.ValueType  # 7
+    """No answer arrived within the call's timeout. Also the gRPC status DEADLINE_EXCEEDED."""
+    FAILURE_NO_ANSWER: _Failure.ValueType  # 8
+    """The call ended without an answer for another reason. Also the gRPC status CANCELLED."""
+    FAILURE_CALL_KEY_REJECTED: _Failure.ValueType  # 9
+    """The participant rejected the call key: the gRPC status UNAUTHENTICATED."""
+    FAILURE_INVALID_ANSWER: _Failure.ValueType  # 10
+    """The answer cannot be decoded, is empty, or exceeds a limit."""
+    FAILURE_OVERLOADED: _Failure.ValueType  # 11
+    """The participant returned RETRY with `overloaded`."""
+    FAILURE_NO_INSTANCE: _Failure.ValueType  # 12
+    """The call was not sent, because no instance of the participant is registered."""
+    FAILURE_QUEUE_FULL: _Failure.ValueType  # 13
+    """The call was not sent, because the coordinator's queue for the participant is too long."""
+
+class Failure(_Failure, metaclass=_FailureEnumTypeWrapper):
+    """Why a call has no result. The coordinator retries the call whatever the cause, and derives its
+    advice for operators from this code alone.
+    """
+
+FAILURE_UNSPECIFIED: Failure.ValueType  # 0
+FAILURE_PARTICIPANT_ERROR: Failure.ValueType  # 1
+"""Any error of the participant without a code of its own."""
+FAILURE_HANDLER_FAILED: Failure.ValueType  # 2
+"""The handler raised an exception."""
+FAILURE_DATABASE_UNAVAILABLE: Failure.ValueType  # 3
+"""The participant's database does not respond, or the result of its commit is unknown."""
+FAILURE_NO_HANDLER: Failure.ValueType  # 4
+"""The participant has no handler for the call. Also the gRPC status UNIMPLEMENTED."""
+FAILURE_TRY_TOO_LATE: Failure.ValueType  # 5
+"""The Try arrived after its `not_after_us`, and was not run."""
+FAILURE_UNREACHABLE: Failure.ValueType  # 6
+"""The instance cannot be connected to, or is stopping. Also the gRPC status UNAVAILABLE."""
+FAILURE_TIMED_OUT: Failure.ValueType  # 7
+"""No answer arrived within the call's timeout. Also the gRPC status DEADLINE_EXCEEDED."""
+FAILURE_NO_ANSWER: Failure.ValueType  # 8
+"""The call ended without an answer for another reason. Also the gRPC status CANCELLED."""
+FAILURE_CALL_KEY_REJECTED: Failure.ValueType  # 9
+"""The participant rejected the call key: the gRPC status UNAUTHENTICATED."""
+FAILURE_INVALID_ANSWER: Failure.ValueType  # 10
+"""The answer cannot be decoded, is empty, or exceeds a limit."""
+FAILURE_OVERLOADED: Failure.ValueType  # 11
+"""The participant returned RETRY with `overloaded`."""
+FAILURE_NO_INSTANCE: Failure.ValueType  # 12
+"""The call was not sent, because no instance of the participant is registered."""
+FAILURE_QUEUE_FULL: Failure.ValueType  # 13
+"""The call was not sent, because the coordinator's queue for the participant is too long."""
+Global___Failure: _TypeAlias = Failure  # noqa: Y015
+
 @_typing.final
 class Branch(_message.Message):
     """The description of a branch by its initiator."""
@@ -444,10 +512,35 @@ class Answer(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Error(_message.Message):
+        """The call failed and may have had an effect, so the coordinator retries it."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FAILURE_FIELD_NUMBER: _builtins.int
+        MESSAGE_FIELD_NUMBER: _builtins.int
+        failure: Global___Failure.ValueType
+        """Unspecified and unknown values count as FAILURE_PARTICIPANT_ERROR."""
+        message: _builtins.str
+        """For operators, in any wording and language. Initiators receive it too."""
+        def __init__(
+            self,
+            *,
+            failure: Global___Failure.ValueType = ...,
+            message: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "message", b"message"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     OK_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     RETRY_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ok(self) -> Global___Answer.Ok: ...
     @_builtins.property
@@ -456,6 +549,8 @@ class Answer(_message.Message):
     def retry(self) -> Global___Answer.Retry: ...
     @_builtins.property
     def pending(self) -> Global___Answer.Pending: ...
+    @_builtins.property
+    def error(self) -> Global___Answer.Error: ...
     def __init__(
         self,
         *,
@@ -463,12 +558,13 @@ class Answer(_message.Message):
         refused: Global___Answer.Refused | None = ...,
         retry: Global___Answer.Retry | None = ...,
         pending: Global___Answer.Pending | None = ...,
+        error: Global___Answer.Error | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["ok", "refused", "retry", "pending"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["ok", "refused", "retry", "pending", "error"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

@@ -8,11 +8,16 @@ from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step import begin, freeze, step
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import (
+    AnswerKind,
     Branch,
     BranchSpec,
     BranchState,
+    CancelCause,
+    Cancellation,
     DeliverOn,
     Entry,
+    EntryKind,
+    Failure,
     Kind,
     Operation,
     Role,
@@ -134,6 +139,9 @@ def full_branches() -> tuple[Branch, ...]:
             stuck=True,
             retry_until=T0 + 6,
             failures=2,
+            last_answer=AnswerKind.UNKNOWN,
+            failure=Failure.TIMED_OUT,
+            tried=True,
         ),
         Branch(
             spec=BranchSpec(
@@ -168,6 +176,7 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         trace_parent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
         metadata=(("locale", "de"), ("tenant", "acme\0ü")),
     )
+    unreachable = (AnswerKind.UNKNOWN, Failure.UNREACHABLE)
     return Transaction(
         spec=spec,
         branches=full_branches(),
@@ -183,8 +192,10 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         due_at=T0 + 3,
         decided_at=T0 + 4,
         settled_at=T0 + 5,
-        reason="out_of_stock",
-        refused_branch_id="a",
-        failed_branch_id="b",
-        timeline=(Entry(T0, "begun", "", "order.submit"), Entry(T0 + 4, "decided", "a", "why")),
+        cancellation=Cancellation(CancelCause.GIVEN_UP, "gone", "ann", "a", 3, *unreachable),
+        ended_calls=("pay", "pay/fee"),
+        timeline=(
+            Entry(T0, EntryKind.BEGUN, detail="order.submit"),
+            Entry(T0 + 4, EntryKind.ANSWERED, "a", Operation.TRY, *unreachable, "gone", "ann", 7),
+        ),
     )

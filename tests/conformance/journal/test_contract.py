@@ -207,7 +207,7 @@ async def test_invalid_update_keeps_stored_row(journal: Journal) -> None:
 
 async def test_record_with_unencodable_text_is_rejected(journal: Journal) -> None:
     good = created("bad")
-    bad = next_version(good, version=1, reason="\ud800")
+    bad = next_version(good, version=1, frozen="\ud800")
     assert await append(journal, created("a"), bad, created("z")) == (APPLIED, REJECTED, APPLIED)
 
 

@@ -159,7 +159,7 @@ async def test_find_omits_transaction_that_is_no_longer_stuck(journal: Journal) 
     second = decided(first)
     third = stuck(second)
     await store(journal, first, second, third)
-    assert third.transaction.stuck_reason == "stock: no such reservation"
+    assert third.transaction.stuck
     assert len((await journal.find(Query(stuck=True), "", 9)).transactions) == 1
     resolved = with_fields(closed(second).transaction, version=4)
     await store(journal, Record(resolved, forced=False))

@@ -30,7 +30,7 @@ async def until(harness: Harness, xid: str, holds: Callable[[Transaction], objec
 
 
 async def until_stuck(harness: Harness, xid: str) -> None:
-    await until(harness, xid, lambda tx: tx.stuck_reason)
+    await until(harness, xid, lambda tx: tx.stuck)
 
 
 async def place_orders(harness: Harness) -> None:

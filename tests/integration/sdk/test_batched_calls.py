@@ -125,7 +125,9 @@ async def test_call_stream_answers_each_call_and_runs_it_once(
             rng.shuffle(open_)
             replies = await _call(stub, [(xid, payloads[xid], operation) for xid in open_])
             assert Counter(xid for xid, _ in replies) == Counter(open_)
-            answers |= {xid: item.answer for xid, item in replies if not item.error}
+            answers |= {
+                xid: item.answer for xid, item in replies if not item.answer.HasField("error")
+            }
         assert set(answers) == set(xids)
         return answers
 

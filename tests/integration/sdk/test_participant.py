@@ -25,6 +25,7 @@ from trypact.enums import Kind
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.participant.registration import Registration, registration_request
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
+from trypact_coordinator.core.transaction import Failure
 
 from tests.integration.sdk.conftest import World
 
@@ -186,12 +187,12 @@ async def test_handler_exception_message_is_not_sent_to_coordinator(
         raise LookupError("card 4711")
 
     scripted.behaviour = fail
-    with caplog.at_level(logging.ERROR), pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call_participant("Try")
+    with caplog.at_level(logging.ERROR):
+        error = (await call_participant("Try")).error
 
-    assert caught.value.code() is grpc.StatusCode.INTERNAL
-    assert "the handler raised LookupError" in str(caught.value.details())
-    assert "4711" not in str(caught.value.details())
+    assert error.failure == Failure.HANDLER_FAILED
+    assert "the handler raised LookupError" in error.message
+    assert "4711" not in error.message
     assert "inventory.reserve try of x failed" in caplog.text
 
 
@@ -203,8 +204,7 @@ async def test_handler_exception_is_logged_with_one_traceback(
 
     scripted.behaviour = fail
     for attempt in (1, 2, 3):
-        with pytest.raises(grpc.aio.AioRpcError):
-            await call_participant("Try", attempt=attempt)
+        assert (await call_participant("Try", attempt=attempt)).HasField("error")
 
     first, second, third = caplog.records
     assert first.exc_info
@@ -220,8 +220,8 @@ async def test_oversized_result_is_rejected_and_rolled_back(
     assert len((await call_participant("Try")).ok.result) == 64 * 1024
     scripted.behaviour = lambda: b"x" * (64 * 1024 + 1)
 
-    with pytest.raises(grpc.aio.AioRpcError, match="65537 bytes; allowed: at most 65536"):
-        await call_participant("Try", xid="y")
+    error = (await call_participant("Try", xid="y")).error
+    assert "65537 bytes; allowed: at most 65536" in error.message
     scripted.behaviour = lambda: b"short"
     assert (await call_participant("Try", xid="y")).ok.result == b"short"
 
@@ -232,41 +232,38 @@ async def test_result_without_json_form_is_rejected(
     scripted.behaviour = lambda: {"when": object()}
 
     error = "returned an invalid result: when: is of type object"
-    with pytest.raises(grpc.aio.AioRpcError, match=error):
-        await call_participant("Try")
+    assert error in (await call_participant("Try")).error.message
 
 
 @pytest.mark.parametrize(
-    ("operation", "fields", "status"),
+    ("operation", "fields", "failure"),
     [
-        ("Try", {"xid": ""}, grpc.StatusCode.INVALID_ARGUMENT),
-        ("Try", {"branch_id": ""}, grpc.StatusCode.INVALID_ARGUMENT),
-        ("Try", {"kind": 0}, grpc.StatusCode.INVALID_ARGUMENT),
-        ("Try", {"kind": 77}, grpc.StatusCode.INVALID_ARGUMENT),
-        ("Try", {"action": "inventory.fly"}, grpc.StatusCode.UNIMPLEMENTED),
-        ("Try", {"action": "coupon.reserve"}, grpc.StatusCode.UNIMPLEMENTED),
-        ("Try", {"kind": 2}, grpc.StatusCode.UNIMPLEMENTED),
-        ("Deliver", {}, grpc.StatusCode.UNIMPLEMENTED),
-        ("Confirm", {"kind": 3, "action": "inventory.ship"}, grpc.StatusCode.UNIMPLEMENTED),
+        ("Try", {"xid": ""}, Failure.PARTICIPANT_ERROR),
+        ("Try", {"branch_id": ""}, Failure.PARTICIPANT_ERROR),
+        ("Try", {"kind": 0}, Failure.PARTICIPANT_ERROR),
+        ("Try", {"kind": 77}, Failure.PARTICIPANT_ERROR),
+        ("Try", {"action": "inventory.fly"}, Failure.NO_HANDLER),
+        ("Try", {"action": "coupon.reserve"}, Failure.NO_HANDLER),
+        ("Try", {"kind": 2}, Failure.NO_HANDLER),
+        ("Deliver", {}, Failure.NO_HANDLER),
+        ("Confirm", {"kind": 3, "action": "inventory.ship"}, Failure.NO_HANDLER),
     ],
 )
-async def test_invalid_calls_return_matching_status(
+async def test_invalid_calls_return_matching_failure(
     call_participant: Call,
     scripted: Scripted,
     operation: str,
     fields: dict[str, Any],
-    status: grpc.StatusCode,
+    failure: Failure,
 ) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call_participant(operation, **fields)
-
-    assert caught.value.code() is status
+    assert (await call_participant(operation, **fields)).error.failure == failure
     assert scripted.seen == []
 
 
 async def test_try_after_not_after_is_rejected(call_participant: Call, scripted: Scripted) -> None:
-    with pytest.raises(grpc.aio.AioRpcError, match="too late by this participant's clock"):
-        await call_participant("Try", not_after_us=now_us() - 1_000_000)
+    error = (await call_participant("Try", not_after_us=now_us() - 1_000_000)).error
+    assert error.failure == Failure.TRY_TOO_LATE
+    assert "too late by this participant's clock" in error.message
     assert scripted.seen == []
 
     await call_participant("Try", not_after_us=now_us() + 60_000_000)
@@ -448,7 +445,7 @@ async def test_participant_on_all_addresses_registers_local_address_of_its_conne
         assert server.instance == f"no-such-host.invalid:{port}"
         assert world.coordinator is not None
         [ping] = await world.coordinator.coordinator.ping("inventory")
-        assert (ping.endpoint, ping.status) == (server.endpoint, "SERVING")
+        assert (ping.endpoint, ping.error) == (server.endpoint, None)
     assert not caplog.text
 
 

@@ -46,7 +46,13 @@ def pends() -> Script:
     return says(Answer(pending=Answer.Pending()))
 
 
+def errs(failure: Any, message: str) -> Script:
+    return says(Answer(error=Answer.Error(failure=failure, message=message)))
+
+
 def aborts(code: grpc.StatusCode, details: str) -> Script:
+    """End a unary call with a gRPC status."""
+
     async def script(request: Any, context: grpc.aio.ServicerContext) -> Answer:
         await context.abort(code, details)
         raise AssertionError("abort raises")
@@ -170,15 +176,11 @@ class ScriptedParticipant:
             attempt=call.attempt,
         )
         operation = OPERATIONS[item.operation - 1]
-        try:
-            answer = await self._play(operation, item, ItemContext())
-        except ItemAborted as aborted:
-            reply.error = str(aborted)
-        else:
-            if isinstance(answer, bytes) and answer:
-                return answer
-            if isinstance(answer, Answer):
-                reply.answer.CopyFrom(answer)
+        answer = await self._play(operation, item, None)
+        if isinstance(answer, Answer):
+            reply.answer.CopyFrom(answer)
+        elif answer:
+            return answer
         return bytes(pb.CallStreamResponse(items=[reply]).SerializeToString())
 
     async def _play(self, operation: str, request: Any, context: Any) -> Answer | bytes:
@@ -192,14 +194,3 @@ class ScriptedParticipant:
             self._counts[branch_id, operation] += 1
             self._called.notify_all()
         return await script(request, context)
-
-
-class ItemAborted(Exception):
-    """A script aborted one call of a batch."""
-
-
-class ItemContext:
-    """The gRPC context of one call of a batch."""
-
-    async def abort(self, code: grpc.StatusCode, details: str) -> None:
-        raise ItemAborted(f"{code.name}: {details}")

@@ -7,12 +7,14 @@ import grpc
 import pytest
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact.v1.transaction_pb2 import Answer
+from trypact_coordinator.core.transaction import Failure
 
 from tests.integration.server.harness import MESSAGE, NOTICE, Harness, branch
 from tests.integration.server.scripted_participant import (
     Script,
     ScriptedParticipant,
     aborts,
+    errs,
     hangs,
     ok,
     refuses,
@@ -40,9 +42,9 @@ async def until_stuck(harness: Harness, branch_id: str, operation: str, calls: i
 @pytest.mark.parametrize(
     ("script", "last_error"),
     [
-        (says(b"\xff\xffgarbage"), "DATA_LOSS: 9 bytes are not a valid"),
-        (says(Answer()), "DATA_LOSS: the answer has none"),
-        (ok(b"x" * 65_537), "OUT_OF_RANGE: the result has 65537 bytes"),
+        (says(b"\xff\xffgarbage"), "INVALID_ANSWER: 9 bytes are not a valid"),
+        (says(Answer()), "INVALID_ANSWER: the answer has none"),
+        (ok(b"x" * 65_537), "INVALID_ANSWER: the result has 65537 bytes"),
         (aborts(grpc.StatusCode.UNAVAILABLE, "gone"), "UNAVAILABLE: gone"),
         (retries(1, "busy"), "busy"),
     ],
@@ -58,6 +60,34 @@ async def test_invalid_answer_is_retried_and_shown(
     assert harness.participant.count("b", operation) == 2
     timeline = (await show(harness)).transaction.timeline
     assert any(entry.detail.startswith(last_error) for entry in timeline)
+
+
+@pytest.mark.parametrize(
+    ("failure", "message", "advice"),
+    [
+        (Failure.DATABASE_UNAVAILABLE, "数据库连接失败", "check the database of inventory."),
+        (Failure.HANDLER_FAILED, "Zeiger ist null", "find the exception in the log of inventory"),
+        # The wording suggests other causes than the code.
+        (Failure.HANDLER_FAILED, "the participant's database", "find the exception in the log"),
+        (Failure.DATABASE_UNAVAILABLE, "the handler raised KeyError", "check the database of"),
+        (Failure.PARTICIPANT_ERROR, "UNAVAILABLE: Connection refused", "check the log of"),
+    ],
+)
+async def test_advice_follows_the_code_of_a_failure_whatever_its_wording(
+    harness: Harness, failure: Failure, message: str, advice: str
+) -> None:
+    harness.participant.on("b", "Try", errs(failure, message), errs(failure, message), hangs())
+
+    await harness.execute(branch(), wait_until=initiator_pb2.WAIT_UNTIL_BEGUN)
+    await harness.participant.called("b", "Try", 3)
+    shown = await show(harness)
+
+    assert f"What to do: {advice}" in shown.explanation
+    assert message in shown.explanation
+    [failing] = shown.transaction.branches
+    assert (failing.last_answer, failing.failure) == (admin_pb2.ANSWER_KIND_UNKNOWN, failure)
+    entry = shown.transaction.timeline[-1]
+    assert (entry.kind, entry.failure) == (admin_pb2.ENTRY_KIND_ANSWERED, failure)
 
 
 async def test_hanging_participant_is_called_again_after_timeout(harness: Harness) -> None:

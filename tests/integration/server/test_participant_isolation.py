@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Callable
 
-import grpc
 from msgspec.structs import replace
 from trypact.v1 import initiator_pb2
+from trypact_coordinator.core.transaction import AnswerKind, Failure
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -16,7 +16,7 @@ from tests.integration.server.harness import (
     branch,
     run_harness,
 )
-from tests.integration.server.scripted_participant import ScriptedParticipant, aborts, hangs
+from tests.integration.server.scripted_participant import ScriptedParticipant, errs, hangs
 
 CONFIRMED, CANCELLED = 4, 5
 SETTINGS = RuntimeSettings()
@@ -81,14 +81,14 @@ async def test_failing_confirm_does_not_defer_new_transactions() -> None:
     failures = 2 * SETTINGS.breaker_failures
     policy = replace(POLICY, attempts_until_stuck=failures)
     async with run_harness(policy=policy) as harness:
-        failed = aborts(grpc.StatusCode.INTERNAL, "HANDLER_FAILED: KeyError")
+        failed = errs(Failure.HANDLER_FAILED, "KeyError")
         harness.participant.on("bug", "Confirm", *[failed] * failures)
         await harness.execute(branch("bug"), wait_until=initiator_pb2.WAIT_UNTIL_DECIDED)
         async with asyncio.timeout(60):
-            while not (await harness.coordinator.get("x")).stuck_reason:  # noqa: ASYNC110 - there is no event
+            while not (await harness.coordinator.get("x")).stuck:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(0)
 
         for number in range(5):
             assert (await harness.execute(branch(), xid=f"healthy{number}")).state == CONFIRMED
             settled = await harness.coordinator.get(f"healthy{number}")
-            assert not [entry for entry in settled.timeline if "retry" in entry.event]
+            assert not [entry for entry in settled.timeline if entry.answer is AnswerKind.RETRY]

@@ -31,7 +31,9 @@ async def test_stuck_branch_is_retried_when_participant_registers(harness: Harne
         settled = await coordinator.wait("x", WaitUntil.SETTLED)
 
     assert settled.state is State.CONFIRMED
-    assert "coordinator: coupon has reconnected" in [entry.detail for entry in settled.timeline]
+    assert ("coordinator", "coupon has reconnected") in [
+        (entry.actor, entry.detail) for entry in settled.timeline
+    ]
 
 
 async def test_stuck_branch_is_retried_when_participant_restarts_at_its_address(
@@ -67,7 +69,9 @@ async def test_stuck_branch_is_retried_when_participant_answers_again() -> None:
         settled = await harness.coordinator.wait("x", WaitUntil.SETTLED)
 
     assert settled.state is State.CONFIRMED
-    assert "coordinator: coupon has reconnected" in [entry.detail for entry in settled.timeline]
+    assert ("coordinator", "coupon has reconnected") in [
+        (entry.actor, entry.detail) for entry in settled.timeline
+    ]
 
 
 async def commit_until_stuck(harness: Harness) -> None:
@@ -75,5 +79,5 @@ async def commit_until_stuck(harness: Harness) -> None:
     tried = [each.spec.id for each in (await harness.coordinator.get("x")).branches]
     commit = initiator_pb2.CommitRequest(xid="x", branch_ids=tried, wait_until=decided)
     await harness.transactions.Commit(commit)
-    while not (await harness.coordinator.get("x")).stuck_reason:  # noqa: ASYNC110 - there is no event
+    while not (await harness.coordinator.get("x")).stuck:  # noqa: ASYNC110 - there is no event
         await asyncio.sleep(0)

@@ -11,7 +11,7 @@ from trypact.protocol import limits
 from trypact.v1.transaction_pb2 import Answer as WireAnswer
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.transport import call_stream
 from trypact_coordinator.transport.grpc import GrpcTransport
@@ -19,6 +19,7 @@ from trypact_coordinator.transport.grpc import GrpcTransport
 from tests.integration.server.scripted_participant import (
     ScriptedParticipant,
     aborts,
+    errs,
     hangs,
     ok,
     pends,
@@ -82,8 +83,14 @@ async def send(transport: GrpcTransport, endpoint: str, call: Call) -> Answer:
         (refuses("y" * limits.REASON_BYTES_MAX), Refused("y" * limits.REASON_BYTES_MAX)),
         (retries(250, "busy"), Retry(250, "busy")),
         (retries(-5), Retry(0)),
-        (says(WireAnswer(retry=WireAnswer.Retry(overloaded=True))), Retry(0, overloaded=True)),
+        (
+            says(WireAnswer(retry=WireAnswer.Retry(overloaded=True))),
+            Retry(0, "", Failure.OVERLOADED),
+        ),
         (pends(), Pending()),
+        (errs(Failure.NO_HANDLER, "?"), Unknown("NO_HANDLER: ?", Failure.NO_HANDLER)),
+        (errs(0, "?"), Unknown("PARTICIPANT_ERROR: ?", Failure.PARTICIPANT_ERROR)),
+        (errs(77, ""), Unknown("PARTICIPANT_ERROR: no details", Failure.PARTICIPANT_ERROR)),
     ],
 )
 async def test_transport_returns_participant_answer(
@@ -149,13 +156,12 @@ async def test_transport_shortens_reason_over_its_limit(
 @pytest.mark.parametrize(
     ("script", "error"),
     [
-        (says(WireAnswer()), "DATA_LOSS: the answer has none of ok, refused, retry, pending"),
-        (says(b""), "DATA_LOSS: the answer has none of ok, refused, retry, pending"),
-        (says(b"\xff\xffgarbage"), "DATA_LOSS: 9 bytes are not a valid "),
-        (ok(b"x" * (limits.RESULT_BYTES_MAX + 1)), "OUT_OF_RANGE: the result has 65537 bytes"),
+        (says(WireAnswer()), "INVALID_ANSWER: the answer has none of ok, refused, retry, pending"),
+        (says(b""), "INVALID_ANSWER: the answer has none of ok, refused, retry, pending"),
+        (says(b"\xff\xffgarbage"), "INVALID_ANSWER: 9 bytes are not a valid "),
+        (ok(b"x" * (limits.RESULT_BYTES_MAX + 1)), "INVALID_ANSWER: the result has 65537 bytes"),
         (ok(b"x" * 5_000_000), "RESOURCE_EXHAUSTED: "),
-        (aborts(grpc.StatusCode.PERMISSION_DENIED, "not you"), "PERMISSION_DENIED: not you"),
-        (aborts(grpc.StatusCode.INTERNAL, "d" * 5_000), "INTERNAL: ddd"),
+        (errs(Failure.HANDLER_FAILED, "d" * 5_000), "HANDLER_FAILED: ddd"),
     ],
 )
 async def test_invalid_response_becomes_unknown_with_reason(
@@ -170,6 +176,29 @@ async def test_invalid_response_becomes_unknown_with_reason(
     assert len(answer.error.encode()) <= limits.REASON_BYTES_MAX
 
 
+@pytest.mark.parametrize(
+    ("code", "failure"),
+    [
+        (grpc.StatusCode.UNAVAILABLE, Failure.UNREACHABLE),
+        (grpc.StatusCode.UNAUTHENTICATED, Failure.CALL_KEY_REJECTED),
+        (grpc.StatusCode.UNIMPLEMENTED, Failure.NO_HANDLER),
+        (grpc.StatusCode.PERMISSION_DENIED, Failure.PARTICIPANT_ERROR),
+    ],
+)
+async def test_grpc_status_becomes_unknown_with_its_failure(
+    transport: GrpcTransport, code: grpc.StatusCode, failure: Failure
+) -> None:
+    async with ScriptedParticipant() as participant:
+        participant.on("b", "Try", aborts(code, "d" * 5_000))
+
+        answer = await send(transport, participant.endpoint, a_call())
+
+    assert isinstance(answer, Unknown)
+    assert answer.failure is failure
+    assert answer.error.startswith(f"{code.name}: ddd")
+    assert len(answer.error.encode()) <= limits.REASON_BYTES_MAX
+
+
 async def test_call_to_hanging_participant_times_out(
     transport: GrpcTransport, participant: ScriptedParticipant
 ) -> None:
@@ -178,7 +207,7 @@ async def test_call_to_hanging_participant_times_out(
     answer = await send(transport, participant.endpoint, a_call(timeout_ms=50))
 
     assert isinstance(answer, Unknown)
-    assert answer.error.startswith("DEADLINE_EXCEEDED: ")
+    assert answer.failure is Failure.TIMED_OUT
 
 
 async def test_call_is_unknown_when_participant_dies(
@@ -192,7 +221,7 @@ async def test_call_is_unknown_when_participant_dies(
 
     answer = await sent
     assert isinstance(answer, Unknown)
-    assert answer.error.partition(":")[0] in ("UNAVAILABLE", "CANCELLED")
+    assert answer.failure in (Failure.UNREACHABLE, Failure.NO_ANSWER)
 
 
 async def test_refused_connection_is_unknown_at_once(transport: GrpcTransport) -> None:
@@ -202,8 +231,7 @@ async def test_refused_connection_is_unknown_at_once(transport: GrpcTransport) -
 
         answer = await send(transport, endpoint, a_call())
 
-    assert isinstance(answer, Unknown)
-    assert answer.error == f"UNAVAILABLE: {endpoint}: Connection refused"
+    assert answer == Unknown(f"UNAVAILABLE: {endpoint}: Connection refused", Failure.UNREACHABLE)
 
 
 @pytest.mark.parametrize("endpoint", ["", "no address", "127.0.0.1:99999", "::::", "\x00:1"])
@@ -294,13 +322,16 @@ async def test_call_sent_just_before_close_is_answered(
 async def test_ping_returns_health_status(
     transport: GrpcTransport, participant: ScriptedParticipant
 ) -> None:
-    assert await transport.ping(participant.endpoint, 1_000) == "SERVING"
+    assert await transport.ping(participant.endpoint, 1_000) is None
 
     await participant.health.enter_graceful_shutdown()
-    assert await transport.ping(participant.endpoint, 1_000) == "NOT_SERVING"
+    not_serving = Unknown("NOT_SERVING", Failure.PARTICIPANT_ERROR)
+    assert await transport.ping(participant.endpoint, 1_000) == not_serving
 
     await participant.die()
-    assert (await transport.ping(participant.endpoint, 1_000)).startswith("UNAVAILABLE: ")
+    failed = await transport.ping(participant.endpoint, 1_000)
+    assert failed is not None
+    assert failed.failure is Failure.UNREACHABLE
 
 
 async def test_ping_reaches_a_restarted_participant_immediately(
@@ -312,4 +343,4 @@ async def test_ping_reaches_a_restarted_participant_immediately(
         assert isinstance(await send(transport, participant.endpoint, a_call()), Unknown)
 
     async with ScriptedParticipant(port=participant.port):
-        assert await transport.ping(participant.endpoint, 1_000) == "SERVING"
+        assert await transport.ping(participant.endpoint, 1_000) is None

@@ -36,10 +36,12 @@ from trypact_coordinator.core.transaction import (
     IN_FLIGHT,
     NO_TIMER,
     SETTLED,
+    AnswerKind,
     BranchSpec,
     BranchState,
     Decision,
     DeliverOn,
+    EntryKind,
     Kind,
     Operation,
     Spec,
@@ -420,7 +422,7 @@ def test_timeline_is_limited_and_keeps_its_beginning(attempts: int):
         tx = step(
             tx, Answered("b", Operation.DELIVER, n + 1, Unknown("?")), now, POLICY
         ).transaction
-    assert tx.timeline[0].event == "begun"
-    assert tx.timeline[-1].event == "deliver unknown"
+    assert tx.timeline[0].kind is EntryKind.BEGUN
+    assert tx.timeline[-1].answer is AnswerKind.UNKNOWN
     assert len(tx.timeline) <= TIMELINE_ENTRIES_MAX
-    assert any(entry.event == "omitted" for entry in tx.timeline) == (attempts > 1024)
+    assert any(entry.kind is EntryKind.OMITTED for entry in tx.timeline) == (attempts > 1024)

@@ -54,8 +54,8 @@ class HandTransport:
     def unanswered(self) -> int:
         return len(self._done)
 
-    async def ping(self, address: str, timeout_ms: int) -> str:
-        return "SERVING"
+    async def ping(self, address: str, timeout_ms: int) -> None:
+        return None
 
     async def close(self) -> None:
         self._done.clear()

@@ -34,6 +34,7 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.transaction import (
     BranchSpec,
     BranchState,
@@ -241,7 +242,7 @@ async def test_refused_try_cancels_transaction_and_names_branch(shop: Shop) -> N
     await shop.answer(Ok())
     tx = await run
     assert tx.state is State.CANCELLED
-    assert (tx.refused_branch_id, tx.reason) == ("coupon", "used already")
+    assert (tx.refused_branch_id, cancel_reason(tx)) == ("coupon", "used already")
     assert shop.sent()[-1] == ("stock", "CANCEL")
 
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.events import Answered, Ok, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, Operation
+from trypact_coordinator.core.transaction import Decision, Failure, Operation
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
@@ -220,7 +220,7 @@ def test_error_of_handler_does_not_open_circuit() -> None:
     bench = Bench()
     for _ in range(3 * SETTINGS.breaker_failures):
         bench.dispatch(Operation.CONFIRM)
-        bench.transport.answer(Unknown("INTERNAL: HANDLER_FAILED", responded=True))
+        bench.transport.answer(Unknown("KeyError", Failure.HANDLER_FAILED))
     assert bench.dispatcher.queue_status("inventory").breaker is CircuitState.CLOSED
 
 
@@ -297,7 +297,7 @@ def test_overload_of_an_instance_lowers_its_limit_and_opens_no_circuit() -> None
     bench = Bench()
     bench.routes.routes["inventory"] = Route("i:1", "i:2")
     limits = bench.limit_instances(calls=4 * CALLS_MIN)
-    for answer in (Retry(0, "the office is closed"), Retry(0, "busy", overloaded=True)):
+    for answer in (Retry(0, "the office is closed"), Retry(0, "busy", Failure.OVERLOADED)):
         bench.dispatch(Operation.TRY)
         bench.transport.answer(answer)
 
@@ -361,7 +361,9 @@ def test_call_to_unregistered_participant_is_retried() -> None:
     bench = Bench()
     bench.dispatch(Operation.CONFIRM, "b", "ghost.act")
     bench.run_deferred()
-    assert bench.answers[0].answer == Retry(0, "no instance of the participant is registered")
+    assert bench.answers[0].answer == Retry(
+        0, "no instance of the participant is registered", Failure.NO_INSTANCE
+    )
 
 
 def test_queue_status_counts_calls_in_flight_and_queued() -> None:
@@ -427,5 +429,5 @@ def test_dispatcher_defers_deliveries_behind_a_long_queue_when_memory_is_scarce(
     bench.run_deferred()
 
     assert bench.dispatcher.queue_status("inventory").queued == queued
-    deferred = [Retry(10_000, "the participant's queue is full")] * (3 - queued)
+    deferred = [Retry(10_000, "the participant's queue is full", Failure.QUEUE_FULL)] * (3 - queued)
     assert [each.answer for each in bench.answers] == deferred

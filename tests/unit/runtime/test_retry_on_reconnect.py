@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from trypact_coordinator.core.events import RetryCommand
 from trypact_coordinator.core.transaction import (
+    AnswerKind,
     Branch,
     BranchState,
     Role,
@@ -53,7 +54,7 @@ async def test_branch_is_retried_when_its_call_times_out_after_the_reconnect(
     monkeypatch.setattr(retry_on_reconnect, "ANSWER_DELAY_US", 0)
     times_out_at = 5 * SECOND
     called = Branch(branch(), Role.TCC, BranchState.CONFIRMING, 9, True, times_out_at)
-    failed = replace(called, in_flight=False, due_at=60 * SECOND, reason="no answer")
+    failed = replace(called, in_flight=False, due_at=60 * SECOND, last_answer=AnswerKind.UNKNOWN)
     found = [called, failed]
     retried = asyncio.Queue[str]()
 
@@ -77,7 +78,9 @@ async def test_branch_is_not_retried_again_after_a_later_call_has_failed(
     """The participant failed again, so its back-off applies."""
     monkeypatch.setattr(retry_on_reconnect, "ANSWER_DELAY_US", 0)
     called = Branch(branch(), Role.TCC, BranchState.CONFIRMING, 9, True, 5 * SECOND)
-    failed = replace(called, attempt=10, in_flight=False, due_at=60 * SECOND, reason="no answer")
+    failed = replace(
+        called, attempt=10, in_flight=False, due_at=60 * SECOND, last_answer=AnswerKind.UNKNOWN
+    )
     found = [called, failed]
 
     async def find(query: Query, cursor: str, limit: int) -> Page:

@@ -4,11 +4,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-import grpc
 import pytest
 from trypact.enums import Operation
 from trypact.participant import _call_stream
-from trypact.participant._call_stream import CallError, CallStreamHandler, Reply
+from trypact.participant._call_stream import CallStreamHandler, Reply, error_answer
 from trypact.v1 import participant_pb2, transaction_pb2
 
 from tests.unit.sdk.conftest import StoppedClock
@@ -25,7 +24,7 @@ def handle_call(
     timeout_ms: int = 0,
 ) -> None:
     if call.xid.startswith("no"):
-        reply(CallError(grpc.StatusCode.UNAVAILABLE, "not now"))
+        reply(error_answer(transaction_pb2.FAILURE_UNREACHABLE, "not now"))
     elif call.xid.startswith("late"):
         asyncio.get_running_loop().call_soon(reply, OK)
     else:
@@ -47,7 +46,7 @@ async def replies_to(
 async def test_call_stream_replies_to_each_call() -> None:
     replies = await replies_to("late", "no", "x")
 
-    assert replies["no"].error == "UNAVAILABLE: not now"
+    assert replies["no"].answer.error.message == "not now"
     assert replies["late"].answer == replies["x"].answer == OK
 
 
@@ -85,7 +84,7 @@ async def test_call_stream_sends_answers_together_but_does_not_wait_for_a_slow_c
 async def test_call_stream_reports_missing_operation() -> None:
     replies = await replies_to("x", operation=transaction_pb2.OPERATION_UNSPECIFIED)
 
-    assert replies["x"].error == "INVALID_ARGUMENT: operation is missing"
+    assert replies["x"].answer.error.message == "operation is missing"
 
 
 async def test_call_stream_answers_more_calls_than_its_limit(

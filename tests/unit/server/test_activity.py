@@ -1,6 +1,7 @@
 """The traffic of the last 15 minutes, and the causes of stuck transactions."""
 
 from msgspec.structs import replace
+from trypact.v1 import admin_pb2
 from trypact_coordinator.core.events import Ok, Refused, Unknown
 from trypact_coordinator.core.transaction import Operation, State
 from trypact_coordinator.runtime.stats import RuntimeStats
@@ -67,8 +68,9 @@ def test_causes_group_stuck_transactions_by_call_and_error() -> None:
 
     first, second = group_causes([failing.tx, *(scenario.tx for scenario in same)])
 
-    assert (first.action, first.operation, first.refused) == ("inventory.reserve", "Confirm", True)
+    assert (first.action, first.operation) == ("inventory.reserve", "Confirm")
+    assert first.answer == admin_pb2.ANSWER_KIND_REFUSED
     assert (first.reason, first.transactions) == ("hold 0 has expired", 4)
     assert list(first.xids) == ["x0", "x1", "x2"]
     assert first.since.ToMicroseconds() == same[0].now
-    assert (second.action, second.refused) == ("balance.freeze", False)
+    assert (second.action, second.answer) == ("balance.freeze", admin_pb2.ANSWER_KIND_UNKNOWN)

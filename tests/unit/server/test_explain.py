@@ -15,14 +15,15 @@ from trypact_coordinator.core.events import (
     TimerFired,
     Unknown,
 )
+from trypact_coordinator.core.sentences import stuck_reason
 from trypact_coordinator.core.step import freeze, tombstone
 from trypact_coordinator.core.transaction import (
     BranchSpec,
     Decision,
+    Failure,
     Kind,
     Operation,
 )
-from trypact_coordinator.runtime.dispatch.dispatcher import CIRCUIT_OPEN
 from trypact_coordinator.server.explain.explanation import explain
 
 from tests.unit.server.scenario import MONEY, POINTS, POLICY, SECOND, SMS, STARTED, STOCK, Scenario
@@ -64,57 +65,67 @@ def test_explain_names_participant_and_next_attempt_of_failing_try() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "advice"),
+    ("failure", "advice"),
     [
         (
-            "UNAVAILABLE: 127.0.0.1:7101: Connection refused",
-            "start inventory or check the network between it and the coordinator (`trypact ",
+            Failure.UNREACHABLE,
+            "start inventory or check the network between it and the coordinator",
         ),
-        (
-            "UNAVAILABLE: inventory.reserve try: the participant's database: gone",
-            "check the database of inventory. The transaction then continues automatically.",
-        ),
-        (
-            "INTERNAL: inventory.reserve try: the handler raised KeyError; see the log",
-            "find KeyError in the log of inventory and fix the handler. The transaction",
-        ),
-        ("DEADLINE_EXCEEDED: too late", "check the log of inventory. The transaction"),
+        (Failure.DATABASE_UNAVAILABLE, "check the database of inventory. The transaction then"),
+        (Failure.HANDLER_FAILED, "find the exception in the log of inventory and fix the handler."),
+        (Failure.NO_HANDLER, "deploy a release of inventory that serves inventory.reserve."),
+        (Failure.TIMED_OUT, "check the log of inventory. The transaction"),
     ],
 )
 @pytest.mark.parametrize("operation", [Operation.TRY, Operation.CONFIRM])
 def test_explain_advises_repair_after_repeated_failures(
-    reason: str, advice: str, operation: Operation
+    failure: Failure, advice: str, operation: Operation
 ) -> None:
     scenario = Scenario(STOCK)
     if operation is Operation.CONFIRM:
         scenario.confirmed_tries()
-    scenario.answers("stock", operation, Unknown(reason), 1)
+    scenario.answers("stock", operation, Unknown("?", failure), 1)
     assert "What to do: nothing; it continues automatically." in scenario.explain_after(1)
 
     scenario.now = scenario.tx.branches[0].due_at
-    scenario.apply(TimerFired()).answers("stock", operation, Unknown(reason), 1)
+    scenario.apply(TimerFired()).answers("stock", operation, Unknown("?", failure), 1)
     assert f"What to do: {advice}" in scenario.explain_after(1)
 
 
 def test_explain_advises_repair_when_circuit_breaker_is_open() -> None:
     scenario = Scenario(STOCK)
     for _ in range(2):
-        reason = f"{CIRCUIT_OPEN}UNAVAILABLE: Connection refused"
-        scenario.answers("stock", Operation.TRY, Retry(1_000, reason), 1)
+        scenario.answers("stock", Operation.TRY, Retry(1_000, "?", Failure.UNREACHABLE), 1)
         scenario.now = scenario.tx.branches[0].due_at
         scenario.apply(TimerFired())
 
     assert "What to do: start inventory or check the network" in scenario.explain_after(1)
 
 
-def test_explain_advises_nothing_when_participant_returns_retry() -> None:
+@pytest.mark.parametrize(
+    "answer",
+    [
+        Retry(2_000, "the office is closed"),
+        Retry(2_000, "pending"),
+        Retry(2_000, "the circuit breaker is open; last error: UNAVAILABLE: Connection refused"),
+        Retry(2_000, "busy", Failure.OVERLOADED),
+    ],
+)
+def test_explain_advises_nothing_when_participant_returns_retry(answer: Retry) -> None:
     scenario = Scenario(STOCK)
     for _ in range(2):
-        scenario.answers("stock", Operation.TRY, Retry(2_000, "the office is closed"), 1)
+        scenario.answers("stock", Operation.TRY, answer, 1)
         scenario.now = scenario.tx.branches[0].due_at
         scenario.apply(TimerFired())
 
+    assert "2 attempts have failed" in scenario.explain_after(1)
     assert "What to do: nothing; it continues automatically." in scenario.explain_after(1)
+
+
+def test_explain_separates_operator_and_reason_when_the_name_has_a_colon() -> None:
+    scenario = Scenario(STOCK).apply(DecideCommand("team: ann", "by mistake", Decision.CANCEL))
+
+    assert "operator team: ann cancelled it: “by mistake”" in scenario.explain_after(1)
 
 
 def test_explain_describes_interactive_transaction_awaiting_commit() -> None:
@@ -266,7 +277,7 @@ def test_explain_names_the_missing_report_of_a_stuck_confirm() -> None:
     scenario.answers("stock", Operation.CONFIRM, Pending(), 1)
     scenario.apply(TimerFired(), 3_600).answers("stock", Operation.CONFIRM, Pending())
 
-    assert scenario.tx.stuck_reason == "stock: pending"
+    assert stuck_reason(scenario.tx) == "inventory: Confirm of stock: pending"
     text = scenario.explain_after(0)
     assert (
         paragraphs("""

@@ -4,7 +4,7 @@ import asyncio
 
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
@@ -42,7 +42,7 @@ async def test_loopback_call_gets_one_answer():
 
 async def test_loopback_call_to_missing_endpoint_is_unknown():
     (answer,) = await sent(LoopbackTransport({}))
-    assert answer == Unknown("nothing serves shop")
+    assert answer == Unknown("nothing serves shop", Failure.UNREACHABLE)
 
 
 async def test_loopback_call_is_unknown_when_endpoint_raises():
@@ -62,7 +62,7 @@ async def test_loopback_result_after_the_timeout_is_a_late_answer():
         return Ok()
 
     answers = await sent(LoopbackTransport({"shop": serve}), "shop", 1)
-    assert answers == [Unknown("no answer within 1 ms")]
+    assert answers == [Unknown("no answer within 1 ms", Failure.TIMED_OUT)]
     released.set()
     await finished.wait()
     for _ in range(5):
@@ -87,5 +87,6 @@ async def test_loopback_ping_reports_missing_endpoint():
         return Ok()
 
     transport = LoopbackTransport({"shop": serve})
-    assert await transport.ping("shop", 100) == "SERVING"
-    assert "nothing serves" in await transport.ping("elsewhere", 100)
+    assert await transport.ping("shop", 100) is None
+    nobody = Unknown("nothing serves elsewhere", Failure.UNREACHABLE)
+    assert await transport.ping("elsewhere", 100) == nobody

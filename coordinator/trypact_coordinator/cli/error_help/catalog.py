@@ -51,7 +51,7 @@ class ErrorEntry(NamedTuple):
     """One error reason with its meaning and help."""
 
     reason: str
-    # The name of the gRPC status. For a fence: the answer.
+    # The name of the gRPC status. For a participant: the answer.
     status: str
     # One or two sentences.
     summary: str
@@ -63,7 +63,9 @@ class ErrorEntry(NamedTuple):
         yield "When", self.help.when
         yield "Fix", self.help.fix
         yield "Category", _CATEGORIES[self.help.category]
-        if self.source is ErrorSource.SERVICE:
+        if self.status == "ERROR":
+            yield "gRPC", f"Answer `ERROR`, failure `FAILURE_{self.reason}`."
+        elif self.source is ErrorSource.SERVICE:
             yield "gRPC", f"Status `{self.status}`, details `{self.reason}: ...`."
         elif self.source is ErrorSource.FENCE:
             yield "gRPC", f"Answer `{self.status}`, reason `{self.reason}: ...`."

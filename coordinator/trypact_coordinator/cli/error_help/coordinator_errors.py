@@ -370,11 +370,10 @@ COORDINATOR_ERRORS = {
         "bug",
         "If a participant returned it, read the participant's log. Otherwise report it with the "
         "coordinator's log.",
-        "As the last error of a branch, this is the gRPC status of the participant, usually "
-        "`INTERNAL: HANDLER_FAILED: ...`; the participant's log has the exception. From the "
-        "coordinator, it is an unexpected exception. The message has a reference, under which the "
-        "coordinator's log has the details. The outcome of the request is unknown: retry with the "
-        "same xid.",
+        "As the last error of a branch, this is the gRPC status of the participant, whose log has "
+        "the details. From the coordinator, it is an unexpected exception. The message has a "
+        "reference, under which the coordinator's log has the details. The outcome of the request "
+        "is unknown: retry with the same xid.",
         "Unexpected error in the coordinator; see reference 5f2c9a10 in its log.",
         "CoordinatorFault",
     ),

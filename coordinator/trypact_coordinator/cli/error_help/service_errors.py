@@ -87,7 +87,7 @@ SERVICE_ERRORS = {
         ),
     ),
     "HANDLER_FAILED": (
-        "INTERNAL",
+        "ERROR",
         "A participant's handler raised an exception. The coordinator retries the call.",
         ErrorHelp(
             "participant",

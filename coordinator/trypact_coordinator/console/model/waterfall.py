@@ -13,7 +13,7 @@ from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.console.model.time_scale import TimeScale
 from trypact_coordinator.console.model.times import duration
-from trypact_coordinator.message_fields import branch_state_name, kind_name, micros
+from trypact_coordinator.message_fields import branch_state_name, kind_name, micros, operation_name
 
 # Shorter intervals between calls are always drawn to scale.
 _LINEAR_MIN_US = 20_000
@@ -31,15 +31,9 @@ class Outcome(Enum):
     PLANNED = "planned"
 
 
-_OUTCOMES = {
-    "ok": Outcome.OK,
-    "refused": Outcome.FAILING,
-    "failed": Outcome.FAILING,
-    "unknown": Outcome.FAILING,
-    "retry": Outcome.FAILING,
-    "pending": Outcome.PENDING,
-}
-_OPERATIONS = frozenset({"try", "confirm", "cancel", "deliver"})
+# Any other answer is a failure.
+_OUTCOMES = {admin_pb2.ANSWER_KIND_OK: Outcome.OK, admin_pb2.ANSWER_KIND_PENDING: Outcome.PENDING}
+_REFUSALS = (admin_pb2.ANSWER_KIND_REFUSED, admin_pb2.ANSWER_KIND_FAILED)
 # The operation that is being called in a branch state.
 _OUTSTANDING = {
     "TRYING": "try",
@@ -157,7 +151,7 @@ class _Calls:
     def __init__(self, tx: admin_pb2.TransactionDetail) -> None:
         self.begun_at = micros(tx.summary, "created_at")
         self.decided_at = micros(tx, "decided_at")
-        self._entries: dict[str, list[tuple[int, str, str]]] = defaultdict(list)
+        self._entries: dict[str, list[admin_pb2.TimelineEntry]] = defaultdict(list)
         # (branch, operation) -> when it returned OK.
         self._ok_at: dict[tuple[str, str], int] = {}
         self._registered_at: dict[str, int] = {}
@@ -166,27 +160,27 @@ class _Calls:
             for earlier in branch.after:
                 self._followers[earlier].append(branch.id)
         for entry in tx.timeline:
-            operation, _, answer = entry.event.partition(" ")
-            at = micros(entry, "at")
-            if entry.event == "registered":
-                self._registered_at[entry.branch_id] = at
-            elif operation in _OPERATIONS and answer in _OUTCOMES:
-                self._entries[entry.branch_id].append((at, operation, answer))
-                if answer == "ok":
-                    self._ok_at[entry.branch_id, operation] = at
+            if entry.kind == admin_pb2.ENTRY_KIND_REGISTERED:
+                self._registered_at[entry.branch_id] = micros(entry, "at")
+            elif entry.kind == admin_pb2.ENTRY_KIND_ANSWERED:
+                self._entries[entry.branch_id].append(entry)
+                if entry.answer == admin_pb2.ANSWER_KIND_OK:
+                    operation = operation_name(entry.operation).lower()
+                    self._ok_at[entry.branch_id, operation] = micros(entry, "at")
 
     def bars_of(self, branch: admin_pb2.BranchDetail) -> list[Bar]:
         """Return one bar for each operation with an answer."""
         bars: dict[str, Bar] = {}
-        for at, operation, answer in self._entries[branch.id]:
+        for entry in self._entries[branch.id]:
+            at, operation = micros(entry, "at"), operation_name(entry.operation).lower()
             bar = bars.get(operation)
             if bar is None:
                 bar = bars[operation] = Bar(
                     operation, min(self.start_of(branch, operation), at), at
                 )
             bar.end = at
-            bar.outcome = _OUTCOMES[answer]
-            if operation == "try" and answer in ("refused", "failed"):
+            bar.outcome = _OUTCOMES.get(entry.answer, Outcome.FAILING)
+            if operation == "try" and entry.answer in _REFUSALS:
                 bar.outcome = Outcome.REFUSED
             elif bar.outcome is Outcome.FAILING:
                 bar.failures.append(at)

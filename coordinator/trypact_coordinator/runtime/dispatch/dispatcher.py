@@ -22,7 +22,7 @@ from trypact_coordinator.core.enum_members import TRY
 from trypact_coordinator.core.events import Answer, Answered, Ok, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, Operation, participant_of
+from trypact_coordinator.core.transaction import Decision, Failure, Operation, participant_of
 from trypact_coordinator.ports import AnswerCallback, Clock, Endpoint, LateAnswer, Transport
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitBreaker, CircuitState
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
@@ -60,8 +60,10 @@ DELIVERY_MEMORY_SHARE = 0.25
 # Long enough for the driver to remove the transaction of a deferred delivery from memory.
 DELIVERY_DEFERRAL_MS = 10_000
 
-# The reason of a call that an open circuit breaker deferred starts with this.
-CIRCUIT_OPEN = "the circuit breaker is open; last error: "
+# The answers to calls that are not sent.
+_QUEUE_FULL = Retry(0, "the participant's queue is full", Failure.QUEUE_FULL)
+_QUEUE_TIMEOUT = Retry(0, "the call timed out in the participant's queue", Failure.QUEUE_FULL)
+_NO_INSTANCE = Retry(0, "no instance of the participant is registered", Failure.NO_INSTANCE)
 
 # Receives the xid and the answer of each call.
 AnswerHandler = Callable[[str, Answered], None]
@@ -106,12 +108,16 @@ class ActionQueue:
         # Calls after a decision are sent before new ones.
         self.decided: deque[Call] = deque()
         self.new: deque[Call] = deque()
-        # The error of the latest call without a response, for the message of calls that the
-        # circuit breaker defers.
-        self.last_error = ""
+        # The latest call without a response.
+        self.last_error = Unknown("")
         self.breaker = CircuitBreaker(
             settings.breaker_failures, settings.breaker_open_ms * MILLISECOND
         )
+
+    def circuit_open(self, after_ms: int) -> Retry:
+        """Return the answer to a call that the breaker defers, with the failure that opened it."""
+        why = f"the circuit breaker is open; last error: {self.last_error.error}"
+        return Retry(after_ms, why, self.last_error.failure)
 
 
 class InstanceCalls:
@@ -207,15 +213,15 @@ class Dispatcher:
             if has_capacity and self._send(queue, call, now):
                 continue
             if call.operation is Operation.DELIVER and self._must_defer_deliveries(queue):
-                why = "the participant's queue is full"
+                answer = replace(_QUEUE_FULL, after_ms=DELIVERY_DEFERRAL_MS)
                 if queue.breaker.state is not CircuitState.CLOSED:
-                    why = CIRCUIT_OPEN + queue.last_error
-                self._defer_call(participant, call, why, DELIVERY_DEFERRAL_MS)
+                    answer = queue.circuit_open(DELIVERY_DEFERRAL_MS)
+                self._defer_call(participant, call, answer)
             elif len(waiting) < self._settings.participant_queue_max:
                 waiting.append(call)
                 participant.queued += 1
             else:
-                self._defer_call(participant, call, "the participant's queue is full")
+                self._defer_call(participant, call, _QUEUE_FULL)
 
     def _must_defer_deliveries(self, queue: ActionQueue) -> bool:
         """Whether memory is scarce, and the action has an open circuit or a long queue."""
@@ -286,20 +292,18 @@ class Dispatcher:
         if call.operation is TRY:
             left_us = call.not_after - now
             if left_us <= 0:
-                why = "the call timed out in the participant's queue"
-                self._defer_call(participant, call, why)
+                self._defer_call(participant, call, _QUEUE_TIMEOUT)
                 return True
             is_deferrable = breaker.state is not CircuitState.CLOSED and _is_new(call)
             if is_deferrable and (wait_us := breaker.retry_in_us(now)):
-                why = CIRCUIT_OPEN + queue.last_error
-                self._defer_call(participant, call, why, wait_us // MILLISECOND + 1)
+                self._defer_call(participant, call, queue.circuit_open(wait_us // MILLISECOND + 1))
                 return True
             left_ms = left_us // MILLISECOND or 1
             if left_ms < call.timeout_ms:
                 call = replace(call, timeout_ms=left_ms)
         instance = self._next_instance(queue, now)
         if instance is None:
-            self._defer_call(participant, call, "no instance of the participant is registered")
+            self._defer_call(participant, call, _NO_INSTANCE)
             return True
         if instance.in_flight >= instance.limit.calls:
             return False
@@ -360,12 +364,12 @@ class Dispatcher:
         # An error of a handler is a response too, and proves that the participant works.
         if type(answer) is Unknown and not answer.responded:
             queue.breaker.failed(self._clock.now())
-            queue.last_error = answer.error
+            queue.last_error = answer
             limit.on_timeout(instance.in_flight)
-            if answer.unreachable and queue.participant.route is not None:
+            if answer.unavailable and queue.participant.route is not None:
                 queue.participant.route.on_unreachable(instance.endpoint)
             return
-        if type(answer) is Retry and answer.overloaded:
+        if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
             limit.on_timeout(instance.in_flight)
         elif limit.calls < self._concurrency:
             limit.on_response()
@@ -374,12 +378,9 @@ class Dispatcher:
                 other.breaker.succeeded()
             self._on_reconnect(queue.participant.name)
 
-    def _defer_call(
-        self, participant: ParticipantQueue, call: Call, why: str, retry_after_ms: int = 0
-    ) -> None:
-        """Answer a call that was not sent with Retry, in a later turn of the event loop."""
+    def _defer_call(self, participant: ParticipantQueue, call: Call, answer: Retry) -> None:
+        """Answer a call that was not sent, in a later turn of the event loop."""
         participant.attempts[call.operation, None] += 1
-        answer = Retry(retry_after_ms, why)
         answered = Answered(call.branch.id, call.operation, call.attempt, answer)
         self._defer(partial(self._on_answer, call.xid, answered))
 

@@ -134,7 +134,7 @@ def _waits_for(transaction: Transaction, participant: str, failed: Calls | None)
     return any(
         branch.attempt
         and branch.due_at
-        and branch.reason
+        and branch.last_answer
         and not branch.in_flight
         and branch.state not in SETTLED
         and branch.spec.participant == participant

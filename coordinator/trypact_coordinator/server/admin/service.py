@@ -24,7 +24,13 @@ from trypact_coordinator.core.events import (
     SkipCommand,
 )
 from trypact_coordinator.core.policy import MILLISECOND
-from trypact_coordinator.core.transaction import Branch, Transaction
+from trypact_coordinator.core.sentences import (
+    cancel_reason,
+    entry_detail,
+    entry_event,
+    stuck_reason,
+)
+from trypact_coordinator.core.transaction import Branch, Entry, Transaction
 from trypact_coordinator.ports import ROWS_IN_TURN, Query
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.tokens import PAYLOADS
@@ -45,7 +51,6 @@ from trypact_coordinator.server.explain.progress import (
     is_waiting,
     mark_of,
     next_attempt_at,
-    stuck_reason,
 )
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.monitoring.activity import ActivityHistory
@@ -288,7 +293,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 admin_pb2.Ping(
                     instance=ping.instance,
                     endpoint=ping.endpoint,
-                    status=ping.status,
+                    status=ping.error.error if ping.error else "SERVING",
+                    failure=wire.number(ping.error.failure if ping.error else None),
                     round_trip_us=ping.round_trip_us,
                 )
                 for ping in pings
@@ -382,15 +388,21 @@ def branch_detail(tx: Transaction, branch: Branch, *, with_result: bool) -> admi
         attempts_max=branch.spec.attempts_max,
         retry_for_ms=branch.spec.retry_for_ms,
         topic=branch.spec.topic,
+        last_answer=wire.number(branch.last_answer),
+        failure=wire.number(branch.failure),
     )
 
 
 def detail(tx: Transaction, *, with_results: bool = False) -> admin_pb2.TransactionDetail:
     """Convert a transaction with its branches and timeline."""
+    why = tx.cancellation
     return admin_pb2.TransactionDetail(
         summary=summary(tx),
         decision=wire.number(tx.decision),
-        reason=tx.reason,
+        reason=cancel_reason(tx),
+        cancel_cause=wire.number(why.cause if why else None),
+        cancelled_by=why.actor if why else "",
+        failure=wire.number(why.failure if why else None),
         refused_branch_id=tx.refused_branch_id,
         failed_branch_id=tx.failed_branch_id,
         deadline_at=wire.timestamp(tx.deadline_at),
@@ -399,13 +411,19 @@ def detail(tx: Transaction, *, with_results: bool = False) -> admin_pb2.Transact
         version=tx.version,
         epoch=tx.epoch,
         branches=[branch_detail(tx, branch, with_result=with_results) for branch in tx.branches],
-        timeline=[
-            admin_pb2.TimelineEntry(
-                at=wire.timestamp(entry.at),
-                event=entry.event,
-                branch_id=entry.branch_id,
-                detail=entry.detail,
-            )
-            for entry in tx.timeline
-        ],
+        timeline=[_timeline_entry(tx, entry) for entry in tx.timeline],
+    )
+
+
+def _timeline_entry(tx: Transaction, entry: Entry) -> admin_pb2.TimelineEntry:
+    return admin_pb2.TimelineEntry(
+        at=wire.timestamp(entry.at),
+        event=entry_event(entry),
+        branch_id=entry.branch_id,
+        detail=entry_detail(tx, entry),
+        kind=wire.number(entry.kind),
+        operation=wire.number(entry.operation),
+        answer=wire.number(entry.answer),
+        failure=wire.number(entry.failure),
+        actor=entry.actor,
     )

@@ -19,6 +19,7 @@ from trypact_coordinator.core.events import (
     SkipCommand,
 )
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import operation_name
 from trypact_coordinator.core.step import step
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
@@ -27,7 +28,7 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Transaction,
 )
-from trypact_coordinator.server.explain.progress import calls_in_backoff, operation_name
+from trypact_coordinator.server.explain.progress import calls_in_backoff
 
 # The commands are tried only, so these are never written to a timeline.
 _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}

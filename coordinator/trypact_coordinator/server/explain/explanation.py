@@ -4,34 +4,34 @@ The text states what the transaction is doing, which participant blocks it and s
 happens next and when, and which commands are safe. `trypact tx explain` and `tx show` print it.
 """
 
-import re
 from collections.abc import Iterator
 
 from trypact_coordinator.core.policy import SECOND
+from trypact_coordinator.core.sentences import cancel_reason
+from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
     SETTLED,
     VOTING,
+    AnswerKind,
     Branch,
     BranchState,
+    CancelCause,
     Decision,
+    Failure,
     Operation,
     Role,
     State,
     Transaction,
 )
 from trypact_coordinator.durations import in_words
-from trypact_coordinator.runtime.dispatch.dispatcher import CIRCUIT_OPEN
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
     calls_in_backoff,
     failed_calls,
     first_failure_at,
     incomplete_branches,
-    last_answer_was,
     next_attempt_at,
-    operation_of_branch,
     plural,
-    was_refused,
 )
 from trypact_coordinator.text import one_line
 
@@ -39,7 +39,24 @@ from trypact_coordinator.text import one_line
 _DESCRIBED_MAX = 5
 # From this number of failed calls on, the text names what to check.
 _FAILED_CALLS_MIN = 2
-_RAISED = re.compile(r"the handler raised (\w+)")
+_CHECK_LOG = "check the log of {participant}"
+# The repair for each failure. The others are backpressure, which ends without an operator.
+_REPAIRS: dict[Failure | None, str] = {
+    Failure.PARTICIPANT_ERROR: _CHECK_LOG,
+    Failure.HANDLER_FAILED: "find the exception in the log of {participant} and fix the handler",
+    Failure.DATABASE_UNAVAILABLE: "check the database of {participant}",
+    Failure.NO_HANDLER: "deploy a release of {participant} that serves {action}",
+    Failure.TRY_TOO_LATE: _CHECK_LOG,
+    Failure.UNREACHABLE: (
+        "start {participant} or check the network between it and the coordinator "
+        "(`trypact participant ping {participant}`)"
+    ),
+    Failure.TIMED_OUT: _CHECK_LOG,
+    Failure.NO_ANSWER: _CHECK_LOG,
+    Failure.CALL_KEY_REJECTED: "check that {participant} is registered with this coordinator",
+    Failure.INVALID_ANSWER: "correct the answers of {participant}",
+    Failure.NO_INSTANCE: "start {participant}",
+}
 
 
 def explain(
@@ -115,19 +132,18 @@ def _incomplete_summary(tx: Transaction) -> str:
 
 
 def _cancel_reason(tx: Transaction) -> str:
+    reason = _quoted(cancel_reason(tx))
     if tx.refused_branch_id:
         refused = tx.branch(tx.refused_branch_id)
         action = f" ({refused.spec.action})" if refused else ""
-        return f"branch {tx.refused_branch_id}{action} was refused: {_quoted(tx.reason)}"
+        return f"branch {tx.refused_branch_id}{action} was refused: {reason}"
     if tx.failed_branch_id:
         failed = tx.branch(tx.failed_branch_id)
         action = f" ({failed.spec.action})" if failed else ""
-        return f"branch {tx.failed_branch_id}{action} failed: {_quoted(tx.reason)}"
-    if any(entry.event == "cancel by operator" for entry in tx.timeline):
-        # The core keeps an operator's reason as "by ACTOR: REASON".
-        actor, _, reason = tx.reason.removeprefix("by ").partition(": ")
-        return f"operator {one_line(actor)} cancelled it: {_quoted(reason)}"
-    return _quoted(tx.reason)
+        return f"branch {tx.failed_branch_id}{action} failed: {reason}"
+    if (why := tx.cancellation) and why.cause is CancelCause.OPERATOR:
+        return f"operator {one_line(why.actor)} cancelled it: {_quoted(why.detail)}"
+    return reason
 
 
 def _suspension(tx: Transaction) -> Iterator[str]:
@@ -190,7 +206,7 @@ def _blocking_branch(tx: Transaction, branch: Branch, now: int) -> str:
         if branch.in_flight:
             return f"{call} was sent to {participant} and times out {_in(branch.due_at, now)}."
         return f"{call} is due {_in(next_attempt_at(tx, branch), now)}."
-    if branch.stuck and was_refused(tx, branch):
+    if branch.stuck and branch.last_answer is AnswerKind.REFUSED:
         return (
             f"{participant} refused {call} {since}: {_quoted(branch.reason)}. This operation must "
             f"not be refused, so an operator is needed. {_next_attempt(tx, branch, now)}"
@@ -322,23 +338,12 @@ def _advice(tx: Transaction) -> str:
 def _repair(tx: Transaction) -> str:
     """Describe how to repair the branch with the most failures, if that is necessary."""
     for branch in blocking_branches(tx):
-        error = branch.reason.removeprefix(CIRCUIT_OPEN)
-        is_fault = error != branch.reason or last_answer_was(tx, branch, "unknown")
-        if failed_calls(tx, branch) < _FAILED_CALLS_MIN or not is_fault:
-            continue
-        participant = branch.spec.participant
-        if raised := _RAISED.search(error):
-            advice = f"find {raised[1]} in the log of {participant} and fix the handler"
-        elif "the participant's database" in error:
-            advice = f"check the database of {participant}"
-        elif error.startswith("UNAVAILABLE"):
-            ping = f"`trypact participant ping {participant}`"
-            advice = (
-                f"start {participant} or check the network between it and the coordinator ({ping})"
+        if branch.failure in _REPAIRS and failed_calls(tx, branch) >= _FAILED_CALLS_MIN:
+            spec = branch.spec
+            advice = _REPAIRS[branch.failure].format(
+                participant=spec.participant, action=spec.action
             )
-        else:
-            advice = f"check the log of {participant}"
-        return f"{advice}. The transaction then continues automatically."
+            return f"{advice}. The transaction then continues automatically."
     return "nothing; it continues automatically."
 
 

@@ -5,9 +5,12 @@
 
 from collections.abc import Sequence
 
+from trypact_coordinator.core.sentences import cancel_reason, operation_name
 from trypact_coordinator.core.transaction import (
+    AnswerKind,
     Branch,
     BranchState,
+    CancelCause,
     Decision,
     State,
     Transaction,
@@ -16,8 +19,6 @@ from trypact_coordinator.durations import in_words
 from trypact_coordinator.server.explain.progress import (
     failed_calls,
     incomplete_branches,
-    operation_name,
-    was_refused,
 )
 from trypact_coordinator.text import one_line
 
@@ -51,7 +52,7 @@ def _outstanding_call(tx: Transaction, branch: Branch) -> str:
     operation = operation_name(tx, branch)
     if branch.pending:
         return f"{participant} accepted {operation} and has not reported the result"
-    if was_refused(tx, branch):
+    if branch.last_answer is AnswerKind.REFUSED:
         return f"{participant} refused {operation}: {one_line(branch.reason)}"
     if failed_calls(tx, branch):
         return f"{operation} fails at {participant}: {one_line(branch.reason)}"
@@ -66,14 +67,15 @@ def _confirmed(tx: Transaction, blocking: Sequence[Branch]) -> str:
 
 
 def _cancelled(tx: Transaction) -> str:
-    reason = one_line(tx.reason)
+    reason = one_line(cancel_reason(tx))
     refused, failed = tx.branch(tx.refused_branch_id), tx.branch(tx.failed_branch_id)
     if refused:
         text = f"{refused.spec.participant} refused: {reason}"
     elif failed:
         text = f"{failed.spec.participant} failed: {reason}"
+    elif tx.cancellation and tx.cancellation.cause is CancelCause.OPERATOR:
+        text = f"Cancelled {reason}"
     else:
-        # The core keeps an operator's reason as "by ACTOR: REASON".
-        text = f"Cancelled {reason}" if reason.startswith("by ") else f"Cancelled: {reason}"
+        text = f"Cancelled: {reason}"
     unfinished = [] if tx.settled else ["reservations are being released"]
     return "; ".join([text, *unfinished, *(incomplete_branches(tx) if tx.settled else [])])

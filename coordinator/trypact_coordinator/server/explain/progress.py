@@ -7,30 +7,20 @@ from collections.abc import Sequence
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION, next_operation
+from trypact_coordinator.core.sentences import operation_name
+from trypact_coordinator.core.state_machine import (
+    OUTSTANDING_OPERATION,
+    operation_of_branch,
+)
 from trypact_coordinator.core.transaction import (
     SETTLED,
+    AnswerKind,
     Branch,
     BranchState,
     Operation,
     State,
     Transaction,
 )
-
-_FAILURES = ("unknown", "retry", "refused", "failed", "pending")
-
-
-def operation_of_branch(tx: Transaction, branch: Branch) -> Operation | None:
-    """Return the branch's next operation, or None if it has none at present."""
-    if branch.state in SETTLED:
-        return None
-    return next_operation(branch.role, tx.decision, branch.state)
-
-
-def operation_name(tx: Transaction, branch: Branch) -> str:
-    """Return the name of the branch's next operation, "Confirm"; "Call" if it has none."""
-    operation = operation_of_branch(tx, branch)
-    return operation.name.capitalize() if operation else "Call"
 
 
 def next_attempt_at(tx: Transaction, branch: Branch) -> int:
@@ -48,9 +38,9 @@ def first_failure_at(tx: Transaction, branch: Branch) -> int:
     operation = operation_of_branch(tx, branch)
     if operation is None:
         return 0
-    events = {f"{operation.name.lower()} {failure}" for failure in _FAILURES}
     for entry in tx.timeline:
-        if entry.branch_id == branch.spec.id and entry.event in events:
+        is_own = entry.branch_id == branch.spec.id and entry.operation is operation
+        if is_own and entry.answer is not AnswerKind.OK:
             return entry.at
     return 0
 
@@ -95,7 +85,7 @@ def mark_of(tx: Transaction, blocking: Sequence[Branch]) -> admin_pb2.Transactio
         tx: the transaction.
         blocking: its `blocking_branches`.
     """
-    if tx.stuck_reason:
+    if tx.stuck:
         return admin_pb2.TRANSACTION_MARK_STUCK
     if tx.state is State.CONFIRMED:
         return admin_pb2.TRANSACTION_MARK_CONFIRMED
@@ -121,17 +111,6 @@ def _is_failing(tx: Transaction, branch: Branch) -> bool:
     return not branch.pending and failed_calls(tx, branch) > 0
 
 
-def stuck_reason(tx: Transaction) -> str:
-    """Return why an operator is needed; "" if the transaction is not stuck."""
-    if tx.frozen:
-        return f"frozen: {tx.frozen}"
-    for branch in tx.branches:
-        if branch.stuck:
-            name = operation_name(tx, branch)
-            return f"{branch.spec.participant}: {name} of {branch.spec.id}: {branch.reason}"
-    return ""
-
-
 def calls_in_backoff(tx: Transaction) -> list[str]:
     """Return the calls that an operator can retry now, as "Confirm of money"."""
     return [
@@ -139,19 +118,6 @@ def calls_in_backoff(tx: Transaction) -> list[str]:
         for branch in tx.branches
         if branch.attempt and not branch.in_flight and operation_of_branch(tx, branch)
     ]
-
-
-def was_refused(tx: Transaction, branch: Branch) -> bool:
-    """Return whether the participant refused the last call of a branch."""
-    return last_answer_was(tx, branch, "refused")
-
-
-def last_answer_was(tx: Transaction, branch: Branch, answer: str) -> bool:
-    """Return whether the last call of a branch was answered so: "refused", "unknown" ..."""
-    for entry in reversed(tx.timeline):
-        if entry.branch_id == branch.spec.id and entry.detail == branch.reason:
-            return entry.event.endswith(answer)
-    return False
 
 
 def incomplete_branches(tx: Transaction) -> list[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.transaction import Failure
 
 from trypact import clock
 from trypact.enums import Kind, Operation
@@ -20,12 +21,6 @@ TRY_TIMEOUT_US = 600_000_000
 # Delay after the first call, unless the participant chose one; doubles with each attempt.
 RETRY_DELAY_S = 0.05
 RETRY_DELAY_S_MAX = 1.0
-# The gRPC status of a call without a handler, which is not retried.
-NOT_SERVED = "UNIMPLEMENTED"
-# The gRPC status of a participant that is registered with a coordinator.
-REGISTERED = "UNAUTHENTICATED"
-# The gRPC status of a participant, or of its database, that may be starting.
-UNAVAILABLE = "UNAVAILABLE"
 # Attempts of a call that must not succeed.
 REFUSAL_ATTEMPTS = 3
 
@@ -168,14 +163,15 @@ class CaseRun:
                     return answer
                 case Retry(after_ms):
                     delay = min(after_ms / 1000, RETRY_DELAY_S_MAX)
-                case Unknown(error) if error.startswith(NOT_SERVED):
-                    raise NotServed(error.removeprefix(NOT_SERVED).lstrip(": "))
-                case Unknown(error) if error.startswith(REGISTERED):
+                case Unknown(error, Failure.NO_HANDLER):
+                    raise NotServed(error)
+                case Unknown(failure=Failure.CALL_KEY_REJECTED):
                     raise Failed(
                         "The participant is registered with a coordinator, and accepts only its "
                         "calls. Start it without a coordinator."
                     )
-                case Unknown(error) if repeated and not error.startswith(UNAVAILABLE):
+                # An unavailable participant, or its database, may be starting.
+                case Unknown(unavailable=False) if repeated:
                     raise Failed(
                         f"{operation.value.capitalize()} returned the same error "
                         f"{EQUAL_FAILURES_MAX} times in a row."

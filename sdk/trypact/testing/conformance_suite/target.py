@@ -8,11 +8,12 @@ from typing import Any, Protocol, TypeVar
 import grpc
 import grpc.aio
 from trypact_coordinator.core.events import Answer, Ok, Unknown
+from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.transport import wire
 
 from trypact.enums import Decision, Operation
 from trypact.errors import TrypactError
-from trypact.participant._call_stream import CallError
+from trypact.participant._call_stream import error_answer
 from trypact.participant.participant import Participant
 from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
@@ -161,7 +162,7 @@ class LocalTarget:
 
     def __init__(self, make: Callable[[], Participant]) -> None:
         self._make = make
-        self._in_flight: set[asyncio.Future[transaction_pb2.Answer | CallError]] = set()
+        self._in_flight: set[asyncio.Future[transaction_pb2.Answer]] = set()
         self._start()
 
     def _start(self) -> None:
@@ -190,10 +191,9 @@ class LocalTarget:
     async def _call(
         self, operation: Operation, body: participant_pb2.BranchCall, *, crash: bool
     ) -> Answer:
-        done: asyncio.Future[transaction_pb2.Answer | CallError]
-        done = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[transaction_pb2.Answer] = asyncio.get_running_loop().create_future()
 
-        def on_reply(reply: transaction_pb2.Answer | CallError) -> None:
+        def on_reply(reply: transaction_pb2.Answer) -> None:
             if not done.done():
                 done.set_result(reply)
 
@@ -205,9 +205,7 @@ class LocalTarget:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 reply = await done
         except TimeoutError:
-            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s")
-        if isinstance(reply, CallError):
-            return Unknown(f"{reply.status.name}: {reply.message}")
+            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
         return wire.decode(reply)
 
     async def run_restart(self, restart: Restart) -> None:
@@ -221,7 +219,7 @@ class LocalTarget:
 
         Running handlers cannot be stopped; their replies are dropped.
         """
-        killed = CallError(grpc.StatusCode.UNAVAILABLE, "the participant was killed")
+        killed = error_answer(transaction_pb2.FAILURE_UNREACHABLE, "the participant was killed")
         for done in self._in_flight:
             if not done.done():
                 done.set_result(killed)

@@ -1,0 +1,85 @@
+"""Builds the sentences that describe the facts of a transaction.
+
+The journal stores only the facts, and no code reads these sentences, so their wording can change.
+"""
+
+from trypact.protocol.limits import REASON_BYTES_MAX
+from trypact.protocol.text import shorten
+
+from trypact_coordinator.core.state_machine import operation_of_branch
+from trypact_coordinator.core.transaction import (
+    AnswerKind,
+    Branch,
+    CancelCause,
+    Entry,
+    EntryKind,
+    Transaction,
+)
+
+
+def cancel_reason(tx: Transaction) -> str:
+    """Return why a transaction was cancelled; "" if it was not."""
+    why = tx.cancellation
+    if why is None:
+        return ""
+    match why.cause:
+        case CancelCause.REFUSED | CancelCause.FAILED:
+            return why.detail
+        case CancelCause.ROLLBACK:
+            return why.detail or "rolled back by the initiator"
+        case CancelCause.OPERATOR:
+            return f"by {why.actor}: {why.detail}"
+        case CancelCause.NEVER_STARTED:
+            return "GetDecision cancelled it before it was started"
+        case CancelCause.GIVEN_UP:
+            calls = "1 call" if why.calls == 1 else f"{why.calls} calls"
+            last_error = why.detail or "the participant returned RETRY"
+            return shorten(f"given up after {calls}: {last_error}", REASON_BYTES_MAX)
+        case CancelCause.DEADLINE:
+            last_error = f"; last error of {why.branch_id}: {why.detail}" if why.detail else ""
+            return shorten(f"the deadline passed{last_error}", REASON_BYTES_MAX)
+
+
+def already_cancelled(tx: Transaction) -> str:
+    """Return the message of AlreadyCancelled."""
+    return f"transaction {tx.xid} is cancelled: {cancel_reason(tx)}"
+
+
+def stuck_reason(tx: Transaction) -> str:
+    """Return why an operator is needed; "" if the transaction is not stuck."""
+    if tx.frozen:
+        return f"frozen: {tx.frozen}"
+    for branch in tx.branches:
+        if branch.stuck:
+            name = operation_name(tx, branch)
+            return f"{branch.spec.participant}: {name} of {branch.spec.id}: {branch.reason}"
+    return ""
+
+
+def operation_name(tx: Transaction, branch: Branch) -> str:
+    """Return the name of the branch's next operation, "Confirm"; "Call" if it has none."""
+    operation = operation_of_branch(tx, branch)
+    return operation.name.capitalize() if operation else "Call"
+
+
+def entry_event(entry: Entry) -> str:
+    """Return what a timeline entry records: "begun", "try ok", "decided confirm" ..."""
+    if entry.operation and entry.answer:
+        return f"{entry.operation.name} {entry.answer.name}".lower()
+    return entry.kind.name.lower().replace("_", " ")
+
+
+def entry_detail(tx: Transaction, entry: Entry) -> str:
+    """Return the details of a timeline entry; "" if it has none."""
+    match entry.kind:
+        case EntryKind.ANSWERED if entry.answer is AnswerKind.RETRY:
+            return entry.detail or f"after {entry.number} ms"
+        case EntryKind.DEADLINE_SHORTENED:
+            return f"by {entry.number} ms, to the end of the reservation"
+        case EntryKind.DECIDED_CANCEL:
+            return cancel_reason(tx)
+        case EntryKind.RECOVERED:
+            return f"epoch {entry.number}"
+        case EntryKind.OMITTED:
+            return f"{entry.number} entries"
+    return f"{entry.actor}: {entry.detail}" if entry.actor else entry.detail
