@@ -16,7 +16,7 @@ import structlog
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import has_authority
 
-from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.errors import BadSetting, CannotListen, CoordinatorError
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
@@ -26,11 +26,11 @@ from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.server.grpc_server import Server
-from trypact_coordinator.server.listen_address import CannotListen, split_address
+from trypact_coordinator.server.listen_address import split_address
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.supervisor import ConsoleProcess
-from trypact_coordinator.settings import OFF, BadSetting, Settings
+from trypact_coordinator.settings import OFF, Settings
 from trypact_coordinator.transport.grpc import GrpcTransport
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.durations import parse_ms, write_ms
 from trypact_coordinator.journal import url as urls
@@ -26,17 +26,6 @@ DEV_CONSOLE_LISTEN = "127.0.0.1:7090"
 # The value of `http-listen` and `console-listen` that disables them.
 OFF = "off"
 LOG_LEVELS = ("debug", "info", "warning", "error")
-
-
-class BadSetting(CoordinatorError):
-    """A setting has an invalid value."""
-
-    status = "INVALID_ARGUMENT"
-    reason = "BAD_SETTING"
-
-    def __init__(self, key: str, source: str, why: str) -> None:
-        self.key = key
-        super().__init__(f"{key} ({source}): {why}")
 
 
 def _duration(value: object) -> int:

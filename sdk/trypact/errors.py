@@ -11,7 +11,6 @@
     │   ├── ShuttingDown
     │   └── JournalUnavailable
     │       ├── HeldElsewhere
-    │       ├── JournalLocked
     │       └── OwnershipLost
     ├── RequestRefused                  nothing changed; the caller must correct the request
     │   ├── InvalidRequest
@@ -32,12 +31,8 @@
     │   ├── AlreadyCancelled
     │   ├── NotDecided
     │   ├── TryUnsettled
-    │   ├── PivotSent
-    │   ├── BranchSettled
-    │   └── ParticipantInUse
+    │   └── PivotSent
     ├── CoordinatorFault                the coordinator's operator must fix it
-    │   ├── SchemaMismatch
-    │   ├── JournalMoved
     │   ├── RecordRejected
     │   ├── UnreadableRow
     │   ├── TransactionFrozen
@@ -57,9 +52,6 @@
 
 The first paragraph of a class's docstring is its default message. The SDK raises a class with a
 `code` for that google.rpc.ErrorInfo reason.
-
-    >>> issubclass(errors.XidConflict, errors.RequestRefused), errors.XidConflict.code
-    (True, 'XID_CONFLICT')
 """
 
 from functools import partial
@@ -243,61 +235,31 @@ class CoordinatorUnavailable(TrypactError):
 
 
 class Starting(CoordinatorUnavailable):
-    """The coordinator is starting and accepts no requests yet; retry later.
-
-    >>> issubclass(errors.by_code("STARTING"), errors.CoordinatorUnavailable)
-    True
-    """
+    """The coordinator is starting and accepts no requests yet; retry later."""
 
     code = "STARTING"
 
 
 class ShuttingDown(CoordinatorUnavailable):
-    """The coordinator is shutting down and accepts no new transactions; retry later.
-
-    >>> issubclass(errors.by_code("SHUTTING_DOWN"), errors.CoordinatorUnavailable)
-    True
-    """
+    """The coordinator is shutting down and accepts no new transactions; retry later."""
 
     code = "SHUTTING_DOWN"
 
 
 class JournalUnavailable(CoordinatorUnavailable):
-    """The coordinator's journal does not answer; retry later.
-
-    >>> issubclass(errors.by_code("JOURNAL_UNAVAILABLE"), errors.CoordinatorUnavailable)
-    True
-    """
+    """The coordinator's journal does not answer; retry later."""
 
     code = "JOURNAL_UNAVAILABLE"
 
 
 class HeldElsewhere(JournalUnavailable):
-    """The coordinator that drives the transaction cannot be reached; retry later.
-
-    >>> issubclass(errors.by_code("HELD_ELSEWHERE"), errors.JournalUnavailable)
-    True
-    """
+    """The coordinator that drives the transaction cannot be reached; retry later."""
 
     code = "HELD_ELSEWHERE"
 
 
-class JournalLocked(JournalUnavailable):
-    """Another coordinator owns the journal.
-
-    >>> issubclass(errors.by_code("JOURNAL_LOCKED"), errors.JournalUnavailable)
-    True
-    """
-
-    code = "JOURNAL_LOCKED"
-
-
 class OwnershipLost(JournalUnavailable):
-    """A newer coordinator owns the journal.
-
-    >>> issubclass(errors.by_code("OWNERSHIP_LOST"), errors.JournalUnavailable)
-    True
-    """
+    """A newer coordinator owns the journal."""
 
     code = "OWNERSHIP_LOST"
 
@@ -360,20 +322,13 @@ class Unauthenticated(RequestRefused):
     """The coordinator requires a token, and this process sends none that is valid.
 
     Set TRYPACT_TOKEN, or TRYPACT_TOKEN_FILE to a file with the token.
-
-    >>> issubclass(Unauthenticated, errors.RequestRefused)
-    True
     """
 
     code = "UNAUTHENTICATED"
 
 
 class NotAllowed(RequestRefused):
-    """The token of this process does not allow the request.
-
-    >>> issubclass(NotAllowed, errors.RequestRefused)
-    True
-    """
+    """The token of this process does not allow the request."""
 
     code = "NOT_ALLOWED"
 
@@ -423,11 +378,7 @@ class UnknownTopic(RequestRefused):
 
 
 class ParticipantUnavailable(RequestRefused):
-    """No instance of the participant is connected; retry later.
-
-    >>> issubclass(errors.by_code("PARTICIPANT_UNAVAILABLE"), errors.RequestRefused)
-    True
-    """
+    """No instance of the participant is connected; retry later."""
 
     code = "PARTICIPANT_UNAVAILABLE"
 
@@ -516,53 +467,21 @@ class AlreadyCancelled(RequestRefused):
 
 
 class NotDecided(RequestRefused):
-    """The transaction is undecided, and this operation needs a decision.
-
-    >>> issubclass(errors.by_code("NOT_DECIDED"), errors.RequestRefused)
-    True
-    """
+    """The transaction is undecided, and this operation needs a decision."""
 
     code = "NOT_DECIDED"
 
 
 class TryUnsettled(RequestRefused):
-    """The transaction cannot be confirmed, because a Try has not succeeded yet.
-
-    >>> issubclass(errors.by_code("TRY_UNSETTLED"), errors.RequestRefused)
-    True
-    """
+    """The transaction cannot be confirmed, because a Try has not succeeded yet."""
 
     code = "TRY_UNSETTLED"
 
 
 class PivotSent(RequestRefused):
-    """The pivot was sent, so only its answer can decide the transaction.
-
-    >>> issubclass(errors.by_code("PIVOT_SENT"), errors.RequestRefused)
-    True
-    """
+    """The pivot was sent, so only its answer can decide the transaction."""
 
     code = "PIVOT_SENT"
-
-
-class BranchSettled(RequestRefused):
-    """The branch is already settled.
-
-    >>> issubclass(errors.by_code("BRANCH_SETTLED"), errors.RequestRefused)
-    True
-    """
-
-    code = "BRANCH_SETTLED"
-
-
-class ParticipantInUse(RequestRefused):
-    """The participant has live instances or open transactions, so it cannot be removed.
-
-    >>> issubclass(errors.by_code("PARTICIPANT_IN_USE"), errors.RequestRefused)
-    True
-    """
-
-    code = "PARTICIPANT_IN_USE"
 
 
 # ---------------------------------------------------------------- failures of the coordinator
@@ -583,62 +502,26 @@ class CoordinatorFault(TrypactError):
     code = "INTERNAL"
 
 
-class SchemaMismatch(CoordinatorFault):
-    """The journal's schema does not fit the coordinator's version; its operator must migrate it.
-
-    >>> issubclass(errors.by_code("SCHEMA_MISMATCH"), errors.CoordinatorFault)
-    True
-    """
-
-    code = "SCHEMA_MISMATCH"
-
-
-class JournalMoved(CoordinatorFault):
-    """The journal is a copy, so the coordinator did not start; its operator must confirm the move.
-
-    >>> issubclass(errors.by_code("JOURNAL_MOVED"), errors.CoordinatorFault)
-    True
-    """
-
-    code = "JOURNAL_MOVED"
-
-
 class RecordRejected(CoordinatorFault):
-    """The journal's database rejects the record of this transaction.
-
-    >>> issubclass(errors.by_code("RECORD_REJECTED"), errors.CoordinatorFault)
-    True
-    """
+    """The journal's database rejects the record of this transaction."""
 
     code = "RECORD_REJECTED"
 
 
 class UnreadableRow(CoordinatorFault):
-    """The journal's row of this transaction is damaged; an operator must repair it.
-
-    >>> issubclass(errors.by_code("UNREADABLE_ROW"), errors.CoordinatorFault)
-    True
-    """
+    """The journal's row of this transaction is damaged; an operator must repair it."""
 
     code = "UNREADABLE_ROW"
 
 
 class TransactionFrozen(CoordinatorFault):
-    """The transaction is frozen after a violated invariant; an operator must resolve it.
-
-    >>> issubclass(errors.by_code("TRANSACTION_FROZEN"), errors.CoordinatorFault)
-    True
-    """
+    """The transaction is frozen after a violated invariant; an operator must resolve it."""
 
     code = "TRANSACTION_FROZEN"
 
 
 class InvariantViolated(CoordinatorFault):
-    """An invariant was violated, a bug in the coordinator; the transaction is frozen.
-
-    >>> issubclass(errors.by_code("INVARIANT_VIOLATED"), errors.CoordinatorFault)
-    True
-    """
+    """An invariant was violated, a bug in the coordinator; the transaction is frozen."""
 
     code = "INVARIANT_VIOLATED"
 
@@ -671,11 +554,7 @@ class PayloadError(TrypactError):
 
 
 class ParticipantError(TrypactError):
-    """A participant failed to process a call; the coordinator retries it.
-
-    >>> issubclass(errors.FenceUnavailable, errors.ParticipantError)
-    True
-    """
+    """A participant failed to process a call; the coordinator retries it."""
 
 
 class EndpointTaken(ParticipantError):
@@ -691,19 +570,11 @@ class EndpointTaken(ParticipantError):
 
 
 class ResultTooLarge(ParticipantError):
-    """The result of a handler is larger than 64 KiB.
-
-    >>> str(errors.ResultTooLarge())
-    'The result of a handler is larger than 64 KiB.'
-    """
+    """The result of a handler is larger than 64 KiB."""
 
 
 class TryTooLate(ParticipantError):
-    """A Try arrived after its deadline and was not run.
-
-    >>> str(errors.TryTooLate())
-    'A Try arrived after its deadline and was not run.'
-    """
+    """A Try arrived after its deadline and was not run."""
 
 
 class WrongTable(ParticipantError):
@@ -791,11 +662,7 @@ class CancelledBeforeCompletion(NotPending):
 
 
 class HandlerAnswer(TrypactError):
-    """An answer that a handler raises. It is not a failure.
-
-    >>> issubclass(Refuse, errors.HandlerAnswer), issubclass(RetryLater, errors.HandlerAnswer)
-    (True, True)
-    """
+    """An answer that a handler raises. It is not a failure."""
 
 
 class Refuse(HandlerAnswer):

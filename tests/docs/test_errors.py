@@ -94,6 +94,8 @@ def test_error_codes_have_help_and_a_page() -> None:
     for module in pkgutil.walk_packages(trypact_coordinator.__path__, "trypact_coordinator."):
         if not module.name.endswith("__main__"):
             import_module(module.name)
+    # The catalogue finds the errors without importing any other module.
+    assert {error.__module__ for error in descendants(CoordinatorError)} == {CallerError.__module__}
     # Only subclasses of CallerError are raised.
     raised = set(descendants(CoordinatorError)) - {CallerError, NothingToChange}
     reasons = {error.reason for error in raised}

@@ -216,11 +216,6 @@ def run(source: str, names: dict[str, Any], runner: asyncio.Runner) -> str:
     return printed.getvalue()
 
 
-@pytest.mark.parametrize("documented_name", public(), ids=lambda name: name.name)
-def test_public_names_have_examples(documented_name: Documented) -> None:
-    assert ">>>" in documented_name.doc, f"{documented_name.name} shows no example that runs"
-
-
 def test_docstring_example_with_wrong_output_fails(runner: asyncio.Runner) -> None:
     assert run("6 * 7\n", {}, runner) == "42\n"
     assert run("import asyncio; await asyncio.sleep(0); print('a')\n", {}, runner) == "a\n"

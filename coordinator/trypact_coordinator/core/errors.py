@@ -12,6 +12,7 @@
     │   ├── ParticipantInUse
     │   ├── UnknownTransaction
     │   ├── UnknownBranch
+    │   ├── UnknownToken
     │   ├── XidConflict
     │   ├── BranchConflict
     │   ├── AlreadyConfirmed
@@ -22,7 +23,10 @@
     │   ├── BranchSettled
     │   ├── NothingToChange
     │   └── TransactionFrozen
+    ├── Unauthenticated                 the caller needs another token
+    ├── NotAllowed
     ├── Overloaded                      the caller must retry later
+    ├── Starting
     ├── ShuttingDown
     ├── JournalError                    an operator must fix the journal
     │   ├── HeldElsewhere               another coordinator must process the request
@@ -30,10 +34,15 @@
     │   ├── JournalLocked
     │   ├── JournalMoved
     │   ├── SchemaMismatch
+    │   │   └── NotAJournal
     │   ├── OwnershipLost
     │   ├── RecordRejected
     │   └── UnreadableRow
+    ├── BadSetting                      an operator must correct the configuration
+    ├── CannotListen
+    │   └── NotLoopback
     └── InvariantViolated               a bug in the coordinator
+        └── IllegalTransition
 
 The docstring of a class is its default message: the error first, then the remedy.
 """
@@ -133,6 +142,13 @@ class UnknownBranch(CallerError):
     reason = "UNKNOWN_BRANCH"
 
 
+class UnknownToken(CallerError):
+    """There is no token with this name."""
+
+    status = "NOT_FOUND"
+    reason = "UNKNOWN_TOKEN"
+
+
 class XidConflict(CallerError):
     """This xid already names a transaction with other content."""
 
@@ -193,6 +209,20 @@ class TransactionFrozen(CallerError):
     reason = "TRANSACTION_FROZEN"
 
 
+class Unauthenticated(CoordinatorError):
+    """The call has no valid token. Set TRYPACT_TOKEN or TRYPACT_TOKEN_FILE."""
+
+    status = "UNAUTHENTICATED"
+    reason = "UNAUTHENTICATED"
+
+
+class NotAllowed(CoordinatorError):
+    """The token does not allow this call."""
+
+    status = "PERMISSION_DENIED"
+    reason = "NOT_ALLOWED"
+
+
 class Overloaded(CoordinatorError):
     """The coordinator is overloaded. The transaction was not started; retry later."""
 
@@ -202,6 +232,13 @@ class Overloaded(CoordinatorError):
     def __init__(self, message: str = "", retry_after_ms: int = 100) -> None:
         self.retry_after_ms = retry_after_ms
         super().__init__(message)
+
+
+class Starting(CoordinatorError):
+    """The coordinator is starting and rejects requests. Retry later."""
+
+    status = "UNAVAILABLE"
+    reason = "STARTING"
 
 
 class ShuttingDown(CoordinatorError):
@@ -254,6 +291,12 @@ class SchemaMismatch(JournalError):
     reason = "SCHEMA_MISMATCH"
 
 
+class NotAJournal(SchemaMismatch):
+    """The database contains other tables. Give the journal a database of its own."""
+
+    reason = "NOT_A_JOURNAL"
+
+
 class OwnershipLost(JournalError):
     """This coordinator's lease on the journal has ended. It must stop, and can be restarted."""
 
@@ -274,10 +317,41 @@ class UnreadableRow(JournalError):
     reason = "UNREADABLE_ROW"
 
 
+class BadSetting(CoordinatorError):
+    """A setting has an invalid value."""
+
+    status = "INVALID_ARGUMENT"
+    reason = "BAD_SETTING"
+
+    def __init__(self, key: str, source: str, why: str) -> None:
+        self.key = key
+        super().__init__(f"{key} ({source}): {why}")
+
+
+class CannotListen(CoordinatorError):
+    """The coordinator cannot listen on this address."""
+
+    status = "UNAVAILABLE"
+    reason = "CANNOT_LISTEN"
+
+
+class NotLoopback(CannotListen):
+    """Without TLS, only loopback addresses are allowed by default.
+
+    Set --tls-cert and --tls-key, listen on 127.0.0.1, or pass --insecure in a trusted network.
+    """
+
+    reason = "NOT_LOOPBACK"
+
+
 class InvariantViolated(CoordinatorError):
     """An invariant was violated. The transaction is frozen; report this as a bug."""
 
     reason = "INVARIANT_VIOLATED"
+
+
+class IllegalTransition(InvariantViolated):
+    """The transition tables have no entry for this state and trigger."""
 
 
 def invariant(holds: bool, message: str) -> None:

@@ -8,7 +8,7 @@ from these tables.
 from enum import StrEnum
 from typing import NamedTuple
 
-from trypact_coordinator.core.errors import InvariantViolated
+from trypact_coordinator.core.errors import IllegalTransition
 from trypact_coordinator.core.transaction import (
     SETTLED,
     Branch,
@@ -51,10 +51,6 @@ class BranchTrigger(StrEnum):
     NOT_APPLICABLE = "not needed"
     GIVE_UP = "give up"
     SKIP = "skip"
-
-
-class IllegalTransition(InvariantViolated):
-    """The transition tables have no entry for this state and trigger."""
 
 
 TRANSACTION: dict[tuple[State, Trigger], State] = {

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from trypact_coordinator.core.errors import SchemaMismatch
+from trypact_coordinator.core.errors import NotAJournal, SchemaMismatch
 
 ResultT = TypeVar("ResultT")
 # A named parameter of SQLite.
@@ -86,12 +86,6 @@ def load_queries(database: str) -> dict[str, str]:
 
 
 # ---------------------------------------------------------------- versions
-
-
-class NotAJournal(SchemaMismatch):
-    """The database contains other tables. Give the journal a database of its own."""
-
-    reason = "NOT_A_JOURNAL"
 
 
 def find_version(location: str) -> SchemaSteps[SchemaVersion | None]:

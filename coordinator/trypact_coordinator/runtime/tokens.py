@@ -15,7 +15,11 @@ from msgspec.structs import replace
 from trypact.protocol import limits
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.errors import CallerError, InvalidArgument, LimitExceeded
+from trypact_coordinator.core.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    UnknownToken,
+)
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.validation import check_id, check_participant
 from trypact_coordinator.ports import Clock, ObjectStore, Token
@@ -34,13 +38,6 @@ PARTICIPANT = "participant"
 SCOPES = (INITIATOR, f"{PARTICIPANT}:NAME", VIEWER, OPERATOR, PAYLOADS, ADMIN)
 # `last_used_at` is saved at most once in this time.
 LAST_USED_INTERVAL_US = 10 * 60 * 1_000_000
-
-
-class UnknownToken(CallerError):
-    """There is no token with this name."""
-
-    status = "NOT_FOUND"
-    reason = "UNKNOWN_TOKEN"
 
 
 class Tokens:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from trypact.protocol.limits import ACTOR_BYTES_MAX
 from trypact.protocol.metadata import AUTHORIZATION, BEARER
 
-from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.errors import NotAllowed, Unauthenticated
 from trypact_coordinator.ports import Token
 from trypact_coordinator.runtime.tokens import (
     ADMIN,
@@ -85,20 +85,6 @@ SCOPES = {
 URI_KINDS = tuple(scope.partition(":")[0] for scope in TOKEN_SCOPES)
 _NAME = rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{ACTOR_BYTES_MAX - 1}}}"
 _URI = re.compile(rf"trypact://(?P<kind>{'|'.join(URI_KINDS)})/(?P<name>{_NAME})")
-
-
-class Unauthenticated(CoordinatorError):
-    """The call has no valid token. Set TRYPACT_TOKEN or TRYPACT_TOKEN_FILE."""
-
-    status = "UNAUTHENTICATED"
-    reason = "UNAUTHENTICATED"
-
-
-class NotAllowed(CoordinatorError):
-    """The token does not allow this call."""
-
-    status = "PERMISSION_DENIED"
-    reason = "NOT_ALLOWED"
 
 
 class Caller(NamedTuple):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import grpc
 
-from trypact_coordinator.server.listen_address import CannotListen
+from trypact_coordinator.core.errors import CannotListen
 
 OFF = "off"
 

@@ -40,13 +40,6 @@ class RelayedError(Exception):
         self.status = status
 
 
-class Starting(CoordinatorError):
-    """The coordinator is starting and rejects requests. Retry later."""
-
-    status = "UNAVAILABLE"
-    reason = "STARTING"
-
-
 def status_of(error: CoordinatorError) -> status_pb2.Status:
     """Return the google.rpc.Status of a coordinator error."""
     message = shorten(str(error), MESSAGE_BYTES_MAX)

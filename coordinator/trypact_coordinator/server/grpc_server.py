@@ -25,18 +25,22 @@ from trypact.v1 import (
     registry_pb2_grpc,
 )
 
-from trypact_coordinator.core.errors import CoordinatorError, HeldElsewhere
+from trypact_coordinator.core.errors import (
+    CannotListen,
+    CoordinatorError,
+    HeldElsewhere,
+    Starting,
+    Unauthenticated,
+)
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.server.access import AccessControl, Caller, Unauthenticated
+from trypact_coordinator.server.access import AccessControl, Caller
 from trypact_coordinator.server.access_service import AccessService
 from trypact_coordinator.server.admin.service import AdminService
 from trypact_coordinator.server.admin_socket import OFF, bind_admin_socket, socket_path
 from trypact_coordinator.server.audit_entry import DENIED, UNAUTHENTICATED, audit_entry
-from trypact_coordinator.server.errors import Starting
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.interceptor import CallInterceptor
 from trypact_coordinator.server.listen_address import (
-    CannotListen,
     bind_socket,
     bracketed,
     is_loopback,

@@ -18,9 +18,9 @@ from uvicorn import Server as Uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.errors import CoordinatorError, NotAllowed
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.server.access import AccessControl, NotAllowed, current_caller
+from trypact_coordinator.server.access import AccessControl, current_caller
 from trypact_coordinator.server.audit_entry import DENIED, UNAUTHENTICATED
 from trypact_coordinator.server.listen_address import (
     bind_socket,

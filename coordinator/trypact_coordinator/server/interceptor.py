@@ -13,8 +13,14 @@ from google.protobuf.message import DecodeError
 from google.rpc import code_pb2, status_pb2
 from trypact.protocol.streams import discard_first_request
 
-from trypact_coordinator.core.errors import CoordinatorError, HeldElsewhere, InvalidArgument
-from trypact_coordinator.server.access import Caller, NotAllowed, Unauthenticated
+from trypact_coordinator.core.errors import (
+    CoordinatorError,
+    HeldElsewhere,
+    InvalidArgument,
+    NotAllowed,
+    Unauthenticated,
+)
+from trypact_coordinator.server.access import Caller
 from trypact_coordinator.server.errors import DETAILS_KEY, status_of, status_of_exception
 
 # The tokens of open streams are checked at this interval.

@@ -5,23 +5,7 @@ import ipaddress
 import os
 import socket
 
-from trypact_coordinator.core.errors import CoordinatorError
-
-
-class CannotListen(CoordinatorError):
-    """The coordinator cannot listen on this address."""
-
-    status = "UNAVAILABLE"
-    reason = "CANNOT_LISTEN"
-
-
-class NotLoopback(CannotListen):
-    """Without TLS, only loopback addresses are allowed by default.
-
-    Set --tls-cert and --tls-key, listen on 127.0.0.1, or pass --insecure in a trusted network.
-    """
-
-    reason = "NOT_LOOPBACK"
+from trypact_coordinator.core.errors import CannotListen, NotLoopback
 
 
 def split_address(listen: str) -> tuple[str, int]:

@@ -19,8 +19,8 @@ from functools import partial
 
 import structlog
 
+from trypact_coordinator.core.errors import CannotListen
 from trypact_coordinator.server.listen_address import (
-    CannotListen,
     bind_socket,
     bracketed,
     require_loopback,

@@ -20,7 +20,8 @@ from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.cli import certificates
 from trypact_coordinator.cli.certificates import write_certificates
-from trypact_coordinator.settings import BadSetting, Settings
+from trypact_coordinator.core.errors import BadSetting
+from trypact_coordinator.settings import Settings
 
 from tests.integration.sdk.conftest import Bank
 from tests.servers.process import free_address

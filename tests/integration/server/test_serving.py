@@ -11,14 +11,14 @@ import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from trypact.v1 import admin_pb2, initiator_pb2
-from trypact_coordinator.core.errors import InvariantViolated, Overloaded
+from trypact_coordinator.core.errors import CannotListen, InvariantViolated, NotLoopback, Overloaded
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server.grpc_server import RECEIVE_WINDOW_BYTES, SERVICES, Server
-from trypact_coordinator.server.listen_address import CannotListen, NotLoopback, split_address
+from trypact_coordinator.server.listen_address import split_address
 from trypact_coordinator.transport.grpc import GrpcTransport
 
 from tests.integration.server.harness import (

@@ -3,13 +3,13 @@
 import itertools
 
 import pytest
+from trypact_coordinator.core.errors import IllegalTransition
 from trypact_coordinator.core.state_machine import (
     BRANCH,
     OPERATIONS,
     OUTSTANDING_OPERATION,
     TRANSACTION,
     BranchTrigger,
-    IllegalTransition,
     Trigger,
     next_branch_state,
     next_operation,

@@ -1,9 +1,10 @@
 """Tokens that several coordinators of one journal change."""
 
 import pytest
+from trypact_coordinator.core.errors import UnknownToken
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.runtime.clock import JournalClock
-from trypact_coordinator.runtime.tokens import Tokens, UnknownToken
+from trypact_coordinator.runtime.tokens import Tokens
 
 
 async def two_coordinators() -> tuple[Tokens, Tokens]:

@@ -9,7 +9,6 @@ from trypact import enums, errors, ids
 from trypact.client.outcome import BranchOutcome, Outcome
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact_coordinator.core import errors as core_errors
-from trypact_coordinator.server import errors as server_errors
 
 
 def test_fence_package_raises_attribute_error_for_unknown_names() -> None:
@@ -49,14 +48,19 @@ def subclasses(root: type) -> set[type]:
 
 
 def test_errors_cover_every_reason_of_the_coordinator() -> None:
-    modules = (core_errors.__name__, server_errors.__name__)
-    of_the_wire = {
-        found
-        for found in subclasses(core_errors.CoordinatorError)
-        if found.__module__ in modules
-        # These are never sent.
-        and found not in (core_errors.CallerError, core_errors.NothingToChange)
+    never_sent = {core_errors.CallerError, core_errors.NothingToChange}
+    # These end the start of a coordinator, or answer a command of an operator.
+    not_for_the_sdk = {
+        *subclasses(core_errors.SchemaMismatch),
+        *subclasses(core_errors.CannotListen),
+        core_errors.BadSetting,
+        core_errors.JournalLocked,
+        core_errors.JournalMoved,
+        core_errors.BranchSettled,
+        core_errors.ParticipantInUse,
+        core_errors.UnknownToken,
     }
+    of_the_wire = subclasses(core_errors.CoordinatorError) - never_sent - not_for_the_sdk
     reasons = {found.reason: found.status for found in of_the_wire}  # type: ignore[attr-defined]
     known = {reason: errors.by_code(reason) for reason in reasons}
 

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 import pytest
+from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.settings import BadSetting, Settings, load_settings
+from trypact_coordinator.settings import Settings, load_settings
 
 
 def write(path: Path, text: str) -> Path:

@@ -3,7 +3,7 @@
 import socket
 
 import pytest
-from trypact_coordinator.server.listen_address import NotLoopback
+from trypact_coordinator.core.errors import NotLoopback
 from trypact_coordinator.server.supervisor import ConsoleProcess
 
 

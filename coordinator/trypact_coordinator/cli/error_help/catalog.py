@@ -8,11 +8,6 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
-# These modules define further subclasses of CoordinatorError.
-import trypact_coordinator.journal.schema
-import trypact_coordinator.server.errors
-import trypact_coordinator.server.listen_address
-import trypact_coordinator.settings  # noqa: F401
 from trypact_coordinator.cli.error_help.coordinator_errors import COORDINATOR_ERRORS, ErrorHelp
 from trypact_coordinator.cli.error_help.fence_errors import FENCE_ERRORS
 from trypact_coordinator.cli.error_help.service_errors import SERVICE_ERRORS
@@ -69,7 +64,7 @@ class ErrorEntry(NamedTuple):
             yield "gRPC", f"Status `{self.status}`, details `{self.reason}: ...`."
         elif self.source is ErrorSource.FENCE:
             yield "gRPC", f"Answer `{self.status}`, reason `{self.reason}: ...`."
-        elif self.help.raises:
+        elif self.help.raises or self.help.category == "caller":
             yield "gRPC", f"Status `{self.status}`, ErrorInfo reason `{self.reason}`."
         if self.help.raises:
             yield "Python", f"`trypact.errors.{self.help.raises}`."

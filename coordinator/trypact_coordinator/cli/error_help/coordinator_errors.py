@@ -208,7 +208,6 @@ COORDINATOR_ERRORS = {
         "The branch cannot be skipped, because it is already settled. Either its participant has "
         "answered in the meantime, or an operator has skipped it before.",
         "The branch is settled already.",
-        "BranchSettled",
     ),
     "PARTICIPANT_IN_USE": ErrorHelp(
         "caller",
@@ -216,7 +215,6 @@ COORDINATOR_ERRORS = {
         "`trypact participant remove` removes only participants that nothing needs. A live "
         "instance would register again, and an open transaction still calls the participant.",
         "'inventory' has live instances: inventory-1",
-        "ParticipantInUse",
     ),
     "PARTICIPANT_UNAVAILABLE": ErrorHelp(
         "transient",
@@ -278,7 +276,6 @@ COORDINATOR_ERRORS = {
         "journal migrate` need a journal without coordinators.",
         "the journal trypact.db is used by another coordinator (host-1 pid 4711). Stop it first, "
         "or use another journal.",
-        "JournalLocked",
     ),
     "JOURNAL_MOVED": ErrorHelp(
         "operator",
@@ -287,7 +284,6 @@ COORDINATOR_ERRORS = {
         "the participants of the original and decide its open transactions a second time.",
         "the journal host-2:/srv/trypact.db is a copy of host-1:/srv/trypact.db. If no coordinator "
         "uses the original any more, start once with --journal-moved.",
-        "JournalMoved",
     ),
     "SCHEMA_MISMATCH": ErrorHelp(
         "operator",
@@ -297,7 +293,6 @@ COORDINATOR_ERRORS = {
         "afterwards.",
         "the journal trypact.db has schema version 1, and this trypact needs version 2. Run "
         "`trypact journal migrate`.",
-        "SchemaMismatch",
     ),
     "NOT_A_JOURNAL": ErrorHelp(
         "operator",
