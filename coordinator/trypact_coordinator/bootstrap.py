@@ -317,7 +317,9 @@ def configure_logging(level: str) -> None:
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     if sys.stderr.isatty():
-        processors = [*shared, structlog.dev.ConsoleRenderer()]
+        # With rich, tracebacks would show local variables, such as tokens and payloads.
+        console = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
+        processors = [*shared, console]
     else:
         processors = [*shared, format_error, renderer]
     structlog.configure(

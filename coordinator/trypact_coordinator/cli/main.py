@@ -4,6 +4,7 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
+from importlib.metadata import EntryPoint, entry_points, version
 
 import click
 
@@ -15,7 +16,6 @@ from trypact_coordinator.cli.errors import (
     CommandError,
     from_error_code,
 )
-from trypact_coordinator.cli.plugins import help_line, plugins
 
 # Name -> (module, attribute, help line).
 _COMMANDS = {
@@ -31,11 +31,27 @@ _COMMANDS = {
     "journal": ("journal", "journal", "Migrate, prune and verify a journal."),
     "explain": ("explain", "explain", "Explain an error and how to fix it."),
 }
+# The help lines of the SDK's plugins. `--help` imports no plugin, because its extra may be missing.
+_SDK_HELP = {
+    "conformance": "Test a running participant with duplicate, reordered and late calls.",
+    "inbox": "List the messages of an inbox; retry or skip them.",
+    "outbox": "List the messages of an outbox; resend or skip them.",
+}
 
 _EPILOG = (
     "Exit codes: 0 ok, 1 failed, 2 usage, 3 not allowed, 4 not found, 5 conflict, "
     "6 partly done, 130 interrupted."
 )
+
+
+def plugins() -> dict[str, EntryPoint]:
+    """Return the commands of installed packages, by name."""
+    return {plugin.name: plugin for plugin in entry_points(group="trypact.commands")}
+
+
+def _summary(plugin: EntryPoint) -> str:
+    """Return the description of the distribution that provides a plugin."""
+    return str(plugin.dist.metadata.json.get("summary", "")) if plugin.dist else ""
 
 
 class LazyCommands(click.Group):
@@ -73,7 +89,7 @@ class LazyCommands(click.Group):
         """Write the list of commands with one help line each."""
         rows = [(name, about) for name, (_, _, about) in _COMMANDS.items()]
         rows += [
-            (name, help_line(plugin))
+            (name, _SDK_HELP.get(name) or _summary(plugin))
             for name, plugin in sorted(plugins().items())
             if name not in _COMMANDS
         ]
@@ -83,8 +99,6 @@ class LazyCommands(click.Group):
 
 def _version(ctx: click.Context, _: click.Parameter, requested: bool) -> None:
     if requested and not ctx.resilient_parsing:
-        from importlib.metadata import version
-
         click.echo(f"trypact {version('trypact')}")
         ctx.exit()
 

@@ -10,7 +10,6 @@ import click
 
 from trypact_coordinator.cli.errors import from_error_code
 from trypact_coordinator.cli.grpc_poller import use_classic_poller
-from trypact_coordinator.cli.plain_tracebacks import import_structlog_without_rich
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.settings import (
     DEV_CONSOLE_LISTEN,
@@ -69,7 +68,6 @@ def serve(config: Path | None, shared_listen: str, **flags: object) -> int:
     """
     settings = replace(load_settings(flags, os.environ, config), shared_listen=shared_listen)
     if settings.workers > 1:
-        import_structlog_without_rich()
         from trypact_coordinator.cli.workers import run_workers
 
         return run_workers(settings)
@@ -115,7 +113,6 @@ def dev(config: Path | None, **flags: object) -> None:
 
 def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:
     use_classic_poller()
-    import_structlog_without_rich()
     from trypact_coordinator.bootstrap import configure_logging, run
     from trypact_coordinator.bootstrap import serve as serve_until_stopped
     from trypact_coordinator.server.supervisor import wait_for_end_of_stdin
