@@ -198,7 +198,7 @@ def reported_answer(answer: transaction_pb2.Answer, ahead_us: int = 0) -> Ok | R
         return Ok(answer.ok.result, expires_at_us and max(1, expires_at_us + ahead_us))
     if kind == "refused":
         check_size("answer.refused.reason", answer.refused.reason, limits.REASON_BYTES_MAX)
-        return Refused(answer.refused.reason)
+        return Refused(answer.refused.reason, answer.refused.failed)
     raise InvalidArgument("answer", f"is {kind or 'missing'}", "ok, refused")
 
 

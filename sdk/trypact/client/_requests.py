@@ -160,6 +160,8 @@ def report(
     operation: Operation | str,
     ok: Any,
     refused: str | None,
+    *,
+    failed: bool = False,
 ) -> RpcSteps[ReportResult]:
     """Send the result of an operation that was answered with PENDING."""
     require_text("xid", xid)
@@ -174,7 +176,7 @@ def report(
         )
     elif ok is None:
         answer = transaction_pb2.Answer(
-            refused=transaction_pb2.Answer.Refused(reason=shorten(refused))
+            refused=transaction_pb2.Answer.Refused(reason=shorten(refused), failed=failed)
         )
     else:
         raise errors.InvalidRequest("ok, refused: both are given; allowed: one of them")

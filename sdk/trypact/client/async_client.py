@@ -233,6 +233,7 @@ class Client:
         *,
         ok: Any = None,
         refused: str | None = None,
+        failed: bool = False,
     ) -> ReportResult:
         """Complete an operation that a participant answered with PENDING.
 
@@ -242,9 +243,12 @@ class Client:
             operation: "try", "confirm", "cancel" or "deliver".
             ok: the result of a success; for the Try of a tcc branch it may be Reserved.
             refused: the reason of a refusal.
+            failed: the reason is a technical one; see `Refuse`.
         """
         return await self._run(
-            _requests.report(self._rpc_client, xid, branch_id, operation, ok, refused)
+            _requests.report(
+                self._rpc_client, xid, branch_id, operation, ok, refused, failed=failed
+            )
         )
 
     async def ping(self) -> float:

@@ -162,9 +162,14 @@ class SyncClient:
         *,
         ok: Any = None,
         refused: str | None = None,
+        failed: bool = False,
     ) -> ReportResult:
         """Complete an operation that was answered with PENDING; see `Client.report`."""
-        return self._run(_requests.report(self._rpc_client, xid, branch_id, operation, ok, refused))
+        return self._run(
+            _requests.report(
+                self._rpc_client, xid, branch_id, operation, ok, refused, failed=failed
+            )
+        )
 
     def ping(self) -> float:
         """Return the seconds of one round trip; see `Client.ping`."""

@@ -215,7 +215,7 @@ def _report_of(outcome: Ok | Refused) -> dict[str, Any]:
     """Return the arguments of `client.report` for an outcome."""
     if isinstance(outcome, Ok):
         return {"ok": decode_result(outcome.result)}
-    return {"refused": outcome.reason}
+    return {"refused": outcome.reason, "failed": outcome.failed}
 
 
 def _reported(

@@ -133,6 +133,19 @@ async def test_completer_refusal_rolls_back_effect_and_cancels(
     assert world.bank.account == (100, 0)
 
 
+async def test_completer_reports_a_technical_refusal_as_a_failure(
+    world: World, client: trypact.Client, completer: AsyncPendingCompleter
+) -> None:
+    def misconfigured(connection: Connection) -> None:
+        raise trypact.Refuse("the gateway rejects our key", failed=True)
+
+    executed = await start_pending(world, client)
+    await completer.run("17", "charge", "try", misconfigured)
+
+    with pytest.raises(trypact.TransactionFailed, match="rejects our key"):
+        await executed
+
+
 async def test_completer_raises_after_cancel(
     world: World,
     client: trypact.Client,
