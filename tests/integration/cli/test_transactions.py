@@ -107,6 +107,7 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
     blocked_by = delayed["failing"]["blocked_by"]
     assert blocked_by["participant"] == "inventory"
     assert "UNAVAILABLE: gone" in blocked_by["reason"]
+    assert blocked_by["failure"] == "UNREACHABLE"
     assert blocked_by["attempts"] >= 2
     assert blocked_by["first_failure_at"]
 
@@ -141,7 +142,8 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
     )  # fmt: skip
     [view] = json.loads(skipped.out)
     assert view["state"] == "CONFIRMED"
-    assert "ann: booked by hand" in [entry["detail"] for entry in view["timeline"]]
+    [entry] = [entry for entry in view["timeline"] if entry["kind"] == "SKIPPED"]
+    assert (entry["actor"], entry["detail"]) == ("ann", "ann: booked by hand")
 
     partly = await run(
         "tx", "cancel", "-", "--reason", "abandoned", "-o", "ids",
