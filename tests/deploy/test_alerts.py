@@ -254,9 +254,11 @@ def test_missing_alert_is_reported(tmp_path: Path) -> None:
     assert "TrypactStuck" in run_promtool_test(tmp_path, {}, {"TrypactStuck": "2 transactions"})
 
 
-@pytest.mark.parametrize("name", FAULTS)
-def test_alert_descriptions_contain_valid_commands(name: str) -> None:
-    description = rules()[name]["annotations"]["description"]
-    for command in re.findall(r"`trypact ([^`]+)`", description):
+def test_alert_descriptions_contain_valid_commands() -> None:
+    descriptions = " ".join(rule["annotations"]["description"] for rule in rules().values())
+    commands = re.findall(r"`trypact ([^`]+)`", descriptions)
+
+    assert commands
+    for command in commands:
         words = command.replace("{{ $labels.participant }}", "inventory").split()
         assert usage_error(words) == "", command

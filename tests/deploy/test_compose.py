@@ -4,6 +4,7 @@ import importlib.util
 import re
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ PARTICIPANTS = {
 }
 
 
+@cache
 def compose() -> dict[str, Any]:
     loaded: dict[str, Any] = YAML(typ="safe").load(COMPOSE.read_text())
     return loaded
@@ -77,13 +79,18 @@ def test_compose_participant_has_valid_settings(name: str) -> None:
     assert environment["TRYPACT_SERVER"] == "coordinator:7000"
 
 
-@pytest.mark.parametrize("name", sorted(PARTICIPANTS))
-def test_compose_participant_has_the_address_of_each_service_it_calls(name: str) -> None:
-    source = (ROOT / f"participants/trypact_shop/{name}/__main__.py").read_text()
-    environment = services()[name]["environment"]
+def test_compose_participant_has_the_address_of_each_service_it_calls() -> None:
+    shop = ROOT / "participants/trypact_shop"
+    calls = [
+        (name, called)
+        for name in PARTICIPANTS
+        for called in re.findall(r'channel_to\("(\w+)"', (shop / name / "__main__.py").read_text())
+    ]
 
-    for called in re.findall(r'channel_to\("(\w+)"', source):
-        assert environment.get(f"TRYPACT_SHOP_{called.upper()}") == f"{called}:7000"
+    assert calls
+    for name, called in calls:
+        address = services()[name]["environment"].get(f"TRYPACT_SHOP_{called.upper()}")
+        assert address == f"{called}:7000", name
 
 
 def test_compose_environment_variables_exist() -> None:

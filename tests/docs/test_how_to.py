@@ -30,6 +30,7 @@ def test_branches_page_mixed_example_prints_shown_output(sandbox: Sandbox) -> No
     script, *runs = sections("docs/how-to/branches.md")["All four kinds in one transaction"]
     sandbox.save([script])
 
+    assert runs
     for command, output in zip(runs[::2], runs[1::2], strict=True):
         assert sandbox.run(command.text) == output.text
 
@@ -39,6 +40,7 @@ def test_branches_page_pivot_example_prints_shown_output(sandbox: Sandbox) -> No
     script, *runs = sections("docs/how-to/branches.md")["Pivot: a step that cannot be compensated"]
     sandbox.save([script])
 
+    assert runs
     for command, output in zip(runs[::2], runs[1::2], strict=True):
         # The Cancel and the message of a cancelled transaction run concurrently.
         assert sorted(sandbox.run(command.text).splitlines()) == sorted(output.text.splitlines())
@@ -53,6 +55,7 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
     hotel = sandbox.terminal(start.text, REGISTERED)
 
     _, *runs = page["Interactive transactions"]
+    assert runs
     for command, output in zip(runs[::2], runs[1::2], strict=True):
         assert sandbox.run(command.text) == output.text
     _, reserve, reserved = page["SyncClient"]

@@ -94,12 +94,9 @@ def test_participant_process_describes_its_flags(run: Run, name: str) -> None:
         assert flag in out
 
 
-@pytest.mark.parametrize("armed", ["", ":", "a", "a:b", "a:try:", "a:try:soon", ":try"])
+@pytest.mark.parametrize("armed", ["", ":", "a", "a:b", "a:try:soon", ":try"])
 def test_failpoint_rejects_incomplete_values(tmp_path: Path, armed: str) -> None:
     fence = SqlAlchemyFence(open_database(f"sqlite:///{tmp_path / 'x.db'}", metadata))
-    if armed == "a:try:":
-        Failpoint(fence, armed)
-        return
     with pytest.raises(Invalid):
         Failpoint(fence, armed)
 
@@ -112,6 +109,7 @@ def test_failpoint_affects_only_its_operation(tmp_path: Path) -> None:
     assert armed.run(call, lambda *_: b"1") == fence.run(call, lambda *_: b"2")
 
 
+@pytest.mark.processes
 def test_child_start_failure_includes_the_log(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "import sys; sys.exit('no money')"]
     child = Child("poor", command, "", tmp_path)
@@ -119,6 +117,7 @@ def test_child_start_failure_includes_the_log(tmp_path: Path) -> None:
         child.start()
 
 
+@pytest.mark.processes
 def test_child_that_ends_right_after_listening_can_be_restarted(
     tmp_path: Path,
 ) -> None:
