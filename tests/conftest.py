@@ -1,5 +1,6 @@
 """Fixtures for the database servers and brokers that several test folders use."""
 
+import asyncio
 import gc
 import os
 import shutil
@@ -8,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from tests.servers.mariadb import MariaDbServer
@@ -38,6 +40,20 @@ if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 1024**3:
 def pytest_collection_finish() -> None:
     """Exclude the collected tests from garbage collection, which takes 0.3 s for all of them."""
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def grpc_poller() -> None:
+    """Keep the poller thread of `grpc.aio` for the whole run.
+
+    gRPC joins the thread when its last channel is freed, which sometimes never returns:
+    https://github.com/grpc/grpc/pull/40989.
+    """
+
+    async def add_reference() -> None:
+        grpc.aio.init_grpc_aio()
+
+    asyncio.run(add_reference())
 
 
 @pytest.fixture(scope="session", autouse=True)
