@@ -221,7 +221,7 @@ def test_overload_ends_with_twice_the_capacity(
     assert [mib > 0 for mib in last.coordinator_mib] == [True] * 5
 
 
-@pytest.mark.long
+@pytest.mark.linux
 def test_burst_measures_each_size(
     processes: Processes, collected: BenchmarkResults, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,6 @@ FAULTS = (
 TAKEOVER_SECONDS_MAX = 10.0
 
 
-@pytest.mark.long
 async def test_orders_are_atomic_under_faults(tmp_path: Path) -> None:
     async with running_orders(tmp_path, random.Random(1)) as faults:
         for name in FAULTS:

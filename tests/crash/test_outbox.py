@@ -75,7 +75,6 @@ def test_outbox_delivers_each_committed_message_once_after_a_crash(
 
 
 @pytest.mark.parametrize("point", CONSUMER_POINTS)
-@pytest.mark.long
 def test_inbox_applies_effects_once_when_the_consumer_is_killed(
     point: str, database: str, broker: str
 ) -> None:

@@ -241,7 +241,6 @@ def test_no_alert_fires_for_healthy_coordinator(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", FAULTS)
-@pytest.mark.long
 @pytest.mark.promtool
 def test_alert_fires_only_for_its_own_fault(tmp_path: Path, name: str) -> None:
     changes, summary = FAULTS[name]

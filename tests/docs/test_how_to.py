@@ -70,7 +70,6 @@ async def test_client_page_examples_print_shown_output(sandbox: Sandbox) -> None
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-@pytest.mark.long
 async def test_participants_page_approval_example_prints_the_shown_output(
     sandbox: Sandbox, database: str, request: pytest.FixtureRequest
 ) -> None:
@@ -128,7 +127,6 @@ def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: 
     assert len(rows) == 3
 
 
-@pytest.mark.long
 async def test_sample_application_page_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/how-to/sample-application.md")
     sandbox.start_coordinator()

@@ -2,7 +2,6 @@
 
 import re
 
-import pytest
 from trypact.testing.conformance_suite.cases import CASES
 
 from tests.docs.conftest import Sandbox
@@ -25,7 +24,6 @@ def run_as_shown(sandbox: Sandbox, blocks: list[Block]) -> None:
     assert without_durations(sandbox.run(command.text)) == without_durations(output.text)
 
 
-@pytest.mark.long
 def test_conformance_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> None:
     page = sections(CONFORMANCE_PAGE)
     sandbox.save(page[""])
@@ -64,7 +62,6 @@ def test_conformance_page_lists_every_case() -> None:
     assert sorted(re.findall(r"`([\w-]+)`", " ".join(rows))) == sorted(c.name for c in CASES)
 
 
-@pytest.mark.long
 def test_fault_injection_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> None:
     sandbox.save(sections(CONFORMANCE_PAGE)[""])
     page = sections(SIMULATION_PAGE)

@@ -9,7 +9,6 @@ from tests.examples.sessions import EXAMPLES, Step, documented_session, programs
 
 
 @pytest.mark.parametrize("program", programs())
-@pytest.mark.long
 @pytest.mark.curl
 def test_example_prints_the_output_in_its_docstring(program: str, terminal: Terminal) -> None:
     for step in documented_session(program):

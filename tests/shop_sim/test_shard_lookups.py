@@ -79,7 +79,6 @@ async def list_events_and_delete(purchase: Purchase) -> None:
     )
 
 
-@pytest.mark.long
 async def test_lookups_by_order_and_by_buyer_read_one_shard(market: Market) -> None:
     # MariaDB omits empty tables from a plan.
     await pay(await market.buy(buyer=2, sku_id=VOUCHER))

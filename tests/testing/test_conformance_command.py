@@ -203,7 +203,6 @@ async def test_conformance_command_names_a_failing_probe(address: str) -> None:
     assert "oh no" in ran.error
 
 
-@pytest.mark.long
 async def test_conformance_command_runs_crash_cases_with_a_restart_command(
     tmp_path: Path,
 ) -> None:
@@ -247,7 +246,6 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         (crash_during_cancel, "did not undo the Try once"),
     ],
 )
-@pytest.mark.long
 async def test_conformance_finds_effects_outside_the_transaction_by_kill(
     tmp_path: Path, case: Callable[[CaseRun], Awaitable[None]], why: str
 ) -> None:

@@ -233,7 +233,6 @@ async def test_long_branch_name_stays_in_its_column(
 
 
 @pytest.mark.parametrize("view", VIEWS)
-@pytest.mark.long
 async def test_pages_are_accessible_and_fit_the_window(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:

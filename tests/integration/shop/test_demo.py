@@ -32,7 +32,6 @@ def _children_of(folder: Path) -> list[int]:
     return found
 
 
-@pytest.mark.long
 def test_demo_recovers_from_three_crashes_and_all_invariants_hold(tmp_path: Path) -> None:
     done = subprocess.run(
         _COMMAND, env=_environment(tmp_path), capture_output=True, text=True, timeout=TIMEOUT
@@ -62,7 +61,6 @@ def test_demo_recovers_from_three_crashes_and_all_invariants_hold(tmp_path: Path
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 130), (signal.SIGKILL, -9)]
 )
-@pytest.mark.long
 def test_demo_leaves_no_process_behind(tmp_path: Path, number: signal.Signals, code: int) -> None:
     with subprocess.Popen(
         [*_COMMAND, "--buyers", "4"],

@@ -191,7 +191,6 @@ def test_invariants_hold_for_a_consistent_shop(sold: Sold) -> None:
         ("member", "UPDATE member SET points = points + 1", "the members' points = the log's"),
     ],
 )
-@pytest.mark.long
 def test_invariants_fail_for_a_manipulated_shop(
     sold: Sold, database: str, tampering: str, broken: str
 ) -> None:

@@ -411,7 +411,6 @@ def test_shop_up_names_the_service_whose_address_is_in_use(
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.long
 @pytest.mark.linux
 def test_shop_up_keeps_running_when_a_participant_ends(
     cluster: ShopCluster, tmp_path: Path
@@ -458,7 +457,6 @@ def test_shop_up_rejects_one_database_for_all_participants(
 
 
 @pytest.mark.usefixtures("cluster")
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.postgres
 def test_shop_up_uses_its_settings_and_adds_sample_data_once(

@@ -156,7 +156,6 @@ def return_piece(page: Page, office: Page) -> None:
     expect(page.locator("section", has_text="Payments")).to_contain_text("−¥8.00")
 
 
-@pytest.mark.long
 def test_browser_leads_from_the_goods_to_a_returned_parcel_on_a_phone(
     cluster: ShopCluster, open_shop: Open, goods: Buyer
 ) -> None:
@@ -192,7 +191,6 @@ def test_browser_leads_from_the_goods_to_a_returned_parcel_on_a_phone(
     goods.wait_for_stock((9, 0, 0))
 
 
-@pytest.mark.long
 def test_browser_leads_from_a_closed_payment_back_to_the_order(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -211,7 +209,6 @@ def test_browser_leads_from_a_closed_payment_back_to_the_order(
     expect_status(page, "Cancelled")
 
 
-@pytest.mark.long
 def test_browser_shows_the_order_that_is_paid_at_wechat(
     open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -228,7 +225,6 @@ def test_browser_shows_the_order_that_is_paid_at_wechat(
     expect_status(page, "Paid")
 
 
-@pytest.mark.long
 def test_browser_publishes_a_rating_on_a_phone(
     cluster: ShopCluster, open_shop: Open, seller: StorefrontUser, goods: Buyer
 ) -> None:
@@ -258,7 +254,6 @@ PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("appeals", "payments", "
 
 @pytest.mark.parametrize("screen", [WIDE, NARROW], ids=["wide", "narrow"])
 @pytest.mark.parametrize("paths", [BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES])
-@pytest.mark.long
 def test_browser_shows_accessible_pages(
     open_shop: Open,
     seller: StorefrontUser,
@@ -276,7 +271,6 @@ def test_browser_shows_accessible_pages(
 
 
 @pytest.mark.parametrize("callback", ["twice", "lost", "forged"])
-@pytest.mark.long
 def test_browser_shows_the_payment_when_the_callback_is_faulty(
     open_shop: Open, user: StorefrontUser, goods: Buyer, callback: str
 ) -> None:
@@ -289,7 +283,6 @@ def test_browser_shows_the_payment_when_the_callback_is_faulty(
     goods.wait_for_stock((9, 0, 0))
 
 
-@pytest.mark.long
 def test_browser_shows_the_refund_of_a_payment_after_the_cancellation(
     cluster: ShopCluster, open_shop: Open, user: StorefrontUser, goods: Buyer
 ) -> None:
@@ -407,7 +400,6 @@ def sample_shop(cluster: ShopCluster, tmp_path: Path) -> Iterator[str]:
         yield f"http://{child.endpoint}"
 
 
-@pytest.mark.long
 def test_browser_switches_between_the_sample_accounts_of_an_appealed_return(
     cluster: ShopCluster, sample_shop: str, open_shop: Open
 ) -> None:

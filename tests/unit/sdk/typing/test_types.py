@@ -14,7 +14,6 @@ pytestmark = pytest.mark.reads_repository
 EXPECTED = Path(__file__).with_name("expected_types.py")
 
 
-@pytest.mark.long
 def test_type_checker_infers_results_of_try_and_rejects_other_payloads() -> None:
     command = [sys.executable, "-m", "mypy", "--no-error-summary", str(EXPECTED)]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
