@@ -290,6 +290,7 @@ async def test_conformance_command_names_remedy_for_a_registered_participant(set
     assert "Start it without a coordinator" in ran.out
 
 
+@pytest.mark.node
 async def test_conformance_passes_the_node_participant(tmp_path: Path) -> None:
     stalls = start_stalls(tmp_path, coordinator="")
     endpoint = (await asyncio.to_thread(stalls.wait_for, r"stalls is served at (\S+)"))[1]
