@@ -14,7 +14,6 @@ import structlog
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import UnreadableRow, invariant
-from trypact_coordinator.core.sentences import stuck_reason
 from trypact_coordinator.core.transaction import SETTLED, Transaction, participant_of
 from trypact_coordinator.journal.codec import decode, encode_progress, encode_spec
 from trypact_coordinator.ports import AppendResult, Write, WriteStatus
@@ -34,8 +33,7 @@ class Row(msgspec.Struct, frozen=True, gc=False):
     due_at: int | None
     # None until settled.
     settled_at: int | None
-    # Why an operator is needed, or None.
-    stuck: str | None
+    stuck: bool
     paused: bool
     progress: bytes
     created_at: int
@@ -71,7 +69,7 @@ def row_of(write: Write) -> Row:
         state=int(tx.state),
         due_at=tx.due_at,
         settled_at=tx.settled_at if tx.settled else None,
-        stuck=without_nul(stuck_reason(tx)) or None,
+        stuck=tx.stuck,
         paused=tx.paused,
         progress=encode_progress(tx),
         created_at=tx.created_at,
@@ -200,7 +198,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     due_at: int | None
     created_at: int
     settled_at: int | None
-    stuck: str | None
+    stuck: bool
     paused: bool
     labels: tuple[str, ...]
     participants: tuple[str, ...]
@@ -218,7 +216,7 @@ _EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
     "due_at": lambda tx: tx.due_at,
     "created_at": lambda tx: tx.created_at,
     "settled_at": lambda tx: tx.settled_at if tx.settled else None,
-    "stuck": lambda tx: without_nul(stuck_reason(tx)) or None,
+    "stuck": lambda tx: tx.stuck,
     "paused": lambda tx: tx.paused,
     "labels": labels_of,
     "participants": participants_of,

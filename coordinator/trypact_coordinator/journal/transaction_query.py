@@ -88,7 +88,7 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     if query.participant:
         add(dialect.has_participant, participant=query.participant)
     if query.stuck is not None:
-        add("stuck IS NOT NULL" if query.stuck else "stuck IS NULL")
+        add("stuck" if query.stuck else "NOT stuck")
     if query.paused is not None:
         add("paused" if query.paused else "NOT paused")
     if is_open:

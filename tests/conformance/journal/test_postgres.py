@@ -503,10 +503,10 @@ async def test_columns_preserve_special_characters_and_nulls(
     )
     both = ["inventory", "balance"]
     assert await rows.fetchall() == [
-        (odd, [f"k {odd}", "empty "], both, None, False, True),
-        ("order.submit", [], ["billing"], None, False, True),
-        ("order.submit", [], both, "two and two are five", False, True),
-        ("order.submit", [], both, None, True, False),
+        (odd, [f"k {odd}", "empty "], both, False, False, True),
+        ("order.submit", [], ["billing"], False, False, True),
+        ("order.submit", [], both, True, False, True),
+        ("order.submit", [], both, False, True, False),
     ]
 
 
@@ -523,9 +523,9 @@ async def test_batch_uses_index_without_table_statistics(
     await journal.append([write(first)])
     await database.execute(
         "INSERT INTO transactions (xid, name, state, version, epoch, write_id, due_at, created_at,"
-        " paused, labels, participants, spec, progress, shard)"
-        " SELECT 'x' || n, name, state, version, epoch, write_id, due_at, created_at, paused,"
-        " labels, participants, spec, progress, shard"
+        " stuck, paused, labels, participants, spec, progress, shard)"
+        " SELECT 'x' || n, name, state, version, epoch, write_id, due_at, created_at, stuck,"
+        " paused, labels, participants, spec, progress, shard"
         " FROM transactions, generate_series(1, 2000) n"
     )
     rows = [row_of(write(decided(created(f"x{n}")))) for n in range(512)]
@@ -579,9 +579,9 @@ async def test_due_timers_are_found_without_reading_transactions_in_flight(
     await journal.append([write(created("x"))])
     await database.execute(
         "INSERT INTO transactions (xid, name, state, version, epoch, write_id, due_at, created_at,"
-        " paused, labels, participants, spec, progress, shard)"
-        " SELECT 'x' || n, name, state, version, epoch, write_id, 0, created_at, paused,"
-        " labels, participants, spec, progress, shard"
+        " stuck, paused, labels, participants, spec, progress, shard)"
+        " SELECT 'x' || n, name, state, version, epoch, write_id, 0, created_at, stuck,"
+        " paused, labels, participants, spec, progress, shard"
         " FROM transactions, generate_series(1, 10000) n"
     )
     read, plans = journal._read, []

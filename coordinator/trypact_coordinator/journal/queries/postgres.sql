@@ -23,7 +23,7 @@ inserted AS (
     FROM lease, unnest(
         %(insert_xid)s::text[], %(insert_version)s::bigint[], %(insert_epoch)s::bigint[],
         %(insert_write_id)s::bigint[], %(insert_state)s::smallint[], %(insert_due_at)s::bigint[],
-        %(insert_settled_at)s::bigint[], %(insert_stuck)s::text[], %(insert_paused)s::boolean[],
+        %(insert_settled_at)s::bigint[], %(insert_stuck)s::boolean[], %(insert_paused)s::boolean[],
         %(insert_progress)b::bytea[], %(insert_created_at)s::bigint[], %(insert_spec)b::bytea[],
         %(insert_name)s::text[], %(insert_participants)s::text[], %(insert_labels)s::text[]
     ) AS b (
@@ -45,7 +45,7 @@ updated AS (
     FROM lease, unnest(
         %(update_xid)s::text[], %(update_version)s::bigint[], %(update_epoch)s::bigint[],
         %(update_write_id)s::bigint[], %(update_state)s::smallint[], %(update_due_at)s::bigint[],
-        %(update_settled_at)s::bigint[], %(update_stuck)s::text[], %(update_paused)s::boolean[],
+        %(update_settled_at)s::bigint[], %(update_stuck)s::boolean[], %(update_paused)s::boolean[],
         %(update_progress)b::bytea[], %(update_spec)b::bytea[], %(update_participants)s::text[]
     ) AS n (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
@@ -257,7 +257,7 @@ SELECT s.holder, count(*) FROM transactions t JOIN shards s ON s.id = t.shard
 WHERE t.due_at IS NOT NULL GROUP BY s.holder;
 
 -- name: count_stuck
-SELECT count(*) FROM transactions WHERE stuck IS NOT NULL;
+SELECT count(*) FROM transactions WHERE stuck;
 
 -- name: read_location
 SELECT address, identity FROM location;

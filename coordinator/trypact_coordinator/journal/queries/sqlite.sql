@@ -109,7 +109,7 @@ SELECT state, count(*), min(created_at) FROM transactions INDEXED BY transaction
 WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
 
 -- name: count_stuck
-SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE stuck IS NOT NULL;
+SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE stuck;
 
 -- name: read_location
 SELECT address, identity FROM location;

@@ -33,7 +33,7 @@ CREATE TABLE transactions (
     due_at bigint CHECK (due_at >= 0),
     created_at bigint NOT NULL,
     settled_at bigint,
-    stuck text,
+    stuck boolean NOT NULL,
     paused boolean NOT NULL,
     -- Each label is "key value".
     labels text[] NOT NULL,
@@ -50,7 +50,7 @@ ALTER TABLE transactions ALTER COLUMN spec SET STORAGE EXTERNAL;
 ALTER TABLE transactions ALTER COLUMN progress SET STORAGE EXTERNAL;
 
 CREATE INDEX transactions_due ON transactions (shard, due_at, xid) WHERE due_at IS NOT NULL;
-CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck IS NOT NULL;
+CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
 CREATE INDEX transactions_newest ON transactions (created_at, xid);
 -- For searches by business key. Transactions without labels have no entry.
 CREATE INDEX transactions_labels ON transactions USING gin (labels) WHERE labels <> '{}';

@@ -29,7 +29,7 @@ CREATE TABLE transactions (
     due_at INTEGER CHECK (due_at >= 0),
     created_at INTEGER NOT NULL,
     settled_at INTEGER,
-    stuck TEXT,
+    stuck INTEGER NOT NULL CHECK (stuck IN (0, 1)),
     paused INTEGER NOT NULL CHECK (paused IN (0, 1)),
     -- A JSON array of "key value".
     labels TEXT NOT NULL CHECK (json_type(labels) = 'array'),
@@ -43,7 +43,7 @@ CREATE TABLE transactions (
 ) STRICT;
 
 CREATE INDEX transactions_due ON transactions (due_at, xid) WHERE due_at IS NOT NULL;
-CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck IS NOT NULL;
+CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
 CREATE INDEX transactions_newest ON transactions (created_at, xid);
 
 -- For searches by business key. Transactions without labels have no entry.
