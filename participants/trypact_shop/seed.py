@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import grpc
 
+from trypact_shop.contracts import member, supplier
 from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.v1 import (
     balance_pb2,
@@ -50,9 +51,9 @@ class Goods:
 _WARE, _TEA = 21, 22
 SHOPS = (Shop(_WARE, "Kiln & Clay", 600, "kiln"), Shop(_TEA, "Harbour Tea", 800, "harbour"))
 # Order types for goods without stock.
-MEMBERSHIP = Business(2, "Membership", deliver="member.extend", take_back="member.shorten")
+MEMBERSHIP = Business(2, "Membership", deliver=member.EXTEND.name, take_back=member.SHORTEN.name)
 PHONE_CREDIT = Business(
-    500, "Phone credit", deliver="supplier.recharge", is_final=True, extra_name="Phone number"
+    500, "Phone credit", deliver=supplier.RECHARGE.name, is_final=True, extra_name="Phone number"
 )
 VOUCHER = Business(3, "Voucher", delivery=Delivery.VOUCHER)
 DOWNLOAD = Business(4, "Download", delivery=Delivery.CODE)

@@ -10,7 +10,14 @@ from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
-from trypact_shop.contracts.balance import FreezeRequest, RefundRequest
+from trypact_shop.contracts.balance import (
+    FREEZE,
+    FREEZE_COINS,
+    REFUND,
+    REFUND_COINS,
+    FreezeRequest,
+    RefundRequest,
+)
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import must_change
@@ -51,10 +58,10 @@ def _move(source: Column[int], target: Column[int]) -> Update:
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     balance = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    balance.tcc("freeze", request=FreezeRequest, batch=True)(Freeze)
-    balance.tcc("freeze_coins", request=FreezeRequest, batch=True)(FreezeCoins)
-    balance.tcc("refund", request=RefundRequest)(Refund)
-    balance.tcc("refund_coins", request=RefundRequest)(RefundCoins)
+    balance.tcc(FREEZE, batch=True)(Freeze)
+    balance.tcc(FREEZE_COINS, batch=True)(FreezeCoins)
+    balance.tcc(REFUND)(Refund)
+    balance.tcc(REFUND_COINS)(RefundCoins)
     return balance
 
 

@@ -5,7 +5,7 @@ from trypact import Call, Participant
 from trypact.fence import Fence
 
 from trypact_shop.checkout.cart import cart_key, read_cart, without
-from trypact_shop.contracts.checkout import ClearCartRequest
+from trypact_shop.contracts.checkout import CLEAR_CART, ClearCartRequest
 
 NAME = "checkout"
 
@@ -13,7 +13,7 @@ NAME = "checkout"
 def participant(fence: Fence) -> Participant:
     """Return the participant with its action."""
     checkout = Participant(NAME, fence=fence)
-    checkout.message("clear_cart", request=ClearCartRequest)(clear_cart)
+    checkout.message(CLEAR_CART)(clear_cart)
     return checkout
 
 

@@ -1,6 +1,8 @@
-"""Payloads of the balance participant. Amounts are cents or coins."""
+"""Actions and payloads of the balance participant. Amounts are cents or coins."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 
@@ -29,3 +31,10 @@ class RefundRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.whole("amount", self.amount, 1, checks.CENTS_MAX)
+
+
+# For tcc branches.
+FREEZE = Action("balance.freeze", request=FreezeRequest)
+FREEZE_COINS = Action("balance.freeze_coins", request=FreezeRequest)
+REFUND = Action("balance.refund", request=RefundRequest)
+REFUND_COINS = Action("balance.refund_coins", request=RefundRequest)

@@ -12,6 +12,7 @@ from typing import Any
 
 from trypact import Branch, saga, tcc
 
+from trypact_shop.contracts import inventory
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.inventory import Line
@@ -92,10 +93,10 @@ class Business:
 STOCK = Business(
     type=1,
     name="Goods",
-    deliver="inventory.deduct",
-    reserve="inventory.reserve",
-    release="inventory.release",
-    take_back="inventory.return",
+    deliver=inventory.DEDUCT.name,
+    reserve=inventory.RESERVE.name,
+    release=inventory.RELEASE.name,
+    take_back=inventory.RETURN.name,
     delivery=Delivery.PARCEL,
 )
 

@@ -1,6 +1,8 @@
-"""Payloads of the coupon participant."""
+"""Actions and payloads of the coupon participant."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 
@@ -39,3 +41,8 @@ class GiveBackRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.identity("coupon_id", self.coupon_id)
+
+
+# For tcc branches.
+USE = Action("coupon.use", request=UseRequest, result=UseResult)
+GIVE_BACK = Action("coupon.give_back", request=GiveBackRequest)

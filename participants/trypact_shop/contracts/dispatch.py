@@ -1,6 +1,8 @@
-"""Payloads of the dispatch participant."""
+"""Actions and payloads of the dispatch participant."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.inventory import Line
@@ -41,3 +43,7 @@ class ShippedRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.identity("shop_order_id", self.shop_order_id)
+
+
+# For messages.
+SHIP = Action("dispatch.ship", request=ShippedRequest)

@@ -1,6 +1,8 @@
-"""Payloads of the inventory participant."""
+"""Actions and payloads of the inventory participant."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 
@@ -69,3 +71,11 @@ class TakeBackRequest:
         checks.identity("order_id", self.order_id)
         checks.whole("lines (how many)", len(self.lines), 1, checks.LINES_MAX)
         checks.distinct("lines.sku_id", [line.sku_id for line in self.lines])
+
+
+# For tcc branches.
+RESERVE = Action("inventory.reserve", request=ReserveRequest, result=ReserveResult)
+DEDUCT = Action("inventory.deduct", request=OrderStockRequest)
+RELEASE = Action("inventory.release", request=OrderStockRequest)
+RETURN = Action("inventory.return", request=TakeBackRequest)
+WRITE_OFF = Action("inventory.write_off", request=TakeBackRequest)

@@ -1,8 +1,11 @@
-"""Payloads of the member participant."""
+"""Actions and payloads of the member participant."""
 
 from dataclasses import dataclass
 
+from trypact import Action
+
 from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.business import GoodsRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,3 +37,8 @@ class AddPointsRequest:
         checks.identity("user_id", self.user_id)
         checks.whole("points", self.points, 0, checks.CENTS_MAX)
         checks.whole("growth", self.growth, 0, checks.CENTS_MAX)
+
+
+# For tcc branches.
+EXTEND = Action("member.extend", request=GoodsRequest)
+SHORTEN = Action("member.shorten", request=GoodsRequest)

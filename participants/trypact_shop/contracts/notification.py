@@ -1,6 +1,8 @@
-"""Payloads of the notification participant."""
+"""Actions and payloads of the notification participant."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 
@@ -17,3 +19,7 @@ class SendRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.identity("user_id", self.user_id)
+
+
+# For notices.
+SEND = Action("notification.send", request=SendRequest)

@@ -1,9 +1,11 @@
-"""Payloads of the order participant."""
+"""Actions and payloads of the order participant."""
 
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.amounts import yuan
@@ -396,3 +398,20 @@ class SettleRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.identity("shop_order_id", self.shop_order_id)
+
+
+# For tcc branches.
+CREATE = Action("order.create", request=CreateRequest)
+PAY = Action("order.pay", request=PayRequest)
+CANCEL = Action("order.cancel", request=EndRequest)
+REPRICE = Action("order.reprice", request=RepriceRequest)
+REFUND = Action("order.refund", request=RefundRequest)
+SHIP = Action("order.ship", request=ShipRequest)
+RECEIVE = Action("order.receive", request=ReceiveRequest)
+SETTLE = Action("order.settle", request=SettleRequest)
+
+# For messages.
+EXPIRE = Action("order.expire", request=ExpireRequest)
+RECEIVE_DUE = Action("order.receive_due", request=ReceiveRequest)
+SETTLE_DUE = Action("order.settle_due", request=ReceiveRequest)
+RETURN_DUE = Action("order.return_due", request=ReturnDueRequest)

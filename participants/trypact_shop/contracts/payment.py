@@ -1,6 +1,8 @@
-"""Payloads of the payment participant."""
+"""Actions and payloads of the payment participant."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid
@@ -60,3 +62,12 @@ class RecordSettlementRequest:
         total = self.buyer_cents + self.seller_cents + self.platform_cents
         if total:
             raise Invalid("buyer_cents", f"the amounts add up to {total}", "a sum of 0")
+
+
+# For saga steps.
+CLOSE = Action("payment.close", request=CloseRequest)
+REFUND = Action("payment.refund", request=RefundRequest)
+REFUND_ORDER = Action("payment.refund_order", request=RefundOrderRequest)
+
+# For messages.
+RECORD_SETTLEMENT = Action("payment.record_settlement", request=RecordSettlementRequest)

@@ -1,6 +1,8 @@
-"""Payloads of the warehouse participant."""
+"""Actions and payloads of the warehouse participant."""
 
 from dataclasses import dataclass
+
+from trypact import Action
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.inventory import Line
@@ -77,3 +79,14 @@ class OutboundRequest:
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
         checks.identity("shop_order_id", self.shop_order_id)
+
+
+# For messages.
+LOCK = Action("warehouse.lock", request=ParcelsRequest)
+DEDUCT = Action("warehouse.deduct", request=ParcelsRequest)
+UNLOCK = Action("warehouse.unlock", request=ParcelsRequest)
+PUT_BACK = Action("warehouse.put_back", request=PutBackRequest)
+SHIP = Action("warehouse.ship", request=ShipParcelsRequest)
+
+# For tcc branches.
+OUTBOUND = Action("warehouse.outbound", request=OutboundRequest)

@@ -8,7 +8,7 @@ from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.contracts.coupon import GiveBackRequest, UseRequest, UseResult
+from trypact_shop.contracts.coupon import GIVE_BACK, USE, GiveBackRequest, UseRequest, UseResult
 from trypact_shop.coupon.tables import Use, coupon, has_expired
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, change_all, decide_each
 
@@ -46,8 +46,8 @@ _KEEP = _changing(Use.RETURNING, {"is_used": Use.USED})
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     coupons = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    coupons.tcc("use", request=UseRequest, batch=True)(UseCoupon)
-    coupons.tcc("give_back", request=GiveBackRequest)(GiveBack)
+    coupons.tcc(USE, batch=True)(UseCoupon)
+    coupons.tcc(GIVE_BACK)(GiveBack)
     return coupons
 
 

@@ -10,7 +10,8 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.contracts.dispatch import DispatchRequest, PutBackRequest, ShippedRequest
+from trypact_shop.contracts import topics
+from trypact_shop.contracts.dispatch import SHIP, DispatchRequest, PutBackRequest, ShippedRequest
 from trypact_shop.dispatch.tables import outbox
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
 
@@ -20,11 +21,11 @@ NAME = "dispatch"
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     dispatch = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    dispatch.subscribe("order.created", request=DispatchRequest, batch=True)(lock)
-    dispatch.subscribe("order.paid", request=DispatchRequest, batch=True)(deduct)
-    dispatch.subscribe("order.cancelled", request=DispatchRequest, batch=True)(unlock)
-    dispatch.subscribe("order.refunded", request=PutBackRequest)(put_back)
-    dispatch.message("ship", request=ShippedRequest)(ship)
+    dispatch.subscribe(topics.ORDER_CREATED, request=DispatchRequest, batch=True)(lock)
+    dispatch.subscribe(topics.ORDER_PAID, request=DispatchRequest, batch=True)(deduct)
+    dispatch.subscribe(topics.ORDER_CANCELLED, request=DispatchRequest, batch=True)(unlock)
+    dispatch.subscribe(topics.ORDER_REFUNDED, request=PutBackRequest)(put_back)
+    dispatch.message(SHIP)(ship)
     return dispatch
 
 

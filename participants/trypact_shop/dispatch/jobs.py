@@ -9,10 +9,11 @@ from typing import Any
 import grpc.aio
 import trypact
 from sqlalchemy import Connection, Engine, bindparam, select
-from trypact import message
+from trypact import Action, message
 from trypact.grouping import Grouped
 from trypact.outbox import Delivered, PublishResult
 
+from trypact_shop.contracts import warehouse
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.warehouse import (
     Parcel,
@@ -65,14 +66,16 @@ class DispatchPublisher(TopicPublisher):
         self._orders = order_pb2_grpc.OrderServiceStub(orders)
         self._inventory = inventory_pb2_grpc.InventoryServiceStub(inventory)
         self.topics = {
-            "lock": self._dispatching("warehouse.lock"),
-            "deduct": self._dispatching("warehouse.deduct"),
-            "unlock": self._dispatching("warehouse.unlock"),
+            "lock": self._dispatching(warehouse.LOCK),
+            "deduct": self._dispatching(warehouse.DEDUCT),
+            "unlock": self._dispatching(warehouse.UNLOCK),
             "put_back": self._put_back,
             "ship": self._ship,
         }
 
-    def _dispatching(self, action: str) -> Callable[[Any], Awaitable[PublishResult]]:
+    def _dispatching(
+        self, action: Action[ParcelsRequest, None]
+    ) -> Callable[[Any], Awaitable[PublishResult]]:
         """Return a function that calls an action of the warehouse with the parcels of orders."""
         # The orders of a batch share their queries and one transaction.
         grouped = Grouped[int, None](partial(self._dispatch, action), size=250)
@@ -83,7 +86,9 @@ class DispatchPublisher(TopicPublisher):
 
         return dispatch
 
-    async def _dispatch(self, action: str, order_ids: Sequence[int]) -> Sequence[None]:
+    async def _dispatch(
+        self, action: Action[ParcelsRequest, None], order_ids: Sequence[int]
+    ) -> Sequence[None]:
         """Split orders, and call the action. The warehouse ignores repeated calls."""
         if parcels := await self._split(order_ids):
             branch = message(action, ParcelsRequest(parcels))
@@ -96,7 +101,7 @@ class DispatchPublisher(TopicPublisher):
         if lines and await self._split([order_id]):
             await self._client.execute(
                 _NAME,
-                [message("warehouse.put_back", PutBackRequest(order_id, lines))],
+                [message(warehouse.PUT_BACK, PutBackRequest(order_id, lines))],
                 xid=f"dispatch-{order_id}-put-back-{request['version']}",
                 wait_until="begun",
             )
@@ -105,9 +110,7 @@ class DispatchPublisher(TopicPublisher):
     async def _ship(self, request: dict[str, Any]) -> PublishResult:
         """Let the warehouse record that the parcels of a shop's order have left."""
         if parcels := await self._split([request["order_id"]]):
-            branch = message(
-                "warehouse.ship", ShipParcelsRequest(request["shop_order_id"], parcels)
-            )
+            branch = message(warehouse.SHIP, ShipParcelsRequest(request["shop_order_id"], parcels))
             await self._client.execute(_NAME, [branch], wait_until="begun")
         return Delivered()
 

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from trypact_shop.contracts import wechat_signing as wechat_signing
+from trypact_shop.contracts import wechat_signing
 from trypact_shop.contracts.errors import Invalid, ShopError
 from trypact_shop.gateway.responses import Responses
 from trypact_shop.gateway.trades import RefundResult, Status, Trade, Trades

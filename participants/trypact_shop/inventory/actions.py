@@ -16,6 +16,11 @@ from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
 from trypact_shop.contracts.inventory import (
+    DEDUCT,
+    RELEASE,
+    RESERVE,
+    RETURN,
+    WRITE_OFF,
     Held,
     OrderStockRequest,
     ReserveRequest,
@@ -91,11 +96,11 @@ def _move(source: Column[int], target: Column[int]) -> Update:
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     inventory = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    inventory.tcc("reserve", request=ReserveRequest, batch=True)(Reserve)
-    inventory.tcc("deduct", request=OrderStockRequest, batch=True)(Deduct)
-    inventory.tcc("release", request=OrderStockRequest, batch=True)(Release)
-    inventory.tcc("return", request=TakeBackRequest)(Return)
-    inventory.tcc("write_off", request=TakeBackRequest)(WriteOff)
+    inventory.tcc(RESERVE, batch=True)(Reserve)
+    inventory.tcc(DEDUCT, batch=True)(Deduct)
+    inventory.tcc(RELEASE, batch=True)(Release)
+    inventory.tcc(RETURN)(Return)
+    inventory.tcc(WRITE_OFF)(WriteOff)
     return inventory
 
 

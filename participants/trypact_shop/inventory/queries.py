@@ -24,7 +24,7 @@ from trypact_shop.inventory.tables import (
     stock,
     stock_work_detail,
 )
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import reading, save
 from trypact_shop.runtime.idempotency import claim_request

@@ -8,8 +8,8 @@ from sqlalchemy import Connection, bindparam, insert, select, update
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.contracts.business import GoodsRequest
-from trypact_shop.contracts.member import AddPointsRequest, TakePointsRequest
+from trypact_shop.contracts import topics
+from trypact_shop.contracts.member import EXTEND, SHORTEN, AddPointsRequest, TakePointsRequest
 from trypact_shop.member.membership import Extend, Shorten
 from trypact_shop.member.tables import member, points_log
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, decide_each, execute_all
@@ -39,10 +39,10 @@ _CREDIT = (
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     members = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    members.tcc("extend", request=GoodsRequest)(Extend)
-    members.tcc("shorten", request=GoodsRequest)(Shorten)
-    members.subscribe("order.paid", request=AddPointsRequest, batch=True)(add_points)
-    members.subscribe("order.refunded", request=TakePointsRequest)(take_points)
+    members.tcc(EXTEND)(Extend)
+    members.tcc(SHORTEN)(Shorten)
+    members.subscribe(topics.ORDER_PAID, request=AddPointsRequest, batch=True)(add_points)
+    members.subscribe(topics.ORDER_REFUNDED, request=TakePointsRequest)(take_points)
     return members
 
 

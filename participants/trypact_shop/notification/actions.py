@@ -8,7 +8,7 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.contracts.notification import SendRequest
+from trypact_shop.contracts.notification import SEND, SendRequest
 from trypact_shop.notification.tables import outbox, sent_log
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
 from trypact_shop.runtime.bulk_insert import insert_all
@@ -34,7 +34,7 @@ _TEXTS = {
 def participant(fence: Fence, *, by_sms: bool = False) -> Participant:
     """Return the participant with all its actions. Without `by_sms`, texts are only logged."""
     notification = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    notification.notice("send", request=SendRequest, batch=True)(send if by_sms else log)
+    notification.notice(SEND, batch=True)(send if by_sms else log)
     return notification
 
 

@@ -38,7 +38,7 @@ from trypact_shop.order.deliveries import order_of
 from trypact_shop.order.repricing import reprice
 from trypact_shop.order.submit import PAY_WITHIN_S, end_pending
 from trypact_shop.order.tables import ReturnReason, ReturnState
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import in_thread
 from trypact_shop.v1 import order_pb2
 

@@ -3,7 +3,7 @@
 from sqlalchemy import Engine
 
 from trypact_shop.order import ratings
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.rpc import answering
 from trypact_shop.v1 import rating_pb2, rating_pb2_grpc

@@ -9,7 +9,7 @@ from trypact_shop.contracts.errors import NotFound, PreconditionFailed
 from trypact_shop.order.queries import rate_status
 from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import RateStatus, Status, item_order_ex, orders, rating
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.callers import Caller
 from trypact_shop.runtime.database import time_s
 from trypact_shop.v1 import rating_pb2

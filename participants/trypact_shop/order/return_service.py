@@ -12,7 +12,7 @@ from trypact_shop.order import queries, returns
 from trypact_shop.order.changes import OrderChanges
 from trypact_shop.order.returns import Step
 from trypact_shop.order.tables import ReturnReason, ReturnState
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.rpc import abort, answering
 from trypact_shop.v1 import return_pb2, return_pb2_grpc

@@ -38,7 +38,7 @@ from trypact_shop.order.tables import (
     orders,
     outbox,
 )
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.callers import Role
 from trypact_shop.runtime.database import insert_numbered
 

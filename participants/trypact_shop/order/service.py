@@ -27,7 +27,7 @@ from trypact_shop.order import submit as submission
 from trypact_shop.order.changes import Changed, OrderChanges, Terms
 from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submission
-from trypact_shop.runtime import callers as callers
+from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.rpc import abort, answering
 from trypact_shop.v1 import order_pb2, order_pb2_grpc

@@ -13,6 +13,10 @@ from trypact.fence import Fence
 from trypact.outbox import Message
 
 from trypact_shop.contracts.payment import (
+    CLOSE,
+    RECORD_SETTLEMENT,
+    REFUND,
+    REFUND_ORDER,
     CloseRequest,
     RecordSettlementRequest,
     RefundOrderRequest,
@@ -27,10 +31,10 @@ NAME = "payment"
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     payment = Participant(NAME, fence=fence)
-    payment.saga("close", request=CloseRequest)(Close)
-    payment.saga("refund", request=RefundRequest)(Refund)
-    payment.saga("refund_order", request=RefundOrderRequest)(RefundOrder)
-    payment.message("record_settlement", request=RecordSettlementRequest)(record_settlement)
+    payment.saga(CLOSE)(Close)
+    payment.saga(REFUND)(Refund)
+    payment.saga(REFUND_ORDER)(RefundOrder)
+    payment.message(RECORD_SETTLEMENT)(record_settlement)
     return payment
 
 

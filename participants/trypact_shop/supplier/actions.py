@@ -7,6 +7,7 @@ from trypact import Call, Participant, Refuse, payload
 from trypact.fence import Fence
 
 from trypact_shop.contracts.business import GoodsRequest
+from trypact_shop.contracts.supplier import RECHARGE
 from trypact_shop.supplier.tables import recharge
 
 NAME = "supplier"
@@ -18,7 +19,7 @@ UNKNOWN_END = "0000"
 def participant(fence: Fence) -> Participant:
     """Return the participant with its action."""
     supplier = Participant(NAME, fence=fence)
-    supplier.saga("recharge", request=GoodsRequest)(Recharge)
+    supplier.saga(RECHARGE)(Recharge)
     return supplier
 
 

@@ -14,6 +14,12 @@ from trypact.clock import now_us
 from trypact.fence import Fence
 
 from trypact_shop.contracts.warehouse import (
+    DEDUCT,
+    LOCK,
+    OUTBOUND,
+    PUT_BACK,
+    SHIP,
+    UNLOCK,
     OutboundRequest,
     Parcel,
     ParcelsRequest,
@@ -43,12 +49,12 @@ UNKNOWN_RETRY_S = 0.5
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     warehouse = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    warehouse.message("lock", request=ParcelsRequest, batch=True)(lock)
-    warehouse.message("deduct", request=ParcelsRequest, batch=True)(deduct)
-    warehouse.message("unlock", request=ParcelsRequest, batch=True)(unlock)
-    warehouse.message("put_back", request=PutBackRequest)(put_back)
-    warehouse.message("ship", request=ShipParcelsRequest)(ship)
-    warehouse.tcc("outbound", request=OutboundRequest)(Outbound)
+    warehouse.message(LOCK, batch=True)(lock)
+    warehouse.message(DEDUCT, batch=True)(deduct)
+    warehouse.message(UNLOCK, batch=True)(unlock)
+    warehouse.message(PUT_BACK)(put_back)
+    warehouse.message(SHIP)(ship)
+    warehouse.tcc(OUTBOUND)(Outbound)
     return warehouse
 
 

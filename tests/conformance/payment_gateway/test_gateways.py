@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 from trypact_shop.contracts import alipay_signing as signing
-from trypact_shop.contracts import wechat_signing as wechat_signing
+from trypact_shop.contracts import wechat_signing
 from trypact_shop.contracts.errors import Conflict, Invalid, NotAnswering
 from trypact_shop.payment.gateways import BillRow, Gateway, Receipt, RefundRefused
 

@@ -1,7 +1,7 @@
 """Amounts in yuan."""
 
 import pytest
-from trypact_shop.contracts import amounts as amounts
+from trypact_shop.contracts import amounts
 from trypact_shop.contracts.errors import Invalid
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
-from trypact_shop.contracts import wechat_signing as wechat_signing
+from trypact_shop.contracts import wechat_signing
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.wechat_signing import MAX_AGE_S
 

@@ -13,16 +13,18 @@ from trypact import Participant
 from trypact.fence import Fence
 
 from trypact_shop.contracts.order import (
-    CreateRequest,
-    EndRequest,
-    ExpireRequest,
-    PayRequest,
-    ReceiveRequest,
-    RefundRequest,
-    RepriceRequest,
-    ReturnDueRequest,
-    SettleRequest,
-    ShipRequest,
+    CANCEL,
+    CREATE,
+    EXPIRE,
+    PAY,
+    RECEIVE,
+    RECEIVE_DUE,
+    REFUND,
+    REPRICE,
+    RETURN_DUE,
+    SETTLE,
+    SETTLE_DUE,
+    SHIP,
 )
 from trypact_shop.order.actions.create import Create
 from trypact_shop.order.actions.payment_order import CancelOrder, Pay
@@ -38,16 +40,16 @@ NAME = "order"
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     order = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    order.tcc("create", request=CreateRequest, batch=True)(Create)
-    order.tcc("pay", request=PayRequest, batch=True)(Pay)
-    order.tcc("cancel", request=EndRequest, batch=True)(CancelOrder)
-    order.tcc("reprice", request=RepriceRequest)(Reprice)
-    order.tcc("refund", request=RefundRequest)(Refund)
-    order.tcc("ship", request=ShipRequest)(Ship)
-    order.tcc("receive", request=ReceiveRequest)(Receive)
-    order.tcc("settle", request=SettleRequest)(Settle)
-    order.message("expire", request=ExpireRequest, batch=True)(expire)
-    order.message("receive_due", request=ReceiveRequest)(receive_due)
-    order.message("settle_due", request=ReceiveRequest)(settle_due)
-    order.message("return_due", request=ReturnDueRequest)(return_due)
+    order.tcc(CREATE, batch=True)(Create)
+    order.tcc(PAY, batch=True)(Pay)
+    order.tcc(CANCEL, batch=True)(CancelOrder)
+    order.tcc(REPRICE)(Reprice)
+    order.tcc(REFUND)(Refund)
+    order.tcc(SHIP)(Ship)
+    order.tcc(RECEIVE)(Receive)
+    order.tcc(SETTLE)(Settle)
+    order.message(EXPIRE, batch=True)(expire)
+    order.message(RECEIVE_DUE)(receive_due)
+    order.message(SETTLE_DUE)(settle_due)
+    order.message(RETURN_DUE)(return_due)
     return order

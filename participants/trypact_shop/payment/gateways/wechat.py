@@ -10,7 +10,7 @@ import httpx
 from cryptography.hazmat.primitives.asymmetric import rsa
 from starlette.responses import JSONResponse, Response
 
-from trypact_shop.contracts import wechat_signing as wechat_signing
+from trypact_shop.contracts import wechat_signing
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.payment.gateways import (
     EXPIRES_AFTER_S,
