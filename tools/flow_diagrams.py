@@ -31,7 +31,6 @@ from trypact_shop.flows.return_timer import ReturnTimer
 from trypact_shop.flows.settle import Settle
 from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import Ship
-from trypact_shop.order import submit
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission
 
 HEAD = """# Transactions of the sample application
@@ -102,50 +101,50 @@ def order_examples() -> list[Example]:
             "order.submit",
             "The buyer waits for the answer, and each participant can refuse. So all changes are"
             " tcc, and run at the same time.",
-            submit.branches(submission),
+            submission.flow().branches(),
         ),
         Example(
             "order.pay",
             "The payment has arrived. The order can refuse it, for example because it was"
             " cancelled. Then `payment.refund` starts.",
-            Pay(sale, 70, 2_800, 3_400).branches(),
+            Pay(7, 1, sale, 70, 2_800, 3_400).branches(),
         ),
         Example(
             "order.cancel",
             "The payment is closed at the gateway before anything is released, so a paid order"
             " keeps its goods.",
-            Cancel(sale, 3, "-", [5], 500, 100).branches(),
+            Cancel(7, 1, sale, 3, "-", [5], 500, 100).branches(),
         ),
         Example(
             "order.reprice",
             "Open payments are closed at the gateway first, so a paid order keeps its price.",
-            Reprice(reprice, 1007, 1).branches(),
+            Reprice(7, 1, reprice, 1007).branches(),
         ),
         Example(
             "order.ship",
             "If a refund is confirmed first, the order refuses the shipment, and the parcels stay"
             " in the warehouse. If the seller ships, `dispatch.ship` replaces"
             " `warehouse.outbound`.",
-            Ship(ShipRequest(7, 1007, "-", "-"), 1, 3, from_warehouse=True).branches(),
+            Ship(7, 1, ShipRequest(7, 1007, "-", "-"), 3, from_warehouse=True).branches(),
         ),
         Example(
             "order.receive",
             "Only the order changes. The timer for the settlement is durable. The redemption of a"
             " voucher is the same transaction. It excludes a refund, because both mark the order.",
-            Receive(ReceiveRequest(7, 1007), 1, 3).branches(),
+            Receive(7, 1, ReceiveRequest(7, 1007), 3).branches(),
         ),
         Example(
             "order.refund",
             "The refund at the gateway cannot be undone. So it is the pivot, after all branches"
             " that can refuse.",
             RefundOrder(
-                refund, 1, [Line(1002, 1)], GoodsAfterRefund.RETURNED, [5], (3_400, 3_100)
+                7, 1, refund, [Line(1002, 1)], GoodsAfterRefund.RETURNED, [5], (3_400, 3_100)
             ).branches(),
         ),
         Example(
             "order.settle",
             "The ledger cannot refuse, so a message is enough.",
-            Settle(SettleRequest(7, 1007, 3), 1, 11, Settlement(-100, 95, 5)).branches(),
+            Settle(7, 1, SettleRequest(7, 1007, 3), 11, Settlement(-100, 95, 5)).branches(),
         ),
     ]
 
@@ -164,7 +163,7 @@ def background_examples() -> list[Example]:
             "order.return",
             "A durable timer limits the time for the next answer in a return. It has no effect if"
             " the return has changed meanwhile. The buyer gets a text when the buyer answers next.",
-            ReturnTimer(ReturnDueRequest(1, 1), 7, 1, seller_answer="agreed").branches(),
+            ReturnTimer(7, 1, ReturnDueRequest(1, 1), seller_answer="agreed").branches(),
         ),
         Example(
             "order.settle_timer",
@@ -176,7 +175,7 @@ def background_examples() -> list[Example]:
             "inventory.release",
             "The periodic stock check releases the stock of a cancelled or missing order. A later"
             " `order.cancel` succeeds, and does not release it again.",
-            Release(7).branches(),
+            Release(7, 0).branches(),
         ),
         Example(
             "payment.refund",

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from grpc.aio import AioRpcError
 from sqlalchemy import select
-from trypact_shop.flows import flow as flows
 from trypact_shop.notification.tables import sent_log
 from trypact_shop.order import queries
 from trypact_shop.runtime.callers import UNRESTRICTED, Caller, Role
@@ -62,7 +61,7 @@ async def test_shortage_is_rejected_after_a_refund_of_the_same_version(market: M
 async def test_refund_succeeds_after_its_first_transaction_has_lapsed(
     market: Market, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flows, "BACKGROUND_TIMEOUT_S", 20.0)
+    monkeypatch.setattr("trypact_shop.flows.flow.BACKGROUND_TIMEOUT_S", 20.0)
     purchase = await market.buy(sku_id=VOUCHER, money_paid_cents=None)
     market.env.faults("order.refund", "try").retry_later(seconds=60)
     await refund(purchase)

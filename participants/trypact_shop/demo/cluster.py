@@ -108,7 +108,7 @@ class ShopCluster(ShopClients):
         return addresses | payment | settings | self._settings
 
     def gateway_bill(self) -> str:
-        """See `ShopClients`."""
+        """Return the sandbox gateway's bill as CSV."""
         url = f"http://{self.gateway.endpoint}/bill.csv"
         return httpx.get(url, timeout=_COMMAND_TIMEOUT_S, trust_env=False).text
 

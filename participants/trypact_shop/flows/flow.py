@@ -1,11 +1,14 @@
-"""Runs a flow as a global transaction, and repeats it safely."""
+"""The base class of flows, which runs a flow as a global transaction and repeats it safely."""
 
 import hashlib
+from abc import ABC, abstractmethod
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import ClassVar, Literal
 
 import trypact
+
+from trypact_shop.contracts import notification
 
 # The timeout of one transaction in seconds.
 TIMEOUT_S = 10.0
@@ -13,34 +16,6 @@ TIMEOUT_S = 10.0
 BACKGROUND_TIMEOUT_S = 86_400.0
 # A call of `run` starts at most this many transactions.
 TRANSACTIONS_MAX = 3
-
-
-class Flow(Protocol):
-    """A global transaction that changes an order."""
-
-    @property
-    def name(self) -> str:
-        """The name of the transaction, such as "order.pay"."""
-        ...
-
-    @property
-    def key(self) -> str:
-        """The id of this change. A flow with the same key is the same transaction."""
-        ...
-
-    @property
-    def order_id(self) -> int:
-        """The order."""
-        ...
-
-    @property
-    def buyer_user_id(self) -> int:
-        """The order's buyer."""
-        ...
-
-    def branches(self) -> list[trypact.Branch]:
-        """Return the branches. They must not change when the flow is repeated."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,95 +26,116 @@ class Refused:
     reason: str
 
 
-async def run(client: trypact.Client, flow: Flow) -> Refused | None:
-    """Execute a flow; return the refusal, or None if it was confirmed.
+@dataclass(frozen=True, slots=True)
+class Flow(ABC):
+    """A global transaction that changes an order. A subclass defines its name, key and branches."""
 
-    A transaction that no participant refused, for example because its deadline passed, is started
-    again. It is safe to call this again with the same flow. Each call then starts or joins a new
-    transaction, so a flow also succeeds after a long outage.
+    # The name of the transaction, such as "order.pay".
+    name: ClassVar[str]
 
-    Raises TransactionCancelled after TRANSACTIONS_MAX transactions without a business answer, and
-    other TrypactErrors while the outcome is unknown.
-    """
-    key = _key(flow.name, flow.key)
-    try:
-        return await _run_attempts(client, flow, key)
-    except trypact.errors.XidConflict:
-        # Of a request with other content, such as another reason. Both can run, because the branch
-        # `order` excludes one of them.
-        content = hashlib.blake2b(repr(flow.branches()).encode(), digest_size=8).hexdigest()
-        return await _run_attempts(client, flow, f"{key}-{content}")
+    order_id: int
+    buyer_user_id: int
 
+    @property
+    @abstractmethod
+    def key(self) -> str:
+        """The id of this change. A flow with the same key is the same transaction."""
 
-async def _run_attempts(client: trypact.Client, flow: Flow, key: str) -> Refused | None:
-    xid, executed = key, 0
-    while True:
-        executed += 1
+    @abstractmethod
+    def branches(self) -> list[trypact.Branch]:
+        """Return the branches. They must not change when the flow is repeated."""
+
+    def sms(self, event: str = "") -> trypact.Branch:
+        """Return the branch that notifies the buyer of this flow, or of a more specific event."""
+        request = notification.SendRequest(self.order_id, self.buyer_user_id, event or self.name)
+        return trypact.notice(notification.SEND, request, id="sms")
+
+    async def run(self, client: trypact.Client) -> Refused | None:
+        """Execute the flow; return the refusal, or None if it was confirmed.
+
+        A transaction that no participant refused, for example because its deadline passed, is
+        started again. It is safe to run the same flow again. Each call then starts or joins a new
+        transaction, so a flow also succeeds after a long outage.
+
+        Raises TransactionCancelled after TRANSACTIONS_MAX transactions without a business answer,
+        and other TrypactErrors while the outcome is unknown.
+        """
+        first_xid = self._first_xid(self.key)
         try:
-            await _execute(client, flow, xid, TIMEOUT_S, "settled")
-        except trypact.TransactionCancelled as cancelled:
-            if cancelled.refused_branch_id:
-                return refusal(cancelled.outcome)
-            if executed == TRANSACTIONS_MAX:
-                raise
-        else:
-            return None
-        attempt = await client.attempt(key)
-        # The last transaction of another call comes first, because its refusal is final.
-        xid = attempt.xid if attempt.last_xid == xid else attempt.last_xid
+            return await self._run_attempts(client, first_xid)
+        except trypact.errors.XidConflict:
+            # An earlier request had other content, such as another reason. Both can run, because
+            # the branch `order` excludes one of them.
+            content = hashlib.blake2b(repr(self.branches()).encode(), digest_size=8).hexdigest()
+            return await self._run_attempts(client, f"{first_xid}-{content}")
+
+    async def begin(self, client: trypact.Client) -> str:
+        """Start the flow without waiting for its outcome; return the xid for `wait_for_flow`.
+
+        A repeated call starts another transaction only if the last one was cancelled.
+
+        Raises TrypactErrors if it is unknown whether the flow was started.
+        """
+        xid = (await client.attempt(self._first_xid(self.key))).xid
+        # `wait_for_flow` returns the refusal.
+        with suppress(trypact.TransactionCancelled):
+            await self._execute(client, xid, BACKGROUND_TIMEOUT_S, "begun")
+        return xid
+
+    @classmethod
+    async def find(cls, client: trypact.Client, key: str) -> str:
+        """Return the xid of the last transaction of the flow with a key; "" if none was started."""
+        return (await client.attempt(cls._first_xid(key))).last_xid
+
+    @classmethod
+    def _first_xid(cls, key: str) -> str:
+        """Return the xid of a flow's first transaction, which is the key of its attempts."""
+        return f"{cls.name}-{key}"
+
+    async def _run_attempts(self, client: trypact.Client, first_xid: str) -> Refused | None:
+        xid, executed = first_xid, 0
+        while True:
+            executed += 1
+            try:
+                await self._execute(client, xid, TIMEOUT_S, "settled")
+            except trypact.TransactionCancelled as cancelled:
+                if cancelled.refused_branch_id:
+                    return refusal(cancelled.outcome)
+                if executed == TRANSACTIONS_MAX:
+                    raise
+            else:
+                return None
+            attempt = await client.attempt(first_xid)
+            # The last transaction of another call comes first, because its refusal is final.
+            xid = attempt.xid if attempt.last_xid == xid else attempt.last_xid
+
+    async def _execute(
+        self,
+        client: trypact.Client,
+        xid: str,
+        timeout_s: float,
+        wait_until: Literal["begun", "settled"],
+    ) -> None:
+        await client.execute(
+            self.name,
+            self.branches(),
+            xid=xid,
+            timeout=timeout_s,
+            labels=labels(self.order_id, self.buyer_user_id),
+            wait_until=wait_until,
+        )
 
 
-async def begin(client: trypact.Client, flow: Flow) -> str:
-    """Start a flow without waiting for its outcome; return the xid for `wait`.
-
-    A repeated call starts another transaction only if the last one was cancelled.
-
-    Raises TrypactErrors if it is unknown whether the flow was started.
-    """
-    xid = (await client.attempt(_key(flow.name, flow.key))).xid
-    # `wait` returns the refusal.
-    with suppress(trypact.TransactionCancelled):
-        await _execute(client, flow, xid, BACKGROUND_TIMEOUT_S, "begun")
-    return xid
-
-
-async def find(client: trypact.Client, name: str, key: str) -> str:
-    """Return the xid of the last transaction of a flow; "" if none was started."""
-    return (await client.attempt(_key(name, key))).last_xid
-
-
-async def wait(client: trypact.Client, xid: str, wait_s: float) -> Refused | None:
+async def wait_for_flow(client: trypact.Client, xid: str, wait_s: float) -> Refused | None:
     """Wait for the outcome of a flow that was started with `begin`; return the refusal.
 
-    Returns None also if the flow is not decided after `wait_s` seconds.
+    Also returns None if the flow is not decided after `wait_s` seconds.
     """
     try:
         outcome = await client.wait(xid, request_timeout=wait_s)
     except trypact.OutcomeUnknown:
         return None
     return refusal(outcome) if outcome.cancelled else None
-
-
-async def _execute(
-    client: trypact.Client,
-    flow: Flow,
-    xid: str,
-    timeout_s: float,
-    wait_until: Literal["begun", "settled"],
-) -> None:
-    await client.execute(
-        flow.name,
-        flow.branches(),
-        xid=xid,
-        timeout=timeout_s,
-        labels=labels(flow.order_id, flow.buyer_user_id),
-        wait_until=wait_until,
-    )
-
-
-def _key(name: str, key: str) -> str:
-    """Return the xid of the first transaction of a flow, which is the key of its attempts."""
-    return f"{name}-{key}"
 
 
 def labels(order_id: int, buyer_user_id: int) -> dict[str, str]:

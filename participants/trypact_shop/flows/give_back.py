@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 from trypact import Branch, tcc
 
-from trypact_shop.contracts.balance import RefundRequest
-from trypact_shop.contracts.coupon import GiveBackRequest
+from trypact_shop.contracts import balance, coupon
 
 
 def give_back(
@@ -16,14 +15,14 @@ def give_back(
     after: Sequence[str],
 ) -> list[Branch]:
     """Return the branches for an order's coupons, balance and coins; they run after others."""
-    branches = [
-        tcc("coupon.give_back", GiveBackRequest(order_id, each), id=f"coupon-{each}", after=after)
-        for each in coupon_ids
-    ]
+    branches = []
+    for coupon_id in coupon_ids:
+        request = coupon.GiveBackRequest(order_id, coupon_id)
+        branches.append(tcc(coupon.GIVE_BACK, request, id=f"coupon-{coupon_id}", after=after))
     if money_paid_cents:
-        money = RefundRequest(order_id, money_paid_cents)
-        branches.append(tcc("balance.refund", money, id="money", after=after))
+        money = balance.RefundRequest(order_id, money_paid_cents)
+        branches.append(tcc(balance.REFUND, money, id="money", after=after))
     if coins_paid:
-        coins = RefundRequest(order_id, coins_paid)
-        branches.append(tcc("balance.refund_coins", coins, id="coins", after=after))
+        coins = balance.RefundRequest(order_id, coins_paid)
+        branches.append(tcc(balance.REFUND_COINS, coins, id="coins", after=after))
     return branches

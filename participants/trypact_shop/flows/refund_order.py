@@ -9,18 +9,14 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from zlib import crc32
 
-from trypact import Branch, message, notice, saga, tcc
+from trypact import Branch, message, saga, tcc
 
+from trypact_shop.contracts import inventory, order, payment, topics
 from trypact_shop.contracts.business import GOODS, STOCK, GoodsRequest
 from trypact_shop.contracts.inventory import Line
-from trypact_shop.contracts.notification import SendRequest
-from trypact_shop.contracts.order import RefundRequest
-from trypact_shop.contracts.payment import RecordSettlementRequest, RefundOrderRequest
+from trypact_shop.flows.flow import Flow
 from trypact_shop.flows.give_back import give_back
 from trypact_shop.flows.pay import points_of
-
-# The name of the transaction.
-REFUND = "order.refund"
 
 
 class GoodsAfterRefund(StrEnum):
@@ -67,11 +63,12 @@ class Refunded:
 
 
 @dataclass(frozen=True, slots=True)
-class RefundOrder:
+class RefundOrder(Flow):
     """Refund items of a payment order."""
 
-    request: RefundRequest
-    buyer_user_id: int
+    name = "order.refund"
+
+    request: order.RefundRequest
     # The refunded goods.
     lines: list[Line]
     goods: GoodsAfterRefund
@@ -83,34 +80,22 @@ class RefundOrder:
     # The action that takes delivered goods back; empty if there is none.
     take_back: str = STOCK.take_back
     # The shipping fees that the sellers of returned goods keep.
-    settlements: list[RecordSettlementRequest] = field(default_factory=list)
-
-    @property
-    def name(self) -> str:
-        """See `Flow`."""
-        return REFUND
+    settlements: list[payment.RecordSettlementRequest] = field(default_factory=list)
 
     @property
     def key(self) -> str:
-        """See `Flow`."""
         if self.request.return_id:
             return return_key(self.request.return_id, self.return_version)
         pieces = {item.order_id: item.quantity for item in self.request.items}
         return refund_key(self.order_id, self.request.version, pieces, self.goods)
 
-    @property
-    def order_id(self) -> int:
-        """See `Flow`."""
-        return self.request.order_id
-
     def branches(self) -> list[Branch]:
-        """See `Flow`."""
         order_id, request, first = self.order_id, self.request, ["order"]
-        branches = [tcc("order.refund", request, id="order")]
+        branches = [tcc(order.REFUND, request, id="order")]
         if self.goods is not GoodsAfterRefund.KEPT and self.take_back:
             is_missing = self.goods is GoodsAfterRefund.WRITTEN_OFF
             is_stock = self.take_back == STOCK.take_back
-            action = "inventory.write_off" if is_missing and is_stock else self.take_back
+            action = inventory.WRITE_OFF.name if is_missing and is_stock else self.take_back
             goods = GoodsRequest(order_id, self.buyer_user_id, self.lines)
             branches.append(tcc(action, goods, id=GOODS, after=first))
         branches += give_back(
@@ -118,17 +103,16 @@ class RefundOrder:
         )
         if request.pay_amount_cents:
             others = [branch.id for branch in branches]
-            payment = RefundOrderRequest(order_id, request.pay_amount_cents, request.reason)
+            refund = payment.RefundOrderRequest(order_id, request.pay_amount_cents, request.reason)
             branches.append(
-                saga("payment.refund_order", payment, id="payment", after=others, pivot=True)
+                saga(payment.REFUND_ORDER, refund, id="payment", after=others, pivot=True)
             )
         before, after = map(points_of, self.kept_cents)
         lines = [] if self.goods is GoodsAfterRefund.KEPT else self.lines
         refunded = Refunded(order_id, request.version, before - after, lines)
-        branches.append(message(topic="order.refunded", payload=refunded, id="refunded"))
+        branches.append(message(topic=topics.ORDER_REFUNDED, payload=refunded, id="refunded"))
         branches += (
-            message("payment.record_settlement", each, id=f"ledger-{each.shop_order_id}")
+            message(payment.RECORD_SETTLEMENT, each, id=f"ledger-{each.shop_order_id}")
             for each in self.settlements
         )
-        text = SendRequest(order_id, self.buyer_user_id, flow=self.name)
-        return [*branches, notice("notification.send", text, id="sms")]
+        return [*branches, self.sms()]

@@ -2,34 +2,26 @@
 
 from dataclasses import dataclass
 
-from trypact import Branch, notice, saga
+from trypact import Branch, saga
 
-from trypact_shop.contracts.notification import SendRequest
-from trypact_shop.contracts.payment import RefundRequest
+from trypact_shop.contracts import payment
+from trypact_shop.flows.flow import Flow
 
 
 @dataclass(frozen=True, slots=True)
-class RefundPayment:
+class RefundPayment(Flow):
     """Pay a refund at the gateway."""
 
-    order_id: int
-    buyer_user_id: int
+    name = "payment.refund"
+
     refund_id: int
 
     @property
-    def name(self) -> str:
-        """See `Flow`."""
-        return "payment.refund"
-
-    @property
     def key(self) -> str:
-        """See `Flow`."""
         return f"{self.order_id}-{self.refund_id}"
 
     def branches(self) -> list[Branch]:
-        """See `Flow`."""
-        text = SendRequest(self.order_id, self.buyer_user_id, flow=self.name)
         return [
-            saga("payment.refund", RefundRequest(self.refund_id), id="payment", pivot=True),
-            notice("notification.send", text, id="sms"),
+            saga(payment.REFUND, payment.RefundRequest(self.refund_id), id="payment", pivot=True),
+            self.sms(),
         ]

@@ -4,38 +4,27 @@ from dataclasses import dataclass
 
 from trypact import Branch, message, tcc
 
-from trypact_shop.contracts.order import SettleRequest
-from trypact_shop.contracts.payment import RecordSettlementRequest
+from trypact_shop.contracts import order, payment
 from trypact_shop.contracts.prices import Settlement
+from trypact_shop.flows.flow import Flow
 
 
 @dataclass(frozen=True, slots=True)
-class Settle:
+class Settle(Flow):
     """Complete a received shop order, and divide its money."""
 
-    request: SettleRequest
-    buyer_user_id: int
+    name = "order.settle"
+
+    request: order.SettleRequest
     shop_id: int
     amounts: Settlement
 
     @property
-    def name(self) -> str:
-        """See `Flow`."""
-        return "order.settle"
-
-    @property
     def key(self) -> str:
-        """See `Flow`."""
         return f"{self.request.shop_order_id}-{self.request.version}"
 
-    @property
-    def order_id(self) -> int:
-        """See `Flow`."""
-        return self.request.order_id
-
     def branches(self) -> list[Branch]:
-        """See `Flow`."""
-        amounts = RecordSettlementRequest(
+        amounts = payment.RecordSettlementRequest(
             self.order_id,
             self.request.shop_order_id,
             self.buyer_user_id,
@@ -45,6 +34,6 @@ class Settle:
             self.amounts.platform_cents,
         )
         return [
-            tcc("order.settle", self.request, id="order"),
-            message("payment.record_settlement", amounts, id="ledger"),
+            tcc(order.SETTLE, self.request, id="order"),
+            message(payment.RECORD_SETTLEMENT, amounts, id="ledger"),
         ]

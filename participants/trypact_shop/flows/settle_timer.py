@@ -4,35 +4,29 @@ from dataclasses import dataclass
 
 from trypact import Branch, message
 
-from trypact_shop.contracts.order import ReceiveRequest
+from trypact_shop.contracts import order
+from trypact_shop.flows.flow import Flow
 from trypact_shop.flows.receive import RETURN_WITHIN_S
 
 
 @dataclass(frozen=True, slots=True)
-class SettleTimer:
+class SettleTimer(Flow):
     """Settle the orders of all shops after the time for refunds."""
 
-    order_id: int
-    buyer_user_id: int
+    name = "order.settle_timer"
+
     shop_order_ids: list[int]
     return_within_s: float = RETURN_WITHIN_S
 
     @property
-    def name(self) -> str:
-        """See `Flow`."""
-        return "order.settle_timer"
-
-    @property
     def key(self) -> str:
-        """See `Flow`."""
         return str(self.order_id)
 
     def branches(self) -> list[Branch]:
-        """See `Flow`."""
         return [
             message(
-                "order.settle_due",
-                ReceiveRequest(self.order_id, shop_order_id),
+                order.SETTLE_DUE,
+                order.ReceiveRequest(self.order_id, shop_order_id),
                 id=f"timer-{shop_order_id}",
                 delay=self.return_within_s,
             )

@@ -2,23 +2,22 @@
 
 from dataclasses import dataclass
 
-from trypact import Branch, message, notice, tcc
+from trypact import Branch, message, tcc
 
-from trypact_shop.contracts.dispatch import ShippedRequest
-from trypact_shop.contracts.notification import SendRequest
-from trypact_shop.contracts.order import ReceiveRequest, ShipRequest
-from trypact_shop.contracts.warehouse import OutboundRequest
+from trypact_shop.contracts import dispatch, order, warehouse
+from trypact_shop.flows.flow import Flow
 
 # The time in seconds after which a shipped order counts as received.
 RECEIVED_AFTER_S = 864_000.0
 
 
 @dataclass(frozen=True, slots=True)
-class Ship:
+class Ship(Flow):
     """Record the parcel of a paid shop order, or accept a booking."""
 
-    request: ShipRequest
-    buyer_user_id: int
+    name = "order.ship"
+
+    request: order.ShipRequest
     # The version of the payment order that the caller has read.
     version: int
     received_after_s: float = RECEIVED_AFTER_S
@@ -26,35 +25,18 @@ class Ship:
     from_warehouse: bool = False
 
     @property
-    def name(self) -> str:
-        """See `Flow`."""
-        return "order.ship"
-
-    @property
     def key(self) -> str:
-        """See `Flow`."""
         return f"{self.request.shop_order_id}-{self.version}"
 
-    @property
-    def order_id(self) -> int:
-        """See `Flow`."""
-        return self.request.order_id
-
     def branches(self) -> list[Branch]:
-        """See `Flow`."""
-        ids = self.order_id, self.request.shop_order_id
-        receive = ReceiveRequest(*ids)
-        text = SendRequest(self.order_id, self.buyer_user_id, flow=self.name)
-        outbound = OutboundRequest(*ids, self.request.pieces, self.request.parcel_number)
-        return [
-            tcc("order.ship", self.request, id="order"),
-            tcc("warehouse.outbound", outbound, id="parcels", after=["order"])
-            if self.from_warehouse
-            else message("dispatch.ship", ShippedRequest(*ids), id="parcels"),
-            *(
-                [message("order.receive_due", receive, id="timer", delay=self.received_after_s)]
-                if self.request.has_parcel
-                else []
-            ),
-            notice("notification.send", text, id="sms"),
-        ]
+        request, ids = self.request, (self.order_id, self.request.shop_order_id)
+        branches = [tcc(order.SHIP, request, id="order")]
+        if self.from_warehouse:
+            outbound = warehouse.OutboundRequest(*ids, request.pieces, request.parcel_number)
+            branches.append(tcc(warehouse.OUTBOUND, outbound, id="parcels", after=["order"]))
+        else:
+            branches.append(message(dispatch.SHIP, dispatch.ShippedRequest(*ids), id="parcels"))
+        if request.has_parcel:
+            receive, delay = order.ReceiveRequest(*ids), self.received_after_s
+            branches.append(message(order.RECEIVE_DUE, receive, id="timer", delay=delay))
+        return [*branches, self.sms()]

@@ -16,7 +16,6 @@ from sqlalchemy import Engine, select
 from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 
-from trypact_shop.flows import flow as flows
 from trypact_shop.flows.release import Release
 from trypact_shop.inventory.tables import stock_work_detail
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
@@ -71,7 +70,8 @@ async def release_cancelled(
     for order_id in await asyncio.to_thread(find):
         if await is_cancelled(order_id):
             logger.warning("the stock of order %d is released: it is cancelled", order_id)
-            await flows.run(client, Release(order_id))
+            # The inventory does not store the buyer.
+            await Release(order_id, buyer_user_id=0).run(client)
             released.append(order_id)
     return released
 

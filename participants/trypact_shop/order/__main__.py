@@ -19,6 +19,7 @@ from sqlalchemy import Engine
 from trypact.outbox import Outbox, Relay, RelayConfig
 from trypact.participant.server import AddServices
 
+from trypact_shop.flows.flow import TIMEOUT_S
 from trypact_shop.flows.receive import RETURN_WITHIN_S
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S
 from trypact_shop.flows.ship import RECEIVED_AFTER_S
@@ -31,7 +32,7 @@ from trypact_shop.order.rating_service import RatingService
 from trypact_shop.order.relay import FlowPublisher
 from trypact_shop.order.return_service import ReturnService
 from trypact_shop.order.service import OrderService
-from trypact_shop.order.submit import PAY_WITHIN_S, TIMEOUT_S
+from trypact_shop.order.submit import PAY_WITHIN_S
 from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     EVENTS_VARIABLE,

@@ -78,7 +78,6 @@ class _ConnectingPublisher(Generic[ConnectionT]):
         self._publisher: Publisher | None = None
 
     async def publish(self, messages: Sequence[Message], /) -> Sequence[PublishResult]:
-        """See `Publisher`."""
         if self._publisher is None:
             connection = await asyncio.shield(self._connecting)
             self._publisher = await self._open_publisher(connection)

@@ -19,17 +19,10 @@ from trypact_shop.contracts.order import (
     ReturnDueRequest,
     ShipRequest,
 )
-from trypact_shop.flows import flow as flows
 from trypact_shop.flows.cancel import Cancel
-from trypact_shop.flows.flow import Refused
+from trypact_shop.flows.flow import Flow, Refused, wait_for_flow
 from trypact_shop.flows.receive import RETURN_WITHIN_S, Receive
-from trypact_shop.flows.refund_order import (
-    REFUND,
-    GoodsAfterRefund,
-    RefundOrder,
-    refund_key,
-    return_key,
-)
+from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder, refund_key, return_key
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S, ReturnTimer
 from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
@@ -107,6 +100,8 @@ class OrderChanges:
         if order.status == order_pb2.ORDER_STATUS_CANCELLED:
             return order, None
         flow = Cancel(
+            order.order_id,
+            order.buyer_user_id,
             Sale.of(order),
             order.version,
             reason,
@@ -221,7 +216,7 @@ class OrderChanges:
         request = ReturnDueRequest(return_id, version)
         within_s = self._terms.answer_within_s
         await self._begin(
-            ReturnTimer(request, row.order_id, row.buyer_user_id, within_s, seller_answer)
+            ReturnTimer(row.order_id, row.buyer_user_id, request, within_s, seller_answer)
         )
 
     async def ship(
@@ -246,8 +241,9 @@ class OrderChanges:
             pieces if from_warehouse else 0,
         )
         flow = Ship(
-            request,
+            order.order_id,
             order.buyer_user_id,
+            request,
             order.version,
             self._terms.received_after_s,
             from_warehouse,
@@ -283,7 +279,9 @@ class OrderChanges:
         """Return the flow that records the receipt of a shop's order."""
         request = ReceiveRequest(order.order_id, shop_order_id, code)
         within_s = self._terms.return_within_s
-        return Receive(request, order.buyer_user_id, order.version, within_s, redemption)
+        return Receive(
+            order.order_id, order.buyer_user_id, request, order.version, within_s, redemption
+        )
 
     async def settle(self, shop_order_id: int) -> Changed:
         """Settle a received order."""
@@ -335,7 +333,7 @@ class OrderChanges:
         self,
         order: order_pb2.Order,
         shop_order_id: int,
-        flow: flows.Flow,
+        flow: Flow,
         is_changed: Callable[[order_pb2.ShopOrder], bool],
     ) -> Changed:
         """Run a flow unless the shop's order is changed already."""
@@ -354,20 +352,20 @@ class OrderChanges:
         callers.current().check_shop(shop.shop_id, f"order {shop_order_id}")
         return order
 
-    async def _run(self, flow: flows.Flow) -> Changed:
+    async def _run(self, flow: Flow) -> Changed:
         """Run a flow; return the order after it, and the refusal."""
-        refused = await _known(flows.run(self._client, flow))
+        refused = await _known(flow.run(self._client))
         return await self._get(flow.order_id), refused
 
-    async def _begin(self, flow: flows.Flow) -> str:
+    async def _begin(self, flow: Flow) -> str:
         """Start a flow; return its xid."""
-        return await _known(flows.begin(self._client, flow))
+        return await _known(flow.begin(self._client))
 
     async def _wait(self, xid: str) -> Refused | None:
-        return await _known(flows.wait(self._client, xid, REFUND_WAIT_S))
+        return await _known(wait_for_flow(self._client, xid, REFUND_WAIT_S))
 
     async def _find_refund(self, key: str) -> str:
-        return await _known(flows.find(self._client, REFUND, key))
+        return await _known(RefundOrder.find(self._client, key))
 
 
 async def _known(running: Awaitable[_Result]) -> _Result:

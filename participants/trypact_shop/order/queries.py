@@ -27,10 +27,11 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.business import STOCK, Business
 from trypact_shop.contracts.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.contracts.order import CreateRequest, apply_coupons
+from trypact_shop.flows.submit import xid_of
 from trypact_shop.order.levels import Rows, order_rows
 from trypact_shop.order.seller_notes import notes_of
 from trypact_shop.order.shards import batch_parameters, by_order, in_shard, in_shard_of_batch
-from trypact_shop.order.submit import PricedOrder, xid_of
+from trypact_shop.order.submit import PricedOrder
 from trypact_shop.order.tables import (
     RateStatus,
     Reverse,

@@ -73,8 +73,9 @@ def refund(
     refunded_goods = sum(item.refunded_cents for shop in order.shops for item in shop.items)
     kept_cents = order.price_cents - refunded_goods
     return RefundOrder(
-        request=request,
+        order_id=order.order_id,
         buyer_user_id=order.buyer_user_id,
+        request=request,
         lines=[Line(chosen[item.order_id][1].sku_id, item.quantity) for item in items],
         goods=goods,
         coupon_ids=list(coupons.values()),
@@ -221,4 +222,4 @@ def settlement(order: order_pb2.Order, shop_order_id: int, commission_bp: int) -
     ]
     amounts = settle(shop.price_cents, lines, shop.ship_expense_cents, commission_bp)
     request = SettleRequest(order.order_id, shop_order_id, order.version)
-    return Settle(request, order.buyer_user_id, shop.shop_id, amounts)
+    return Settle(order.order_id, order.buyer_user_id, request, shop.shop_id, amounts)

@@ -62,7 +62,7 @@ def reprice(
         for order_id, level in zip(_order_ids(order), amounts(cart), strict=True)
     ]
     request = RepriceRequest(order.order_id, order.version, prices)
-    return Reprice(request, shop_order_id, order.buyer_user_id)
+    return Reprice(order.order_id, order.buyer_user_id, request, shop_order_id)
 
 
 def _cart(order: order_pb2.Order) -> Cart:

@@ -1,60 +1,43 @@
 """Submits an order as one global transaction, idempotent by the caller's request id.
 
 The order service first records the order number and the prices under the request id. The xid is
-derived from the order number. A repeated request, also after a crash, therefore repeats the same
-transaction and returns its outcome.
+derived from the order number. A repeated request, even after a crash, therefore repeats the same
+transaction and returns its outcome. The branches are in `flows/submit.py`.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import date
 from typing import Any, Protocol
 
 import trypact
 from sqlalchemy import Connection, Engine, Row, bindparam, literal, select, update
-from trypact import Branch, message, notice, payload, tcc
+from trypact import payload
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.contracts.balance import FreezeRequest
-from trypact_shop.contracts.business import GOODS, STOCK, Business, Delivery, GoodsRequest, Sale
-from trypact_shop.contracts.checkout import ClearCartRequest
-from trypact_shop.contracts.coupon import UseRequest, UseResult
-from trypact_shop.contracts.dispatch import DispatchRequest
+from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.contracts.errors import Conflict, PreconditionFailed
 from trypact_shop.contracts.inventory import Line
-from trypact_shop.contracts.member import AddPointsRequest
-from trypact_shop.contracts.notification import SendRequest
 from trypact_shop.contracts.order import (
     ClientType,
     Coupon,
     CreateRequest,
-    ExpireRequest,
     Item,
     Recipient,
     ShippingFee,
     apply_coupons,
 )
-from trypact_shop.flows.flow import Refused, labels, refusal
-from trypact_shop.flows.pay import PAID, points
+from trypact_shop.flows.flow import Refused, refusal
+from trypact_shop.flows.submit import Submit, xid_of
 from trypact_shop.order import events
 from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.tables import order_submission
 from trypact_shop.runtime.bulk_insert import insert_all
 
-TRANSACTION = "order.submit"
-# The topic of unpaid orders with reserved goods. Its subscriber locks them in the warehouse.
-CREATED = "order.created"
-# The timeout of the transaction in seconds.
-TIMEOUT_S = 10.0
 # The time in seconds after which an unpaid order is cancelled.
 PAY_WITHIN_S = 1_800.0
-
-
-def xid_of(order_id: int) -> str:
-    """Return the id of the transaction that creates an order."""
-    return f"order-{order_id}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +147,11 @@ class Submission:
             invoice_title=self.request.invoice_title,
             client_type=self.request.client_type,
         )
+
+    def flow(self) -> Submit:
+        """Return the global transaction that creates the order."""
+        create = self.create(self.priced.coupons)
+        return Submit(create, self.request.lines, self.request.from_cart, self.priced.pay_within_s)
 
 
 class Prices(Protocol):
@@ -309,12 +297,12 @@ async def execute(client: trypact.Client, submission: Submission) -> Refused | N
 
     Raises trypact.OutcomeUnknown and other TrypactErrors; calling it again is safe then.
     """
+    flow = submission.flow()
     try:
-        # Only goods from the stock are sold step by step: a pivot needs all branches at once.
         if submission.request.interactive and submission.priced.business is None:
-            await _interactively(client, submission)
+            await flow.execute_interactively(client, submission.create)
         else:
-            await _in_one_shot(client, submission)
+            await flow.execute(client)
     except trypact.TransactionCancelled as cancelled:
         # Wait for the Cancels, so that all reservations are released before the answer.
         await client.wait(cancelled.xid)
@@ -351,125 +339,3 @@ async def record_outcome(client: trypact.Client, engine: Engine, order_id: int) 
     """Wait for an order's transaction, and record a refusal. Raises the errors of `outcome_of`."""
     if (refused := await outcome_of(client, order_id)) is not None:
         await asyncio.to_thread(record_refusal, engine, order_id, refused)
-
-
-async def _in_one_shot(client: trypact.Client, submission: Submission) -> None:
-    await client.execute(
-        TRANSACTION,
-        branches(submission),
-        xid=xid_of(submission.order_id),
-        timeout=TIMEOUT_S,
-        labels=labels(submission.order_id, submission.request.buyer_user_id),
-    )
-
-
-def branches(submission: Submission) -> list[Branch]:
-    """Return the branches of the transaction that creates an order."""
-    create = submission.create(submission.priced.coupons)
-    delay = submission.priced.pay_within_s
-    payments = [
-        tcc("order.create", create, id="order"),
-        *(tcc("coupon.use", use, id=_coupon_branch(use)) for use in _uses(submission)),
-        *([tcc("balance.freeze", _freeze(create), id="money")] if _uses_balance(create) else []),
-        *(
-            [tcc("balance.freeze_coins", _freeze_coins(create), id="coins")]
-            if create.coins_paid
-            else []
-        ),
-    ]
-    sale = Sale(_goods(submission, create), submission.priced.business or STOCK)
-    return [
-        *payments,
-        *sale.submit(others=[branch.id for branch in payments]),
-        *(
-            [message(topic=CREATED, payload=DispatchRequest(create.order_id), id="created")]
-            if sale.business.reserve and not create.is_paid
-            else []
-        ),
-        message(topic=PAID, payload=_points(create), id="paid")
-        if create.is_paid
-        else message("order.expire", ExpireRequest(create.order_id), id="timer", delay=delay),
-        *(
-            [message("checkout.clear_cart", _clear_cart(submission), id="cart")]
-            if submission.request.from_cart
-            else []
-        ),
-        notice("notification.send", _notification(create), id="sms", on="any"),
-    ]
-
-
-async def _interactively(client: trypact.Client, submission: Submission) -> None:
-    """Use the coupons' values from their Tries for the amounts of the later branches."""
-    async with client.transaction(
-        TRANSACTION,
-        xid=xid_of(submission.order_id),
-        timeout=TIMEOUT_S,
-        labels=labels(submission.order_id, submission.request.buyer_user_id),
-    ) as tx:
-        values = {}
-        for use in _uses(submission):
-            coupon = await tx.try_("coupon.use", use, id=_coupon_branch(use), returns=UseResult)
-            values[use.coupon_id] = coupon.coupon_price_cents
-        create = submission.create(
-            [
-                replace(coupon, discount_cents=values[coupon.coupon_id])
-                for coupon in submission.priced.coupons
-            ]
-        )
-        await tx.try_(STOCK.reserve, _goods(submission, create), id=GOODS)
-        if _uses_balance(create):
-            await tx.try_("balance.freeze", _freeze(create), id="money")
-        if create.coins_paid:
-            await tx.try_("balance.freeze_coins", _freeze_coins(create), id="coins")
-        await tx.try_("order.create", create, id="order")
-        if create.is_paid:
-            tx.message(topic=PAID, payload=_points(create), id="paid")
-        else:
-            tx.message(topic=CREATED, payload=DispatchRequest(create.order_id), id="created")
-            delay = submission.priced.pay_within_s
-            tx.message("order.expire", ExpireRequest(create.order_id), id="timer", delay=delay)
-        if submission.request.from_cart:
-            tx.message("checkout.clear_cart", _clear_cart(submission), id="cart")
-        tx.notice("notification.send", _notification(create), id="sms", on="any")
-
-
-def _goods(submission: Submission, create: CreateRequest) -> GoodsRequest:
-    request = submission.request
-    return GoodsRequest(
-        create.order_id, create.buyer_user_id, request.lines, request.extra, paid=create.is_paid
-    )
-
-
-def _points(create: CreateRequest) -> AddPointsRequest:
-    return points(create.order_id, create.buyer_user_id, create.price_cents)
-
-
-def _uses(submission: Submission) -> list[UseRequest]:
-    order_id, buyer = submission.order_id, submission.request.buyer_user_id
-    applied = apply_coupons(submission.priced.items, submission.priced.coupons)
-    return [UseRequest(order_id, buyer, coupon.coupon_id, price) for coupon, price in applied]
-
-
-def _coupon_branch(use: UseRequest) -> str:
-    return f"coupon-{use.coupon_id}"
-
-
-def _uses_balance(create: CreateRequest) -> bool:
-    return create.money_paid_cents > 0
-
-
-def _freeze(create: CreateRequest) -> FreezeRequest:
-    return FreezeRequest(create.order_id, create.buyer_user_id, create.money_paid_cents)
-
-
-def _freeze_coins(create: CreateRequest) -> FreezeRequest:
-    return FreezeRequest(create.order_id, create.buyer_user_id, create.coins_paid)
-
-
-def _clear_cart(submission: Submission) -> ClearCartRequest:
-    request = submission.request
-    return ClearCartRequest(submission.order_id, request.buyer_user_id, request.lines)
-
-
-def _notification(create: CreateRequest) -> SendRequest:
-    return SendRequest(create.order_id, create.buyer_user_id)

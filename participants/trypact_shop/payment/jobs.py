@@ -16,7 +16,6 @@ from trypact.protocol.text import shorten
 
 from trypact_shop.contracts.business import Sale
 from trypact_shop.contracts.errors import NotAnswering
-from trypact_shop.flows import flow as flows
 from trypact_shop.flows.pay import Pay
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.payment import payments
@@ -53,10 +52,10 @@ class FlowPublisher(TopicPublisher):
         """Run `order.pay`; refund the payment if a participant refuses it."""
         row = await in_thread(self._engine, payments.lock, request["pay_id"])
         sale = payload.decode(row.sale.encode(), Sale)
-        pay = Pay(sale, row.pay_id, row.paid_cents, row.cost_cents)
+        pay = Pay(row.order_id, row.buyer_user_id, sale, row.pay_id, row.paid_cents, row.cost_cents)
         try:
             async with asyncio.timeout(_FLOW_WAIT_S):
-                refused = await flows.run(self._client, pay)
+                refused = await pay.run(self._client)
         except TimeoutError:
             return Sent("order.pay is not decided")
         if refused is None:
@@ -69,7 +68,7 @@ class FlowPublisher(TopicPublisher):
         """Start `payment.refund`. The coordinator completes it, however long the gateway takes."""
         row = await in_thread(self._engine, payments.lock, request["pay_id"])
         flow = RefundPayment(row.order_id, row.buyer_user_id, request["refund_id"])
-        await flows.begin(self._client, flow)
+        await flow.begin(self._client)
         return Delivered()
 
 

@@ -38,12 +38,11 @@ class RedisStorage:
     urls = "Redis"
 
     def embedded(self, folder: Path, name: str) -> str:
-        """See `Storage`."""
         return f"{_EMBEDDED}{folder / name}"
 
     @contextmanager
     def open(self, url: str) -> Iterator[tuple[str, Fence]]:
-        """See `Storage`; provides the server's URL."""
+        """Provide the server's URL, after starting the server if it is embedded."""
         if url.startswith(_EMBEDDED):
             with _serve(Path(url.removeprefix(_EMBEDDED))) as served, self.open(served) as opened:
                 yield opened

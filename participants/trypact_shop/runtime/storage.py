@@ -43,12 +43,11 @@ class SqlStorage:
     urls: str = "SQLite, PostgreSQL or MariaDB"
 
     def embedded(self, folder: Path, name: str) -> str:
-        """See `Storage`."""
         return f"sqlite:///{folder / name}.db"
 
     @contextmanager
     def open(self, url: str) -> Iterator[tuple[Engine, Fence]]:
-        """See `Storage`. Raises SQLAlchemyError if the database cannot be reached."""
+        """Provide an engine. Raises SQLAlchemyError if the database cannot be reached."""
         engine = open_database(url, self.tables)
         fence = SqlAlchemyFence(engine)
         fence.create_tables()

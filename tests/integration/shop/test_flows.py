@@ -7,7 +7,6 @@ import pytest
 from trypact import Participant, TransactionCancelled
 from trypact.testing import Environment
 from trypact_shop.contracts.order import ShipRequest
-from trypact_shop.flows import flow as flows
 from trypact_shop.flows.ship import Ship
 
 from tests.integration.shop import harnesses
@@ -27,19 +26,24 @@ def participants(harness_of: Callable[[Fixture], ParticipantHarness]) -> list[Pa
     return [each.participant for each in opened]
 
 
+def a_shipment(**changes: str) -> Ship:
+    request = ShipRequest(**harnesses.SHIP | changes)
+    return Ship(request.order_id, 1, request, version=4)
+
+
 async def test_flow_succeeds_when_it_is_repeated_after_an_outage(
     participants: list[Participant],
 ) -> None:
-    flow = Ship(ShipRequest(**harnesses.SHIP), buyer_user_id=1, version=4)
+    flow = a_shipment()
     async with Environment(participants) as env:
         env.faults("order.ship", "try").retry_later(seconds=60, times=4)
         for transactions in (3, 4):
             with pytest.raises(TransactionCancelled):
-                await flows.run(env, flow)
+                await flow.run(env)
             assert len(env.transactions()) == transactions
 
-        assert await flows.run(env, flow) is None
-        assert await flows.run(env, flow) is None
+        assert await flow.run(env) is None
+        assert await flow.run(env) is None
         assert len(env.transactions()) == 5
 
 
@@ -48,28 +52,25 @@ async def test_flow_succeeds_after_a_lapsed_one_with_other_content(
 ) -> None:
     async with Environment(participants) as env:
         env.faults("order.ship", "try").retry_later(seconds=60, times=3)
-        lapsing, other = (
-            Ship(ShipRequest(**harnesses.SHIP | {"parcel_number": number}), 1, version=4)
-            for number in ("SF1", "SF2")
-        )
+        lapsing, other = a_shipment(parcel_number="SF1"), a_shipment(parcel_number="SF2")
         with pytest.raises(TransactionCancelled):
-            await flows.run(env, lapsing)
-        assert await flows.run(env, other) is None
+            await lapsing.run(env)
+        assert await other.run(env) is None
 
 
 async def test_flow_needs_few_requests_after_many_lapsed_transactions(
     participants: list[Participant],
 ) -> None:
-    flow = Ship(ShipRequest(**harnesses.SHIP), buyer_user_id=1, version=4)
+    flow = a_shipment()
     async with Environment(participants) as env:
         env.faults("order.ship", "try").retry_later(seconds=60, times=40)
         for transactions in range(3, 41):
             with pytest.raises(TransactionCancelled):
-                await flows.run(env, flow)
+                await flow.run(env)
             assert len(env.transactions()) == transactions
 
         with mock.patch.object(env, "_send", wraps=env._send) as send:
-            assert await flows.run(env, flow) is None
+            assert await flow.run(env) is None
 
         assert send.call_count <= 30
-        assert await flows.find(env, flow.name, flow.key) == f"order.ship-{flow.key}~41"
+        assert await Ship.find(env, flow.key) == f"order.ship-{flow.key}~41"

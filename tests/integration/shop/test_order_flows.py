@@ -9,7 +9,6 @@ from trypact_shop.balance.queries import BalanceService
 from trypact_shop.contracts.business import GoodsRequest, Sale
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.coupon.queries import CouponService
-from trypact_shop.flows import flow as flows
 from trypact_shop.flows.pay import Pay
 from trypact_shop.inventory.queries import InventoryService
 from trypact_shop.member.queries import MemberService
@@ -76,8 +75,10 @@ async def test_order_is_paid_shipped_and_received(shop: Shop) -> None:
     assert await shop.submit("r1", coupon_ids=[11], coins_paid=50, money_paid_cents=600) == order
 
     sale = Sale(GoodsRequest(order.order_id, BUYER, [Line(sku_id=1, quantity=2)]))
-    pay = Pay(sale, 70, order.pay_amount_cents, order.price_cents)
-    assert await flows.run(shop.env, pay) is None
+    pay = Pay(
+        order.order_id, order.buyer_user_id, sale, 70, order.pay_amount_cents, order.price_cents
+    )
+    assert await pay.run(shop.env) is None
     shop_order = order.shops[0].order_id
     ship = order_pb2.ShipOrderRequest(
         shop_order_id=shop_order, express_company="SF Express", parcel_number="SF1"

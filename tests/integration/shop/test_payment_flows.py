@@ -15,8 +15,8 @@ from trypact.testing import Environment
 from trypact_shop.contracts.errors import NotAnswering, PreconditionFailed
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import ItemRefund, RefundRequest
-from trypact_shop.flows import flow as flows
 from trypact_shop.flows.cancel import Cancel
+from trypact_shop.flows.flow import wait_for_flow
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.order.tables import Status as OrderStatus
 from trypact_shop.payment import payments
@@ -260,11 +260,11 @@ async def test_order_stays_paid_when_the_gateway_refuses_its_refund(shop: Shop) 
     await shop.pay()
     await shop.run_jobs()
     shop.refund_by_hand("7_1", 1)
-    xid = await flows.begin(shop.env, a_refund(version=3))
+    xid = await a_refund(version=3).begin(shop.env)
     await shop.env.advance(seconds=1)
     await shop.run_jobs()
 
-    refused = await flows.wait(shop.env, xid, 10)
+    refused = await wait_for_flow(shop.env, xid, 10)
 
     assert refused is not None
     assert refused.reason == "refund_refused: ACQ.REFUND_AMT_NOT_EQUAL_TOTAL"
@@ -282,7 +282,7 @@ async def test_refund_keeps_its_first_result_when_its_request_is_redelivered(
 
     await shop.pay()
     await shop.run_jobs()
-    await flows.begin(shop.env, a_refund(version=3))
+    await a_refund(version=3).begin(shop.env)
     await shop.env.advance(seconds=1)
     request = json.loads(shop.opened["payment"].one("gateway_request")["payload"])
     completer = shop.opened["payment"].participant.completer(shop.env)
@@ -316,11 +316,11 @@ async def test_refund_of_an_order_pays_back_its_accepted_payment(shop: Shop) -> 
     assert shop.statuses() == [Status.REFUND_REFUSED, Status.ACCEPTED]
 
     refund = a_refund(version=3)
-    xid = await flows.begin(shop.env, refund)
+    xid = await refund.begin(shop.env)
     await shop.env.advance(seconds=1)
     await shop.run_jobs()
 
-    assert await flows.wait(shop.env, xid, 10) is None
+    assert await wait_for_flow(shop.env, xid, 10) is None
     assert shop.statuses() == [Status.REFUND_REFUSED, Status.REFUNDED]
     assert shop.flows() == [CENTS + 1, CENTS, -CENTS]
 
@@ -328,6 +328,8 @@ async def test_refund_of_an_order_pays_back_its_accepted_payment(shop: Shop) -> 
 async def test_closed_trade_is_not_opened_again_when_its_cancellation_lapsed(shop: Shop) -> None:
     await shop.sandbox.open("alipay", shop.open(), CENTS)
     cancel = Cancel(
+        harnesses.SALE.goods.order_id,
+        harnesses.SALE.goods.buyer_user_id,
         harnesses.SALE,
         version=2,
         reason="by the buyer",
@@ -336,7 +338,7 @@ async def test_closed_trade_is_not_opened_again_when_its_cancellation_lapsed(sho
         coins_paid=0,
     )
     with pytest.raises(TransactionCancelled):
-        await flows.run(shop.env, cancel)
+        await cancel.run(shop.env)
     await shop.run_jobs()
     assert shop.statuses() == [Status.CLOSED]
 
@@ -354,5 +356,11 @@ def a_refund(version: int) -> RefundOrder:
         | {"money_cents": 0, "pay_amount_cents": CENTS}
     )
     return RefundOrder(
-        request, 1, [Line(1, 2)], GoodsAfterRefund.RETURNED, [], kept_cents=(1100, 600)
+        request.order_id,
+        1,
+        request,
+        [Line(1, 2)],
+        GoodsAfterRefund.RETURNED,
+        [],
+        kept_cents=(1100, 600),
     )

@@ -1,0 +1,135 @@
+"""The submission of an order: it is created, and its goods and means of payment are reserved.
+
+`Submit` is not a `Flow`, because an order has only one such transaction: if it is cancelled, the
+order has failed, and no further attempt is started.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from trypact import Branch, Client, message, notice, tcc
+
+from trypact_shop.contracts import balance, checkout, coupon, dispatch, notification, order, topics
+from trypact_shop.contracts.business import GOODS, STOCK, GoodsRequest, Sale
+from trypact_shop.contracts.inventory import Line
+from trypact_shop.flows.flow import TIMEOUT_S, labels
+from trypact_shop.flows.pay import points
+
+NAME = "order.submit"
+
+
+def xid_of(order_id: int) -> str:
+    """Return the id of the transaction that creates an order."""
+    return f"order-{order_id}"
+
+
+@dataclass(frozen=True, slots=True)
+class Submit:
+    """Create an order that has its number and its prices."""
+
+    create: order.CreateRequest
+    lines: list[Line]
+    # Whether the confirmed order's items leave the buyer's cart.
+    from_cart: bool
+    # The time in seconds after which the order is cancelled if it is not paid.
+    pay_within_s: float
+
+    def branches(self) -> list[Branch]:
+        create = self.create
+        order_id, buyer = create.order_id, create.buyer_user_id
+        branches = [tcc(order.CREATE, create, id="order")]
+        branches += (
+            tcc(coupon.USE, use, id=f"coupon-{use.coupon_id}") for use in self._coupon_uses()
+        )
+        if create.money_paid_cents:
+            money = balance.FreezeRequest(order_id, buyer, create.money_paid_cents)
+            branches.append(tcc(balance.FREEZE, money, id="money"))
+        if create.coins_paid:
+            coins = balance.FreezeRequest(order_id, buyer, create.coins_paid)
+            branches.append(tcc(balance.FREEZE_COINS, coins, id="coins"))
+        sale = Sale(self._goods(create), create.business or STOCK)
+        branches += sale.submit(others=[branch.id for branch in branches])
+
+        if create.is_paid:
+            earned = points(order_id, buyer, create.price_cents)
+            branches.append(message(topic=topics.ORDER_PAID, payload=earned, id="paid"))
+        else:
+            if sale.business.reserve:
+                lock = dispatch.DispatchRequest(order_id)
+                branches.append(message(topic=topics.ORDER_CREATED, payload=lock, id="created"))
+            expire = order.ExpireRequest(order_id)
+            branches.append(message(order.EXPIRE, expire, id="timer", delay=self.pay_within_s))
+        if self.from_cart:
+            clear = checkout.ClearCartRequest(order_id, buyer, self.lines)
+            branches.append(message(checkout.CLEAR_CART, clear, id="cart"))
+        text = notification.SendRequest(order_id, buyer, NAME)
+        return [*branches, notice(notification.SEND, text, id="sms", on="any")]
+
+    async def execute(self, client: Client) -> None:
+        """Send all branches in one request. Raises the errors of `Client.execute`."""
+        order_id, buyer = self.create.order_id, self.create.buyer_user_id
+        await client.execute(
+            NAME,
+            self.branches(),
+            xid=xid_of(order_id),
+            timeout=TIMEOUT_S,
+            labels=labels(order_id, buyer),
+        )
+
+    async def execute_interactively(
+        self,
+        client: Client,
+        with_coupons: Callable[[Sequence[order.Coupon]], order.CreateRequest],
+    ) -> None:
+        """Try the branches one by one, so that the coupons' results determine the later amounts.
+
+        It sells only goods from the stock, because a pivot needs all branches at once. Raises the
+        errors of `Client.transaction`.
+
+        Args:
+            client: of the coordinator.
+            with_coupons: returns the order with other discounts.
+        """
+        order_id, buyer = self.create.order_id, self.create.buyer_user_id
+        async with client.transaction(
+            NAME, xid=xid_of(order_id), timeout=TIMEOUT_S, labels=labels(order_id, buyer)
+        ) as tx:
+            cents = {}
+            for use in self._coupon_uses():
+                used = await tx.try_(coupon.USE, use, id=f"coupon-{use.coupon_id}")
+                cents[use.coupon_id] = used.coupon_price_cents
+            coupons = self.create.coupons
+            create = with_coupons([replace(c, discount_cents=cents[c.coupon_id]) for c in coupons])
+            await tx.try_(STOCK.reserve, self._goods(create), id=GOODS)
+            if create.money_paid_cents:
+                money = balance.FreezeRequest(order_id, buyer, create.money_paid_cents)
+                await tx.try_(balance.FREEZE, money, id="money")
+            if create.coins_paid:
+                coins = balance.FreezeRequest(order_id, buyer, create.coins_paid)
+                await tx.try_(balance.FREEZE_COINS, coins, id="coins")
+            await tx.try_(order.CREATE, create, id="order")
+
+            if create.is_paid:
+                earned = points(order_id, buyer, create.price_cents)
+                tx.message(topic=topics.ORDER_PAID, payload=earned, id="paid")
+            else:
+                lock, expire = dispatch.DispatchRequest(order_id), order.ExpireRequest(order_id)
+                tx.message(topic=topics.ORDER_CREATED, payload=lock, id="created")
+                tx.message(order.EXPIRE, expire, id="timer", delay=self.pay_within_s)
+            if self.from_cart:
+                clear = checkout.ClearCartRequest(order_id, buyer, self.lines)
+                tx.message(checkout.CLEAR_CART, clear, id="cart")
+            text = notification.SendRequest(order_id, buyer, NAME)
+            tx.notice(notification.SEND, text, id="sms", on="any")
+
+    def _coupon_uses(self) -> list[coupon.UseRequest]:
+        create = self.create
+        return [
+            coupon.UseRequest(create.order_id, create.buyer_user_id, each.coupon_id, price)
+            for each, price in order.apply_coupons(create.items, create.coupons)
+        ]
+
+    def _goods(self, create: order.CreateRequest) -> GoodsRequest:
+        return GoodsRequest(
+            create.order_id, create.buyer_user_id, self.lines, create.extra, paid=create.is_paid
+        )
