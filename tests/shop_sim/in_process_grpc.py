@@ -24,6 +24,9 @@ class Aborted(Exception):
 class Context:
     """The servicer's side of a call."""
 
+    def invocation_metadata(self) -> Metadata:
+        return Metadata()
+
     async def abort(
         self,
         code: grpc.StatusCode,

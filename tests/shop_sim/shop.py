@@ -14,6 +14,7 @@ from unittest import mock
 
 import anyio.to_thread
 import httpx
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import greenlet_spawn
 from trypact.testing import Environment
 from trypact_shop import seed as samples
@@ -22,6 +23,7 @@ from trypact_shop.gateway.__main__ import FastClock
 from trypact_shop.payment import __main__ as payment
 from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.runtime.endpoints import REDIS_VARIABLE
+from trypact_shop.runtime.interceptor import intercepted
 
 from tests.shop_sim.databases import Database
 from tests.shop_sim.network import BlockingChannel, Network, ProcessTransport
@@ -111,7 +113,7 @@ class Shop(ShopClients):
                 add, self._payment_web = await process.start(service)
             else:
                 add = await process.start(self.databases[name].service.services(engine, ""))
-        add(process)
+        intercepted(add, SQLAlchemyError)(process)
         self.processes[name] = process
 
     def stub(self, kind: Callable[[Any], ResultT], name: str) -> ResultT:

@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 from redis import Redis
+from redis.exceptions import RedisError
 from trypact import Participant
 from trypact.fence import RedisFence
 from trypact_shop.checkout import actions
 from trypact_shop.checkout.cart import CartItem, cart_key, entry_of
 from trypact_shop.checkout.service import CheckoutService
+from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import checkout_pb2, checkout_pb2_grpc, member_pb2, order_pb2
 from trypact_shop.v1.member_pb2_grpc import MemberServiceStub
 
@@ -68,7 +70,8 @@ async def checkout(market: Market, redis: Redis) -> checkout_pb2_grpc.CheckoutSe
     channels = map(market.network.channel, ("order", "member"))
     market.processes["checkout"] = process = ShopProcess("checkout")
     service = CheckoutService(ThreadedRedis(redis), *channels)
-    checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(service, process)
+    add = partial(checkout_pb2_grpc.add_CheckoutServiceServicer_to_server, service)
+    intercepted(add, RedisError)(process)
     return market.stub(checkout_pb2_grpc.CheckoutServiceStub, "checkout")
 
 

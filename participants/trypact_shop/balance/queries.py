@@ -9,7 +9,7 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.idempotency import claim_request
-from trypact_shop.runtime.rpc import answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc
 
 
@@ -20,7 +20,7 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         self._engine = engine
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def Deposit(  # noqa: N802 (the wire's name)
         self, request: balance_pb2.DepositRequest
     ) -> balance_pb2.DepositResponse:
@@ -45,7 +45,7 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
             )
         return balance_pb2.DepositResponse()
 
-    @answering
+    @threaded
     def ListAccounts(  # noqa: N802
         self, request: balance_pb2.ListAccountsRequest
     ) -> balance_pb2.ListAccountsResponse:
@@ -57,7 +57,7 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
             rows = connection.execute(query).all()
         return balance_pb2.ListAccountsResponse(accounts=[_account(row) for row in rows])
 
-    @answering
+    @threaded
     def GetBalanceTotals(  # noqa: N802
         self, request: balance_pb2.GetBalanceTotalsRequest
     ) -> balance_pb2.GetBalanceTotalsResponse:

@@ -2,13 +2,12 @@
 
 import hmac
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 from grpc import StatusCode
 from grpc.aio import AioRpcError, Channel
 from redis.asyncio import Redis
 from redis.asyncio.client import Pipeline
-from redis.exceptions import RedisError
 from trypact.ids import new_xid
 
 from trypact_shop.checkout.cart import (
@@ -20,8 +19,7 @@ from trypact_shop.checkout.cart import (
     read_cart,
 )
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed, ShopError
-from trypact_shop.runtime.rpc import abort, forward
+from trypact_shop.contracts.errors import NotFound, PreconditionFailed
 from trypact_shop.v1 import (
     checkout_pb2,
     checkout_pb2_grpc,
@@ -59,10 +57,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self, request: checkout_pb2.GetCartRequest, context: Any
     ) -> checkout_pb2.GetCartResponse:
         """Return the items of a buyer's cart."""
-        try:
-            items = await self._cart(request.buyer_user_id)
-        except (ShopError, RedisError) as error:
-            await _abort(context, error)
+        items = await self._cart(request.buyer_user_id)
         return checkout_pb2.GetCartResponse(items=map(_item, items))
 
     async def SetCartItem(  # noqa: N802
@@ -70,10 +65,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     ) -> checkout_pb2.SetCartItemResponse:
         """Add, change or remove an item."""
         item = CartItem(request.item.sku_id, request.item.quantity, request.item.selected)
-        try:
-            items = await self._change(request.buyer_user_id, lambda items: item)
-        except (ShopError, RedisError) as error:
-            await _abort(context, error)
+        items = await self._change(request.buyer_user_id, lambda items: item)
         return checkout_pb2.SetCartItemResponse(items=map(_item, items))
 
     async def ChangeCartItem(  # noqa: N802
@@ -81,23 +73,17 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     ) -> checkout_pb2.ChangeCartItemResponse:
         """Add or remove pieces of an item, and change its selection."""
         selected = request.selected if request.HasField("selected") else None
-        try:
-            items = await self._change(
-                request.buyer_user_id,
-                lambda items: changed(items, request.sku_id, request.add, selected),
-            )
-        except (ShopError, RedisError) as error:
-            await _abort(context, error)
+        items = await self._change(
+            request.buyer_user_id,
+            lambda items: changed(items, request.sku_id, request.add, selected),
+        )
         return checkout_pb2.ChangeCartItemResponse(items=map(_item, items))
 
     async def Preview(  # noqa: N802
         self, request: checkout_pb2.PreviewRequest, context: Any
     ) -> checkout_pb2.PreviewResponse:
         """Price the selected items, and store the order under a new token."""
-        try:
-            return await self._preview(request)
-        except (ShopError, RedisError, AioRpcError) as error:
-            await _abort(context, error)
+        return await self._preview(request)
 
     async def Submit(  # noqa: N802
         self, request: checkout_pb2.SubmitRequest, context: Any
@@ -106,10 +92,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
         The token is the order's request id, so concurrent and repeated requests return one order.
         """
-        try:
-            order = await self._submit(request)
-        except (ShopError, RedisError, AioRpcError) as error:
-            await _abort(context, error)
+        order = await self._submit(request)
         return checkout_pb2.SubmitResponse(order=order)
 
     async def _cart(self, buyer_user_id: int) -> list[CartItem]:
@@ -245,11 +228,3 @@ def _preview_key(buyer_user_id: int) -> str:
 
 def _item(item: CartItem) -> checkout_pb2.CartItem:
     return checkout_pb2.CartItem(sku_id=item.sku_id, quantity=item.quantity, selected=item.selected)
-
-
-async def _abort(context: Any, error: ShopError | RedisError | AioRpcError) -> NoReturn:
-    if isinstance(error, AioRpcError):
-        await forward(context, error)
-    if isinstance(error, RedisError):
-        error = NotAnswering(f"Redis does not answer ({type(error).__name__})")
-    await abort(context, error)

@@ -8,7 +8,7 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Conflict, NotFound
 from trypact_shop.coupon.tables import Use, coupon, has_expired
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import coupon_pb2, coupon_pb2_grpc
 
 _STATES = {
@@ -26,7 +26,7 @@ class CouponService(coupon_pb2_grpc.CouponServiceServicer):
         self._engine = engine
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def IssueCoupon(  # noqa: N802 (the wire's name)
         self, request: coupon_pb2.IssueCouponRequest
     ) -> coupon_pb2.IssueCouponResponse:
@@ -53,7 +53,7 @@ class CouponService(coupon_pb2_grpc.CouponServiceServicer):
                 raise Conflict(f"coupon {request.coupon_id} was issued with other content")
         return coupon_pb2.IssueCouponResponse()
 
-    @answering
+    @threaded
     def GetCoupon(  # noqa: N802
         self, request: coupon_pb2.GetCouponRequest
     ) -> coupon_pb2.GetCouponResponse:
@@ -65,7 +65,7 @@ class CouponService(coupon_pb2_grpc.CouponServiceServicer):
             raise NotFound(f"there is no coupon {request.coupon_id}")
         return coupon_pb2.GetCouponResponse(coupon=_coupon(row))
 
-    @answering
+    @threaded
     def ListCoupons(  # noqa: N802
         self, request: coupon_pb2.ListCouponsRequest
     ) -> coupon_pb2.ListCouponsResponse:

@@ -28,7 +28,7 @@ from trypact_shop.runtime import callers
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import reading, save
 from trypact_shop.runtime.idempotency import claim_request
-from trypact_shop.runtime.rpc import answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 _COMMISSION_BP_MAX = 10_000
@@ -49,7 +49,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         self._engine = engine
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def SaveShop(  # noqa: N802 (the wire's name)
         self, request: inventory_pb2.SaveShopRequest
     ) -> inventory_pb2.SaveShopResponse:
@@ -70,7 +70,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             save(connection, shop, {"shop_id": new.shop_id} | values)
         return inventory_pb2.SaveShopResponse()
 
-    @answering
+    @threaded
     def GetShops(  # noqa: N802
         self, request: inventory_pb2.GetShopsRequest
     ) -> inventory_pb2.GetShopsResponse:
@@ -82,7 +82,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             rows = connection.execute(query).all()
         return inventory_pb2.GetShopsResponse(shops=map(_shop, rows))
 
-    @answering
+    @threaded
     def AddStock(  # noqa: N802
         self, request: inventory_pb2.AddStockRequest
     ) -> inventory_pb2.AddStockResponse:
@@ -126,7 +126,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             _add(connection, new.sku_id, request.warehouse_id, request.quantity)
         return inventory_pb2.AddStockResponse()
 
-    @answering
+    @threaded
     def GetGoods(  # noqa: N802
         self, request: inventory_pb2.GetGoodsRequest
     ) -> inventory_pb2.GetGoodsResponse:
@@ -154,7 +154,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             shops={row.shop_id: _shop(row) for row in found.values() if row.shop_name}.values(),
         )
 
-    @answering
+    @threaded
     def GetStock(  # noqa: N802
         self, request: inventory_pb2.GetStockRequest
     ) -> inventory_pb2.GetStockResponse:
@@ -166,7 +166,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
             rows = connection.execute(query).all()
         return inventory_pb2.GetStockResponse(stocks=[_stock(row) for row in rows])
 
-    @answering
+    @threaded
     def GetOrderStock(  # noqa: N802
         self, request: inventory_pb2.GetOrderStockRequest
     ) -> inventory_pb2.GetOrderStockResponse:

@@ -6,7 +6,7 @@ from trypact_shop.member import accounts, addresses
 from trypact_shop.member.tables import member, points_log
 from trypact_shop.runtime.callers import Role
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
 _ROLES = {
@@ -23,7 +23,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         self._engine = engine
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def Register(  # noqa: N802 (the wire's name)
         self, request: member_pb2.RegisterRequest
     ) -> member_pb2.RegisterResponse:
@@ -36,7 +36,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
             user_id=account.user_id, role=_ROLES[account.role], shop_ids=account.shop_ids
         )
 
-    @answering
+    @threaded
     def SignIn(  # noqa: N802
         self, request: member_pb2.SignInRequest
     ) -> member_pb2.SignInResponse:
@@ -46,7 +46,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
             user_id=account.user_id, role=_ROLES[account.role], shop_ids=account.shop_ids
         )
 
-    @answering
+    @threaded
     def SaveAddress(  # noqa: N802
         self, request: member_pb2.SaveAddressRequest
     ) -> member_pb2.SaveAddressResponse:
@@ -55,7 +55,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
             address_id = addresses.save(connection, request.address)
         return member_pb2.SaveAddressResponse(address_id=address_id)
 
-    @answering
+    @threaded
     def DeleteAddress(  # noqa: N802
         self, request: member_pb2.DeleteAddressRequest
     ) -> member_pb2.DeleteAddressResponse:
@@ -64,7 +64,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
             addresses.remove(connection, request.user_id, request.address_id)
         return member_pb2.DeleteAddressResponse()
 
-    @answering
+    @threaded
     def ListAddresses(  # noqa: N802
         self, request: member_pb2.ListAddressesRequest
     ) -> member_pb2.ListAddressesResponse:
@@ -73,7 +73,7 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
             found = addresses.of_user(connection, request.user_id)
         return member_pb2.ListAddressesResponse(addresses=found)
 
-    @answering
+    @threaded
     def GetPointsTotals(  # noqa: N802
         self, request: member_pb2.GetPointsTotalsRequest
     ) -> member_pb2.GetPointsTotalsResponse:

@@ -4,7 +4,7 @@ from sqlalchemy import Engine, func, select
 
 from trypact_shop.notification.tables import sent_log
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import notification_pb2, notification_pb2_grpc
 
 
@@ -14,7 +14,7 @@ class NotificationService(notification_pb2_grpc.NotificationServiceServicer):
     def __init__(self, engine: Engine) -> None:
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def GetSentTotals(  # noqa: N802 (the wire's name)
         self, request: notification_pb2.GetSentTotalsRequest
     ) -> notification_pb2.GetSentTotalsResponse:

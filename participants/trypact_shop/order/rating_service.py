@@ -5,7 +5,7 @@ from sqlalchemy import Engine
 from trypact_shop.order import ratings
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import rating_pb2, rating_pb2_grpc
 
 
@@ -16,7 +16,7 @@ class RatingService(rating_pb2_grpc.RatingServiceServicer):
         self._engine = engine
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def RateGoods(  # noqa: N802 (the wire's name)
         self, request: rating_pb2.RateGoodsRequest
     ) -> rating_pb2.RateGoodsResponse:
@@ -25,7 +25,7 @@ class RatingService(rating_pb2_grpc.RatingServiceServicer):
             ratings.rate(connection, request.order_id, request.stars, request.text)
         return rating_pb2.RateGoodsResponse()
 
-    @answering
+    @threaded
     def AnswerRating(  # noqa: N802
         self, request: rating_pb2.AnswerRatingRequest
     ) -> rating_pb2.AnswerRatingResponse:
@@ -34,7 +34,7 @@ class RatingService(rating_pb2_grpc.RatingServiceServicer):
             ratings.answer(connection, request.order_id, request.answer)
         return rating_pb2.AnswerRatingResponse()
 
-    @answering
+    @threaded
     def ListRatings(  # noqa: N802
         self, request: rating_pb2.ListRatingsRequest
     ) -> rating_pb2.ListRatingsResponse:

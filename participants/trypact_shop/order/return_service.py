@@ -4,17 +4,16 @@ import asyncio
 from typing import Any, TypeVar
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import SQLAlchemyError
 
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.errors import Invalid, ShopError
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.order import queries, returns
 from trypact_shop.order.changes import OrderChanges
 from trypact_shop.order.returns import Step
 from trypact_shop.order.tables import ReturnReason, ReturnState
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import abort, answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import return_pb2, return_pb2_grpc
 
 _Value = TypeVar("_Value", ReturnReason, ReturnState, Step)
@@ -31,18 +30,15 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
         self, request: return_pb2.ApplyForReturnRequest, context: Any
     ) -> return_pb2.ApplyForReturnResponse:
         """Create a return of a shipped order."""
-        try:
-            return_id = await self._changes.locally(
-                returns.apply,
-                request.shop_order_id,
-                {item.order_id: item.quantity for item in request.items},
-                _known(ReturnReason, "reason", request.reason),
-                request.note,
-                keeps_goods=request.keeps_goods,
-            )
-            created = await asyncio.to_thread(self._get, return_id)
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        return_id = await self._changes.locally(
+            returns.apply,
+            request.shop_order_id,
+            {item.order_id: item.quantity for item in request.items},
+            _known(ReturnReason, "reason", request.reason),
+            request.note,
+            keeps_goods=request.keeps_goods,
+        )
+        created = await asyncio.to_thread(self._get, return_id)
         return return_pb2.ApplyForReturnResponse(return_request=created)
 
     async def ChangeReturn(  # noqa: N802
@@ -50,24 +46,19 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
     ) -> return_pb2.ChangeReturnResponse:
         """Continue a return with an answer of the buyer, the seller or the platform."""
         expected = request.expected_state
-        try:
-            await self._changes.locally(
-                returns.change,
-                request.return_id,
-                _known(Step, "step", request.step),
-                remark=request.remark,
-                express_company=request.parcel.express_company,
-                parcel_number=request.parcel.parcel_number,
-                expected_state=_known(ReturnState, "expected_state", expected)
-                if expected
-                else None,
-            )
-            changed = await asyncio.to_thread(self._get, request.return_id)
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        await self._changes.locally(
+            returns.change,
+            request.return_id,
+            _known(Step, "step", request.step),
+            remark=request.remark,
+            express_company=request.parcel.express_company,
+            parcel_number=request.parcel.parcel_number,
+            expected_state=_known(ReturnState, "expected_state", expected) if expected else None,
+        )
+        changed = await asyncio.to_thread(self._get, request.return_id)
         return return_pb2.ChangeReturnResponse(return_request=changed)
 
-    @answering
+    @threaded
     def ListReturns(  # noqa: N802
         self, request: return_pb2.ListReturnsRequest
     ) -> return_pb2.ListReturnsResponse:

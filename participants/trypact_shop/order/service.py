@@ -1,13 +1,12 @@
 """OrderService: the shop's gRPC API."""
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 import trypact
 from sqlalchemy import Engine
-from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 from trypact.grouping import Grouped
 
@@ -18,7 +17,6 @@ from trypact_shop.contracts.errors import (
     Invalid,
     NotAnswering,
     NotFound,
-    ShopError,
 )
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import ClientType, Recipient
@@ -29,7 +27,7 @@ from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submission
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import reading
-from trypact_shop.runtime.rpc import abort, answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 
@@ -68,55 +66,49 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         self, request: order_pb2.SubmitOrderRequest, context: Any
     ) -> order_pb2.SubmitOrderResponse:
         """Submit an order, or return the one of this request id."""
-        try:
-            return order_pb2.SubmitOrderResponse(order=await self._submit(_order_request(request)))
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        return order_pb2.SubmitOrderResponse(order=await self._submit(_order_request(request)))
 
     async def PriceOrder(  # noqa: N802
         self, request: order_pb2.PriceOrderRequest, context: Any
     ) -> order_pb2.PriceOrderResponse:
         """Return the prices of an order that is not submitted."""
-        try:
-            order = _order_request(request.order)
-            priced = await self._price(order)
-        except ShopError as error:
-            await abort(context, error)
+        order = _order_request(request.order)
+        priced = await self._price(order)
         return order_pb2.PriceOrderResponse(order=queries.preview(priced.preview(order)))
 
     async def CancelOrder(  # noqa: N802
         self, request: order_pb2.CancelOrderRequest, context: Any
     ) -> order_pb2.CancelOrderResponse:
         """Cancel an unpaid order; one that is cancelled already stays so."""
-        changing = self.changes.cancel(request.order_id, request.reason)
-        order, refused = await _answer(context, changing)
+        changed = await self.changes.cancel(request.order_id, request.reason)
+        order, refused = _answer(changed)
         return order_pb2.CancelOrderResponse(order=order, refusal=refused)
 
     async def RepriceOrder(  # noqa: N802
         self, request: order_pb2.RepriceOrderRequest, context: Any
     ) -> order_pb2.RepriceOrderResponse:
         """Change the price of an unpaid order of a shop."""
-        changing = self.changes.reprice(
+        changed = await self.changes.reprice(
             request.shop_order_id,
             request.shop_discount_cents,
             request.ship_expense_cents if request.HasField("ship_expense_cents") else None,
             request.version,
         )
-        order, refused = await _answer(context, changing)
+        order, refused = _answer(changed)
         return order_pb2.RepriceOrderResponse(order=order, refusal=refused)
 
     async def RefundOrder(  # noqa: N802
         self, request: order_pb2.RefundOrderRequest, context: Any
     ) -> order_pb2.RefundOrderResponse:
         """Refund pieces of a paid order that is not shipped."""
-        changing = self.changes.refund(
+        changed = await self.changes.refund(
             request.order_id,
             {item.order_id: item.quantity for item in request.items},
             request.reason,
             request.version,
             shortage=request.shortage,
         )
-        order, refused = await _answer(context, changing)
+        order, refused = _answer(changed)
         return order_pb2.RefundOrderResponse(order=order, refusal=refused)
 
     async def ShipOrder(  # noqa: N802
@@ -126,24 +118,24 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         parcel = order_pb2.Parcel(
             express_company=request.express_company, parcel_number=request.parcel_number
         )
-        changing = self.changes.ship(
+        changed = await self.changes.ship(
             request.shop_order_id, parcel, from_warehouse=request.from_warehouse
         )
-        order, refused = await _answer(context, changing)
+        order, refused = _answer(changed)
         return order_pb2.ShipOrderResponse(order=order, refusal=refused)
 
     async def ReceiveOrder(  # noqa: N802
         self, request: order_pb2.ReceiveOrderRequest, context: Any
     ) -> order_pb2.ReceiveOrderResponse:
         """Record the receipt of a shipped order of a shop; a received one stays so."""
-        order, refused = await _answer(context, self.changes.receive(request.shop_order_id))
+        order, refused = _answer(await self.changes.receive(request.shop_order_id))
         return order_pb2.ReceiveOrderResponse(order=order, refusal=refused)
 
     async def RedeemCode(  # noqa: N802
         self, request: order_pb2.RedeemCodeRequest, context: Any
     ) -> order_pb2.RedeemCodeResponse:
         """Record the receipt of a voucher or a booking; refuse a redeemed code."""
-        order, refused = await _answer(context, self.changes.redeem(request.code))
+        order, refused = _answer(await self.changes.redeem(request.code))
         return order_pb2.RedeemCodeResponse(order=order, refusal=refused)
 
     async def _submit(self, request: OrderRequest) -> order_pb2.Order:
@@ -206,7 +198,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         with self._reading.connect() as connection:
             return queries.get_orders(connection, order_ids)
 
-    @answering
+    @threaded
     def GetShopOrders(  # noqa: N802
         self, request: order_pb2.GetShopOrdersRequest
     ) -> order_pb2.GetShopOrdersResponse:
@@ -219,13 +211,10 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         self, request: order_pb2.GetOrderRequest, context: Any
     ) -> order_pb2.GetOrderResponse:
         """Return a payment order, by its number or that of a shop's order."""
-        try:
-            order = await self._find_order(request.order_id)
-            return order_pb2.GetOrderResponse(order=_visible(order))
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        order = await self._find_order(request.order_id)
+        return order_pb2.GetOrderResponse(order=_visible(order))
 
-    @answering
+    @threaded
     def ListOrders(  # noqa: N802
         self, request: order_pb2.ListOrdersRequest
     ) -> order_pb2.ListOrdersResponse:
@@ -233,7 +222,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         with self._reading.connect() as connection:
             return queries.list_orders(connection, request, callers.current())
 
-    @answering
+    @threaded
     def ListOrderEvents(  # noqa: N802
         self, request: order_pb2.ListOrderEventsRequest
     ) -> order_pb2.ListOrderEventsResponse:
@@ -242,7 +231,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             events = queries.list_events(connection, request.order_id)
         return order_pb2.ListOrderEventsResponse(events=events)
 
-    @answering
+    @threaded
     def ListOrderSnapshots(  # noqa: N802
         self, request: order_pb2.ListOrderSnapshotsRequest
     ) -> order_pb2.ListOrderSnapshotsResponse:
@@ -253,7 +242,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             snapshot.order.CopyFrom(_visible(snapshot.order))
         return order_pb2.ListOrderSnapshotsResponse(snapshots=found)
 
-    @answering
+    @threaded
     def SetSellerNotes(  # noqa: N802
         self, request: order_pb2.SetSellerNotesRequest
     ) -> order_pb2.SetSellerNotesResponse:
@@ -262,7 +251,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             seller_notes.save(connection, request, callers.current())
         return order_pb2.SetSellerNotesResponse()
 
-    @answering
+    @threaded
     def DeleteOrder(  # noqa: N802
         self, request: order_pb2.DeleteOrderRequest
     ) -> order_pb2.DeleteOrderResponse:
@@ -271,7 +260,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             queries.delete_order(connection, request)
         return order_pb2.DeleteOrderResponse()
 
-    @answering
+    @threaded
     def RegisterOrderBusiness(  # noqa: N802
         self, request: order_pb2.RegisterOrderBusinessRequest
     ) -> order_pb2.RegisterOrderBusinessResponse:
@@ -280,7 +269,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             businesses.register(connection, Business.of(request.business))
         return order_pb2.RegisterOrderBusinessResponse()
 
-    @answering
+    @threaded
     def ListOrderBusinesses(  # noqa: N802
         self, request: order_pb2.ListOrderBusinessesRequest
     ) -> order_pb2.ListOrderBusinessesResponse:
@@ -289,7 +278,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             found = businesses.registered(connection)
         return order_pb2.ListOrderBusinessesResponse(businesses=[each.message for each in found])
 
-    @answering
+    @threaded
     def BlockBuyer(  # noqa: N802
         self, request: order_pb2.BlockBuyerRequest
     ) -> order_pb2.BlockBuyerResponse:
@@ -298,7 +287,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             queries.block_buyer(connection, request.user_id, request.reason)
         return order_pb2.BlockBuyerResponse()
 
-    @answering
+    @threaded
     def GetOrderTotals(  # noqa: N802
         self, request: order_pb2.GetOrderTotalsRequest
     ) -> order_pb2.GetOrderTotalsResponse:
@@ -359,14 +348,9 @@ def _visible(order: order_pb2.Order) -> order_pb2.Order:
     raise Forbidden(f"order {order.order_id} has no goods of the seller's shops")
 
 
-async def _answer(
-    context: Any, changing: Awaitable[Changed]
-) -> tuple[order_pb2.Order, order_pb2.Refusal | None]:
-    """Return the order after a change, and the refusal. An error ends the call."""
-    try:
-        order, refused = await changing
-    except (ShopError, SQLAlchemyError) as error:
-        await abort(context, error)
+def _answer(changed: Changed) -> tuple[order_pb2.Order, order_pb2.Refusal | None]:
+    """Return the order after a change, and the refusal."""
+    order, refused = changed
     order = _visible(order)
     if refused is None:
         return order, None

@@ -4,10 +4,8 @@ from dataclasses import asdict
 from typing import Any
 
 from sqlalchemy import Engine, Row, select
-from sqlalchemy.exc import SQLAlchemyError
 
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.errors import ShopError
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import Gateways
 from trypact_shop.payment.links import PaymentLinks
@@ -15,7 +13,7 @@ from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Party, Status, ledger, pay_flow, pay_order
 from trypact_shop.runtime.database import reading, time_s
-from trypact_shop.runtime.rpc import abort, answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import payment_pb2, payment_pb2_grpc
 
 _NEWEST_MAX = 1_000
@@ -52,13 +50,10 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self, request: payment_pb2.OpenPaymentRequest, context: Any
     ) -> payment_pb2.OpenPaymentResponse:
         """Open a payment of an order's open amount."""
-        try:
-            row, page = await self._cashier.open(request.order_id, request.gateway)
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        row, page = await self._cashier.open(request.order_id, request.gateway)
         return payment_pb2.OpenPaymentResponse(payment=_payment(row), url=page.address)
 
-    @answering
+    @threaded
     def GetPaymentLink(  # noqa: N802
         self, request: payment_pb2.GetPaymentLinkRequest
     ) -> payment_pb2.GetPaymentLinkResponse:
@@ -73,7 +68,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self._trades.request(request.order_ids)
         return payment_pb2.QueryTradesResponse()
 
-    @answering
+    @threaded
     def ListPayments(  # noqa: N802
         self, request: payment_pb2.ListPaymentsRequest
     ) -> payment_pb2.ListPaymentsResponse:
@@ -85,7 +80,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             rows = connection.execute(query).all()
         return payment_pb2.ListPaymentsResponse(payments=map(_payment, rows))
 
-    @answering
+    @threaded
     def ListFlows(  # noqa: N802
         self, request: payment_pb2.ListFlowsRequest
     ) -> payment_pb2.ListFlowsResponse:
@@ -111,7 +106,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         )
         return payment_pb2.ListFlowsResponse(flows=flows)
 
-    @answering
+    @threaded
     def ListSettlements(  # noqa: N802
         self, request: payment_pb2.ListSettlementsRequest
     ) -> payment_pb2.ListSettlementsResponse:
@@ -139,10 +134,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self, request: payment_pb2.ReconcileRequest, context: Any
     ) -> payment_pb2.ReconcileResponse:
         """Compare the recorded movements with the gateways' bills."""
-        try:
-            found = await reconcile(self._engine, self._gateways)
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        found = await reconcile(self._engine, self._gateways)
         return payment_pb2.ReconcileResponse(
             differences=(payment_pb2.Difference(**asdict(each)) for each in found)
         )

@@ -5,7 +5,7 @@ its calls. Each service rejects other methods, and checks the shop of each order
 Calls without this metadata are unrestricted: they come from other services and from operators.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -14,14 +14,11 @@ from typing import Any
 
 import grpc
 import grpc.aio
-from trypact.participant.server import AddServices
 
 from trypact_shop.contracts.errors import Forbidden
-from trypact_shop.runtime.rpc import abort
 
 _ROLE_KEY = "trypact-shop-role"
 _SHOPS_KEY = "trypact-shop-shops"
-_PACKAGE = "trypact_shop.v1."
 
 
 class Role(StrEnum):
@@ -139,42 +136,3 @@ class SendCaller(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[type-arg
         """Continue the call with its metadata."""
         metadata = grpc.aio.Metadata(*(client_call_details.metadata or ()), *current().metadata)
         return await continuation(client_call_details._replace(metadata=metadata), request)
-
-
-def guarded(add_services: AddServices) -> AddServices:
-    """Return a function that adds the same services, and rejects calls that are not allowed."""
-    return lambda server: add_services(_GuardedServer(server))  # type: ignore[arg-type]
-
-
-class _GuardedServer:
-    """A server whose methods check their callers."""
-
-    def __init__(self, server: Any) -> None:
-        self._server = server
-
-    def add_generic_rpc_handlers(self, handlers: object) -> None:
-        """Do nothing: the methods are registered too."""
-
-    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
-        """Add the methods of a service."""
-        name = service.removeprefix(_PACKAGE)
-        checked = {key: _checked(f"{name}.{key}", method) for key, method in handlers.items()}
-        self._server.add_registered_method_handlers(service, checked)
-
-
-def _checked(name: str, method: Any) -> Any:
-    """Return the method with a check of its caller."""
-    answer: Callable[[Any, Any], Awaitable[Any]] = method.unary_unary
-
-    async def check(request: Any, context: Any) -> Any:
-        try:
-            caller = Caller.of(dict(context.invocation_metadata()))
-            caller.check_method(name)
-        except Forbidden as error:
-            await abort(context, error)
-        with acting_for(caller):
-            return await answer(request, context)
-
-    return grpc.unary_unary_rpc_method_handler(
-        check, method.request_deserializer, method.response_serializer
-    )

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import ClassVar
 
 from redis import Redis
 from redis.backoff import ConstantBackoff
@@ -35,7 +36,8 @@ def server_url(url: str) -> str:
 class RedisStorage:
     """`redis://HOST:PORT/NUMBER`, or `embedded:FOLDER`."""
 
-    urls = "Redis"
+    urls: ClassVar[str] = "Redis"
+    error: ClassVar[type[Exception]] = RedisError
 
     def embedded(self, folder: Path, name: str) -> str:
         return f"{_EMBEDDED}{folder / name}"

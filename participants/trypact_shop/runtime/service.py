@@ -24,9 +24,9 @@ from trypact.fence import Fence
 from trypact.participant.server import AddServices, ParticipantServer
 
 from trypact_shop.contracts.errors import Invalid
-from trypact_shop.runtime.callers import guarded
 from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.runtime.failpoint import armed_by_environment
+from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.runtime.options import coordinator_option, data_option
 from trypact_shop.runtime.storage import Storage
 
@@ -173,7 +173,7 @@ async def opened(
                 coordinator=coordinator,
                 instance=instance,
                 advertise=advertise,
-                services=guarded(add_services),
+                services=intercepted(add_services, service.storage.error),
             ) as server,
         ):
             yield server

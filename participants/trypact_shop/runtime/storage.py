@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 from sqlalchemy import Engine, MetaData
+from sqlalchemy.exc import SQLAlchemyError
 from trypact.fence import Fence, SqlAlchemyFence
 
 from trypact_shop.runtime.database import open_database
@@ -18,10 +19,10 @@ from trypact_shop.runtime.database import open_database
 class Storage(Protocol):
     """Opens a service's database."""
 
-    @property
-    def urls(self) -> str:
-        """The supported databases, for the help text."""
-        ...
+    # The supported databases, for the help text.
+    urls: ClassVar[str]
+    # The base class of the driver's errors.
+    error: ClassVar[type[Exception]]
 
     def embedded(self, folder: Path, name: str) -> str:
         """Return the URL of the embedded database of the service `name`."""
@@ -39,8 +40,10 @@ class Storage(Protocol):
 class SqlStorage:
     """SQLite, PostgreSQL or MariaDB, with the given tables."""
 
+    urls: ClassVar[str] = "SQLite, PostgreSQL or MariaDB"
+    error: ClassVar[type[Exception]] = SQLAlchemyError
+
     tables: MetaData
-    urls: str = "SQLite, PostgreSQL or MariaDB"
 
     def embedded(self, folder: Path, name: str) -> str:
         return f"sqlite:///{folder / name}.db"

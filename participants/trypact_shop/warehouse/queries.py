@@ -4,12 +4,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Engine, Row, or_, select
-from sqlalchemy.exc import SQLAlchemyError
 
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.errors import ShopError
 from trypact_shop.runtime.database import in_thread, reading
-from trypact_shop.runtime.rpc import abort, answering
+from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import warehouse_pb2, warehouse_pb2_grpc
 from trypact_shop.warehouse.packing import Packer
 from trypact_shop.warehouse.tables import State, local_stock, shipment, shipment_item
@@ -34,7 +32,7 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
         self._packer = packer
         self._reading = reading(engine)
 
-    @answering
+    @threaded
     def ListShipments(  # noqa: N802 (the wire's name)
         self, request: warehouse_pb2.ListShipmentsRequest
     ) -> warehouse_pb2.ListShipmentsResponse:
@@ -57,17 +55,14 @@ class WarehouseService(warehouse_pb2_grpc.WarehouseServiceServicer):
     ) -> warehouse_pb2.PackShipmentResponse:
         """Pack a parcel."""
         company, number = request.express_company.strip(), request.parcel_number.strip()
-        try:
-            checks.identity("shipment_id", request.shipment_id)
-            checks.text("express_company", company, least=0)
-            checks.text("parcel_number", number, least=0, most=checks.PARCEL_NUMBER_CHARACTERS_MAX)
-            await self._packer.pack(request.shipment_id, company, number)
-            packed = await in_thread(self._reading, _shipment, request.shipment_id)
-        except (ShopError, SQLAlchemyError) as error:
-            await abort(context, error)
+        checks.identity("shipment_id", request.shipment_id)
+        checks.text("express_company", company, least=0)
+        checks.text("parcel_number", number, least=0, most=checks.PARCEL_NUMBER_CHARACTERS_MAX)
+        await self._packer.pack(request.shipment_id, company, number)
+        packed = await in_thread(self._reading, _shipment, request.shipment_id)
         return warehouse_pb2.PackShipmentResponse(shipment=packed)
 
-    @answering
+    @threaded
     def GetLocalStock(  # noqa: N802
         self, request: warehouse_pb2.GetLocalStockRequest
     ) -> warehouse_pb2.GetLocalStockResponse:

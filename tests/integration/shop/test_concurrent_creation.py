@@ -24,17 +24,6 @@ HarnessOf = Callable[[Fixture], ParticipantHarness]
 pytestmark = pytest.mark.parametrize("harness_of", ["postgresql", "mariadb"], indirect=True)
 
 
-class Aborted(Exception):
-    """A service ended a call with an error."""
-
-
-class Context:
-    """The gRPC context of a call."""
-
-    async def abort(self, code: object, details: str, **_: object) -> None:
-        raise Aborted(details)
-
-
 async def overlap(engine: Engine, *requests: Awaitable[Any]) -> list[str]:
     """Run requests so that all reach their first INSERT before one runs it; return their errors."""
     barrier, arrived = threading.Barrier(len(requests), timeout=60), set()
@@ -54,7 +43,7 @@ async def test_balance_adds_both_first_deposits(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.BALANCE)
     service = BalanceService(harness.engine)
     requests = (balance_pb2.DepositRequest(user_id=900, money_cents=cents) for cents in (5, 7))
-    assert not await overlap(harness.engine, *(service.Deposit(r, Context()) for r in requests))
+    assert not await overlap(harness.engine, *(service.Deposit(r, None) for r in requests))
     (row,) = (row for row in harness.rows()["account"] if row["user_id"] == 900)
     assert row["money_available_cents"] == 12
 
@@ -62,7 +51,7 @@ async def test_balance_adds_both_first_deposits(harness_of: HarnessOf) -> None:
 async def test_balance_adds_one_of_two_deposits_with_the_same_id(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.BALANCE)
     request = balance_pb2.DepositRequest(user_id=900, money_cents=5, request_id="same")
-    calls = (BalanceService(harness.engine).Deposit(request, Context()) for _ in range(2))
+    calls = (BalanceService(harness.engine).Deposit(request, None) for _ in range(2))
     assert not await overlap(harness.engine, *calls)
     (row,) = (row for row in harness.rows()["account"] if row["user_id"] == 900)
     assert row["money_available_cents"] == 5
@@ -71,7 +60,7 @@ async def test_balance_adds_one_of_two_deposits_with_the_same_id(harness_of: Har
 async def test_inventory_saves_a_new_shop_twice(harness_of: HarnessOf) -> None:
     engine = harness_of(harnesses.INVENTORY).engine
     request = inventory_pb2.SaveShopRequest(shop={"shop_id": 900, "shop_name": "Cups"})
-    calls = (InventoryService(engine).SaveShop(request, Context()) for _ in range(2))
+    calls = (InventoryService(engine).SaveShop(request, None) for _ in range(2))
     assert not await overlap(engine, *calls)
 
 
@@ -81,7 +70,7 @@ async def test_inventory_assigns_a_new_sku_to_one_of_two_shops(harness_of: Harne
     def add_stock(shop_id: int) -> Awaitable[Any]:
         goods = inventory_pb2.Goods(sku_id=900, shop_id=shop_id, goods_name="cup")
         request = inventory_pb2.AddStockRequest(goods=goods, warehouse_id=1, quantity=3)
-        return InventoryService(harness.engine).AddStock(request, Context())
+        return InventoryService(harness.engine).AddStock(request, None)
 
     (error,) = await overlap(harness.engine, add_stock(1), add_stock(2))
     assert "a sku cannot move to another shop" in error

@@ -3,12 +3,14 @@
 import asyncio
 from collections.abc import Callable
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc.aio
 import pytest
 from sqlalchemy import Engine
+from sqlalchemy.exc import SQLAlchemyError
 from trypact_shop.contracts.errors import Conflict, NotFound
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Item
@@ -25,6 +27,7 @@ from trypact_shop.order.submit import (
     record_many,
 )
 from trypact_shop.runtime.database import open_database
+from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
 from tests.integration.shop import harnesses
@@ -77,7 +80,8 @@ async def test_unknown_goods_fail_only_their_own_order(tmp_path: Path) -> None:
     service: Any = InventoryService(engine)
     server = grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
-    inventory_pb2_grpc.add_InventoryServiceServicer_to_server(service, server)
+    add = partial(inventory_pb2_grpc.add_InventoryServiceServicer_to_server, service)
+    intercepted(add, SQLAlchemyError)(server)
     await server.start()
     tea = inventory_pb2.Goods(
         sku_id=1, shop_id=11, goods_name="tea", list_price_cents=9, price_cents=8

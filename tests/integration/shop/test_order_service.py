@@ -1,7 +1,10 @@
 """OrderService without its dependencies, and after a crash."""
 
+import sqlite3
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -9,6 +12,7 @@ from typing import Any
 import grpc.aio
 import pytest
 import trypact
+from sqlalchemy.exc import SQLAlchemyError
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment
 from trypact_shop.contracts.inventory import Line
@@ -25,6 +29,7 @@ from trypact_shop.order.submit import (
 )
 from trypact_shop.order.tables import metadata
 from trypact_shop.runtime.database import open_database
+from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
@@ -54,7 +59,8 @@ async def serve(tmp_path: Path) -> AsyncIterator[Any]:
 
         async def start(prices: Any) -> order_pb2_grpc.OrderServiceStub:
             service = OrderService(engine, client, prices)
-            order_pb2_grpc.add_OrderServiceServicer_to_server(service, server)
+            add = partial(order_pb2_grpc.add_OrderServiceServicer_to_server, service)
+            intercepted(add, SQLAlchemyError)(server)
             await server.start()
             return order_pb2_grpc.OrderServiceStub(channel)
 
@@ -182,3 +188,17 @@ def test_order_service_records_refusals_after_a_crash(
     assert (refused.participant, refused.code) == ("inventory", "out_of_stock")
     assert buyer.holds_nothing()
     assert buyer.submit(request).refusal == refused
+
+
+async def test_order_service_reports_a_database_error_as_unavailable(
+    serve: Any, tmp_path: Path
+) -> None:
+    stub = await serve(FixedPrices())
+    with closing(sqlite3.connect(tmp_path / "order.db")) as database:
+        database.execute("DROP TABLE order_submission")
+
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await stub.SubmitOrder(_request())
+
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert raised.value.details() == "the database does not answer (OperationalError)"

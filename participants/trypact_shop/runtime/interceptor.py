@@ -1,0 +1,85 @@
+"""The interceptor of the shop's gRPC methods: it checks the caller, and maps errors to statuses.
+
+A method therefore only raises a ShopError. The SDK creates the server, so the interceptor wraps
+each method when it is added, and does not apply to the SDK's own methods.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import grpc
+import grpc.aio
+from google.rpc import error_details_pb2, status_pb2
+from trypact.participant.server import AddServices
+
+from trypact_shop.contracts.errors import Invalid, NotAnswering, ShopError
+from trypact_shop.runtime.callers import Caller, acting_for
+
+ERROR_DOMAIN = "shop.trypact"
+_PACKAGE = "trypact_shop.v1."
+
+
+def intercepted(add_services: AddServices, database_error: type[Exception]) -> AddServices:
+    """Return a function that adds the same services behind the interceptor.
+
+    Args:
+        add_services: adds servicers to a server.
+        database_error: the base class of the errors of their database; it becomes NotAnswering.
+    """
+
+    def add(server: grpc.aio.Server) -> None:
+        add_services(_InterceptingServer(server, database_error))  # type: ignore[arg-type]
+
+    return add
+
+
+class _InterceptingServer:
+    """The part of a server that generated code calls to add a servicer."""
+
+    def __init__(self, server: Any, database_error: type[Exception]) -> None:
+        self._server = server
+        self._database_error = database_error
+
+    def add_generic_rpc_handlers(self, handlers: object) -> None:
+        """Do nothing: the methods are registered too."""
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
+        """Add the methods of a service."""
+        name = service.removeprefix(_PACKAGE)
+        wrapped = {key: self._wrap(f"{name}.{key}", method) for key, method in handlers.items()}
+        self._server.add_registered_method_handlers(service, wrapped)
+
+    def _wrap(self, name: str, method: Any) -> Any:
+        async def intercept(request: Any, context: Any) -> Any:
+            try:
+                caller = Caller.of(dict(context.invocation_metadata()))
+                caller.check_method(name)
+                with acting_for(caller):
+                    return await method.unary_unary(request, context)
+            except ShopError as error:
+                await _abort(context, error)
+            except self._database_error as error:
+                why = f"the database does not answer ({type(error).__name__})"
+                await _abort(context, NotAnswering(why))
+            except grpc.aio.AioRpcError as error:
+                # The status of a call to another service is passed on.
+                await context.abort(
+                    error.code(), error.details() or "", tuple(error.trailing_metadata())
+                )
+
+        return grpc.unary_unary_rpc_method_handler(
+            intercept, method.request_deserializer, method.response_serializer
+        )
+
+
+async def _abort(context: Any, error: ShopError) -> None:
+    """End a call with the status of an error, and with its details as a google.rpc.Status."""
+    status = status_pb2.Status(code=error.status.value[0], message=str(error))
+    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=error.reason, domain=ERROR_DOMAIN))
+    if isinstance(error, Invalid):
+        violation = error_details_pb2.BadRequest.FieldViolation(
+            field=error.field, description=f"{error.why}; allowed: {error.allowed}"
+        )
+        status.details.add().Pack(error_details_pb2.BadRequest(field_violations=[violation]))
+    details = ("grpc-status-details-bin", status.SerializeToString())
+    await context.abort(error.status, str(error), (details,))
