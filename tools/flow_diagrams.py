@@ -36,7 +36,8 @@ from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission
 HEAD = """# Transactions of the sample application
 
 Each business process needs another guarantee. A stronger one than necessary costs calls, and holds
-reservations for longer.
+reservations for longer. [Reading the sample application](reading-the-sample-application.md) follows
+one of these transactions through the code.
 
 """
 

@@ -172,8 +172,10 @@ def formatted(handlers: list[logging.Handler], context: trypact.context.Context)
 
 def test_fragments_of_all_pages_are_run() -> None:
     used = " ".join(Path(__file__).read_text().split())
-    # The README contains a complete program, which has its own test.
-    pages = {page for page, block in shown() if is_fragment(block)} - {"README.md"}
+    # The README contains a complete program, which has its own test. The excerpts of the shop are
+    # compared with its code.
+    checked_elsewhere = {"README.md", "docs/explanation/reading-the-sample-application.md"}
+    pages = {page for page, block in shown() if is_fragment(block)} - checked_elsewhere
     missing = [
         (page, heading)
         for page in pages

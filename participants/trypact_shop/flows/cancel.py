@@ -33,13 +33,12 @@ class Cancel(Flow):
 
     def branches(self) -> list[Branch]:
         order_id, first = self.order_id, ["payment"]
+        money_cents, coins = self.money_paid_cents, self.coins_paid
         branches = [
             tcc(order.CANCEL, order.EndRequest(order_id, self.reason), id="order"),
             saga(payment.CLOSE, payment.CloseRequest(order_id), id="payment", after=["order"]),
             *self.sale.release(after=first),
-            *give_back(
-                order_id, self.coupon_ids, self.money_paid_cents, self.coins_paid, after=first
-            ),
+            *give_back(order_id, self.coupon_ids, money_cents, coins, after=first),
         ]
         if self.sale.business.release:
             unlock = dispatch.DispatchRequest(order_id)

@@ -1,0 +1,22 @@
+"""The excerpts on the page "Reading the sample application" are copies of the shop's code."""
+
+from textwrap import indent
+
+from tests.docs.pages import sections
+from tests.repo_rules.repository import ROOT
+
+PAGE = "docs/explanation/reading-the-sample-application.md"
+
+
+def is_in_source(block: str) -> bool:
+    """Whether the file that a block's first line names has its other lines, at any indentation."""
+    comment, _, code = block.partition("\n")
+    source = (ROOT / "participants/trypact_shop" / comment.removeprefix("# ")).read_text()
+    return any(f"\n{indent(code, ' ' * width)}" in source for width in (0, 4, 8))
+
+
+def test_reading_page_excerpts_equal_their_source() -> None:
+    excerpts = [block.text for blocks in sections(PAGE).values() for block in blocks]
+
+    assert excerpts
+    assert [text for text in excerpts if not is_in_source(text)] == []
