@@ -5,6 +5,8 @@ import os
 import sqlite3
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -184,9 +186,17 @@ async def test_other_sqlite_schema_version_is_rejected(
     assert advice in message
 
 
+@pytest.fixture
+def public_path() -> Iterator[Path]:
+    """A path that other users can reach. Each start of pytest makes `tmp_path` private again."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder) / "journal.db"
+
+
 @pytest.mark.processes
-async def test_read_only_file_is_reported(path: Path) -> None:
+async def test_read_only_file_is_reported(public_path: Path) -> None:
     """Root can write read-only files, so the test runs in a process of another user."""
+    path = public_path
     journal = SqliteJournal(path)
     await journal.open("me")
     await journal.close()
@@ -198,8 +208,9 @@ async def test_read_only_file_is_reported(path: Path) -> None:
 
 
 @pytest.mark.processes
-async def test_read_only_folder_is_reported(path: Path) -> None:
-    outcome = open_as_unprivileged_user(path)
+async def test_read_only_folder_is_reported(public_path: Path) -> None:
+    os.chmod(public_path.parent, 0o500)
+    outcome = open_as_unprivileged_user(public_path)
     assert outcome["error"] == "JournalUnavailable"
     assert "read-only for this user" in outcome["message"]
 
