@@ -94,7 +94,8 @@ function serve(name) {
       return answer({ code: grpc.status.UNAUTHENTICATED, details: "the call key is wrong" });
     }
     if (name === "Try" && Date.now() * 1000 > call.not_after_us) {
-      return answer({ code: grpc.status.DEADLINE_EXCEEDED, details: "the Try is too late" });
+      const error = { failure: "FAILURE_TRY_TOO_LATE", message: "the Try is too late" };
+      return answer(null, { answer: { error } });
     }
     const key = `${call.xid} ${call.branch_id}`;
     const result = operations[name](call, key, branches.get(key));

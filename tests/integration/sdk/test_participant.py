@@ -196,6 +196,20 @@ async def test_handler_exception_message_is_not_sent_to_coordinator(
     assert "inventory.reserve try of x failed" in caplog.text
 
 
+async def test_unavailable_database_is_answered_with_its_code(
+    call_participant: Call, scripted: Scripted
+) -> None:
+    def fail() -> Any:
+        raise trypact.errors.FenceUnavailable("connection lost")
+
+    scripted.behaviour = fail
+
+    error = (await call_participant("Try")).error
+
+    assert error.failure == Failure.DATABASE_UNAVAILABLE
+    assert error.message == "inventory.reserve try: connection lost"
+
+
 async def test_handler_exception_is_logged_with_one_traceback(
     call_participant: Call, scripted: Scripted, caplog: pytest.LogCaptureFixture
 ) -> None:
