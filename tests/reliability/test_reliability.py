@@ -1,7 +1,11 @@
 """The page with the figures of the fault suites."""
 
+import pytest
+
 from tests.reliability.page import PAGE, load, render
 from tests.reliability.suites import Extent, shop_simulation, simulation
+
+pytestmark = pytest.mark.long
 
 
 def test_reliability_page_contains_the_stored_figures() -> None:

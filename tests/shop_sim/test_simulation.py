@@ -12,7 +12,9 @@ from tests.shop_sim.simulation import Simulator
 SEEDS = int(os.environ.get("TRYPACT_SHOP_SIM_SEEDS", "4"))
 
 
-@pytest.mark.parametrize("seed", range(1, SEEDS + 1))
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(n, marks=pytest.mark.long) for n in range(2, SEEDS + 1))]
+)
 def test_shop_keeps_its_invariants_under_random_faults(simulated: Simulator, seed: int) -> None:
     simulated.run(seed)
 

@@ -151,6 +151,7 @@ def test_idle_coordinator_detects_a_newer_owner():
     run_scenario(scene)
 
 
+@pytest.mark.long
 def test_reservation_end_cancels_a_transaction_without_initiator():
     """The reservation ends after 30 minutes, and the deadline would be after a day."""
 

@@ -37,6 +37,8 @@ from trypact_coordinator.runtime.sweeper import Sweeper
 from tests.sim.faults import FaultyJournal, Network
 from tests.sim.mutants import assert_detected, patch_recovery
 
+pytestmark = pytest.mark.long
+
 TRY, DELIVER = trypact.Operation.TRY, trypact.Operation.DELIVER
 
 

@@ -28,6 +28,8 @@ from trypact_coordinator.runtime.wait_conditions import DecisionStatus, decision
 
 from tests.sim.mutants import assert_detected, patch_recovery
 
+pytestmark = pytest.mark.long
+
 # ---------------------------------------------------------------- pivots and budgets
 
 

@@ -12,9 +12,17 @@ from tests.sim.simulation import Simulation, run_seed
 
 SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200"))
 CHUNK = 20
+# `make test` runs only these seeds.
+QUICK_SEEDS = 40
 
 
-@pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
+@pytest.mark.parametrize(
+    "first",
+    [
+        pytest.param(n, marks=[pytest.mark.long] if n > QUICK_SEEDS else [])
+        for n in range(1, SEEDS, CHUNK)
+    ],
+)
 def test_coordinator_keeps_the_invariants_under_random_faults(first: int):
     for seed in range(first, first + CHUNK):
         run_seed(seed)

@@ -54,6 +54,7 @@ def run(fence: type[CorrectFence], seeds: int) -> simulation.SimulationResult:
     return simulate(stock.make, an_order, seeds=seeds, checks=[stock.conserved])
 
 
+@pytest.mark.long
 def test_simulation_of_a_correct_fence_passes_with_all_faults() -> None:
     done = run(CorrectFence, 60)
 

@@ -334,7 +334,7 @@ moves = st.one_of(
 )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @given(branch_specs(), st.booleans(), st.sampled_from((30, 400)), st.lists(moves, max_size=25))
 def test_step_keeps_invariants_in_random_histories(specs, interactive, timeout_ms, history):
     world = World(specs, interactive, timeout_ms)
@@ -363,7 +363,7 @@ crashes = st.one_of(
 )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @given(chains, st.lists(crashes, max_size=12))
 def test_step_keeps_invariants_across_restarts(specs, history):
     world = World(specs, interactive=False, timeout_ms=30)
@@ -371,7 +371,7 @@ def test_step_keeps_invariants_across_restarts(specs, history):
         getattr(world, name)(*arguments)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(branch_specs(), st.lists(moves, max_size=12))
 def test_transaction_closes_when_all_calls_succeed(specs, history):
     world = World(specs, interactive=False, timeout_ms=400)
