@@ -76,9 +76,10 @@ def public() -> list[Documented]:
 
 
 def documented() -> Iterator[Documented]:
-    """Yield all public names, and the methods of public classes with examples."""
+    """Yield the public names and the methods of public classes that have examples."""
     for each in public():
-        yield each
+        if ">>>" in each.doc:
+            yield each
         _, _, name = each.name.rpartition(".")
         value = getattr(importlib.import_module(each.module), name, None)
         if isinstance(value, type):

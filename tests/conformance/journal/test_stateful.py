@@ -226,7 +226,6 @@ def test_database_journal_behaves_like_memory_journal(
 
     @settings(
         max_examples=examples,
-        deadline=None,
         derandomize=True,
         database=None,
         phases=[Phase.generate],

@@ -15,7 +15,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.struct_pb2 import ListValue, Struct, Value
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import BytesValue, DoubleValue, Int32Value, StringValue
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from trypact.errors import PayloadError
 from trypact.payload import decode, encode
@@ -124,7 +124,6 @@ specials = [Int32Value, StringValue, BytesValue, DoubleValue, AnyMessage, Struct
 
 
 # A loaded machine generates values slowly.
-@settings(suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from([*models, *specials]), st.data())
 def test_payload_decodes_any_json_or_raises_payload_error(model: Any, data: st.DataObject) -> None:
     names = st.sampled_from(

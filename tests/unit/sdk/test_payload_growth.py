@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pydantic
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from trypact.errors import PayloadError
 from trypact.payload import decode, encode
@@ -86,7 +86,6 @@ def grown(value: Any, added: Any) -> Any:
 
 
 # A loaded machine generates orders slowly.
-@settings(suppress_health_check=[HealthCheck.too_slow])
 @given(orders, anything)
 def test_payload_decoding_ignores_added_fields(order: Order, added: Any) -> None:
     newer = json.dumps(grown(json.loads(encode(order)), added)).encode()
