@@ -92,7 +92,6 @@ async def test_audit_verification_names_a_changed_row_and_a_cut_end(tmp_path: Pa
         assert f"row 1.3 is missing: no row has the hash {head}" in cut.error
         await coordinator.stop()
     with sqlite3.connect(path) as file:
-        file.execute("DROP TRIGGER audit_rejects_update")
         file.execute("UPDATE audit SET target = 'd' WHERE number = 2")
     async with serving(path) as coordinator:
         changed = await run("audit", "verify", server=coordinator.address)
