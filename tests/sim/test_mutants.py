@@ -211,7 +211,7 @@ def test_simulator_detects_missing_compare_and_set(monkeypatch: pytest.MonkeyPat
     def apply(self: FaultyJournal, write: Write) -> WriteStatus:
         tx = write.record.transaction
         self.store.transactions[tx.xid] = (tx, write.write_id)
-        self.store.shard_of.setdefault(tx.xid, self._new_shards[0])
+        self.store.shard_of.setdefault(tx.xid, self.new_shards[0])
         return WriteStatus.APPLIED
 
     monkeypatch.setattr(FaultyJournal, "_apply", apply)
