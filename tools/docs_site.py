@@ -116,8 +116,11 @@ def navigation() -> Iterator[str]:
         else:
             yield f"{indent}* [{title}]({path})"
     yield f"* [All pages]({INDEX})"
-    if missing := sorted(map(str, set(Path("docs").rglob("*.md")) - listed)):
-        sys.exit(f"{INDEX} must list these pages: {', '.join(missing)}")
+
+
+def unlisted_pages() -> list[str]:
+    listed = "\n".join(navigation())
+    return sorted(str(path) for path in Path("docs").rglob("*.md") if f"]({path})" not in listed)
 
 
 def copy_pages() -> None:
@@ -155,6 +158,8 @@ def main() -> int:
     copy_pages()
     if arguments.command == "serve":
         return serve(command)
+    if unlisted := unlisted_pages():
+        sys.exit(f"{INDEX} must list these pages: {', '.join(unlisted)}")
     return subprocess.run([*command, "--clean", "--strict"], check=False).returncode
 
 
