@@ -25,3 +25,6 @@ class Conventions(griffe.Extension):
         comment = [line[2:] for line in takewhile(lambda line: line.startswith("# "), above)]
         if comment and not attr.docstring:
             attr.docstring = griffe.Docstring("\n".join(reversed(comment)), parent=attr)
+        if not attr.docstring and "dataclass" in attr.parent.labels:
+            # An entry of its own would only repeat the signature of the class.
+            attr.public = False
