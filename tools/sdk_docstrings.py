@@ -1,5 +1,6 @@
 """An extension of Griffe, the parser of mkdocstrings, for the conventions of our docstrings."""
 
+import ast
 import re
 import textwrap
 from itertools import takewhile
@@ -25,6 +26,16 @@ class Conventions(griffe.Extension):
         comment = [line[2:] for line in takewhile(lambda line: line.startswith("# "), above)]
         if comment and not attr.docstring:
             attr.docstring = griffe.Docstring("\n".join(reversed(comment)), parent=attr)
-        if not attr.docstring and "dataclass" in attr.parent.labels:
-            # An entry of its own would only repeat the signature of the class.
-            attr.public = False
+
+    def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
+        """Link an error to the page of its code, and omit members that add nothing."""
+        if cls.parent.path == "trypact.errors" and "code" in cls.members:
+            code = ast.literal_eval(str(cls["code"].value))
+            if code:
+                cls.docstring.value += f"\n\nIts `code` is [`{code}`](../errors/{code}.md)."
+        for name, member in list(cls.members.items()):
+            # The signature or the docstring of the class shows these fields.
+            is_field = "dataclass" in cls.labels or member.labels == {"instance-attribute"}
+            is_bare_field = member.is_attribute and is_field and not member.docstring
+            if is_bare_field or (member.is_special and name != "__init__"):
+                del cls.members[name]
