@@ -672,7 +672,7 @@ class Refuse(HandlerAnswer):
     database changes are rolled back.
 
     Args:
-        reason: for the initiator, which may show it to its user; cut to 1 KiB.
+        reason: the reason for the initiator, which may show it to its user; cut to 1 KiB.
         failed: the reason is a technical one, and a retry would not help. The initiator gets
             TransactionFailed. Raise any other exception if a retry may help.
 
@@ -692,7 +692,7 @@ class RetryLater(HandlerAnswer):
 
     Args:
         after: seconds until the retry, at most an hour; 0 for the coordinator's back-off.
-        reason: for operators; cut to 1 KiB.
+        reason: the reason that operators see; cut to 1 KiB.
 
     Raises ValueError for an `after` out of range.
 
