@@ -61,7 +61,7 @@ class Orders(Load):
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """See Load. Each participant is a process."""
+        """Each participant is a process."""
         processes = [ServerProcess(self._command(name), folder=ROOT) for name in NAMES]
         try:
             for process in processes:
@@ -79,7 +79,6 @@ class Orders(Load):
         return [sys.executable, "-m", module, database, self._coordinators, listen, name]
 
     async def order(self, buyer: int, number: int) -> None:
-        """See Load."""
         amount = TOTAL + 1 if number % _REFUSED_EACH == 0 else 1 + number % 3
         xid = f"order-{buyer}-{number}"
         is_confirmed = await self._execute(self._clients[buyer - 1], xid, amount)
@@ -101,7 +100,7 @@ class Orders(Load):
                 self.errors[type(error).__name__] += 1
 
     async def check(self) -> None:
-        """See Load. Each order must have had all its effects once, or none."""
+        """Each order must have had all its effects once, or none."""
         found = {name: _effects_of(account) for name, account in self._accounts.items()}
         for answer in self._answers:
             for name, effects_by_xid in found.items():

@@ -63,7 +63,6 @@ class ShopOrders(Load):
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """See Load."""
         with Children(self._folder) as children:
             self._services = _Services(children, self._folder, self._coordinators)
             try:
@@ -84,7 +83,6 @@ class ShopOrders(Load):
         services.order.BlockBuyer(request)
 
     async def order(self, buyer: int, number: int) -> None:
-        """See Load."""
         request = order_pb2.SubmitOrderRequest()
         request.CopyFrom(self._plan[(number * self.buyers + buyer) % len(self._plan)])
         request.request_id = f"order-{buyer}-{number}"
@@ -93,7 +91,6 @@ class ShopOrders(Load):
         self._answers.add(request, answer)
 
     async def check(self) -> None:
-        """See Load."""
         await asyncio.to_thread(invariants.wait_for_warehouses, self._services)
         sections = await asyncio.to_thread(invariants.sections, self._services, self._answers)
         broken = [

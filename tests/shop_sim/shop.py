@@ -121,7 +121,6 @@ class Shop(ShopClients):
         return kind(self.network.channel(name))
 
     def gateway_bill(self) -> str:
-        """See `ShopClients`."""
         return self.sandbox.gateway.trades.bill()
 
     async def run_blocking(self, function: Callable[..., ResultT], *arguments: Any) -> ResultT:

@@ -27,7 +27,6 @@ class LostCommitsOracle(Oracle):
             super()._check_budgets(tx)
 
     def on_effect(self, site: str, key: Key, operation: Operation) -> None:
-        """See Oracle."""
         if key[0] not in self.lost:
             super().on_effect(site, key, operation)
             return
@@ -36,7 +35,6 @@ class LostCommitsOracle(Oracle):
         self.check(self.effects[key, operation] == 1, "I5", f"{operation.name} of {key} twice")
 
     def on_record(self, write: Write, before: Transaction | None) -> None:
-        """See Oracle."""
         tx = write.record.transaction
         if tx.xid not in self.lost:
             super().on_record(write, before)
@@ -44,14 +42,12 @@ class LostCommitsOracle(Oracle):
             self.on_decision(tx.xid, tx.decision)
 
     def on_outcome(self, tx: Transaction) -> None:
-        """See Oracle."""
         if tx.xid not in self.lost:
             super().on_outcome(tx)
         elif tx.decided:
             self.on_decision(tx.xid, tx.decision)
 
     def on_decision(self, xid: str, decision: Decision) -> None:
-        """See Oracle."""
         if xid not in self.lost:
             super().on_decision(xid, decision)
             return

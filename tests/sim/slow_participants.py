@@ -97,7 +97,6 @@ class CountingTransport(LoopbackTransport):
         self.failure = ""
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
-        """See Transport."""
         key = (call.xid, call.branch_id, call.operation)
         self.calls[key] += 1
         now = self._loop.now_us

@@ -182,7 +182,7 @@ class _Participant:
         self.call_key = self.instances[min(self.instances)].call_key if self.instances else ""
         self._live_until = 0
         # Only new transactions are checked against these. Open branches are routed by participant,
-        # also if a newer release has removed their action.
+        # even if a newer release has removed their action.
         instances = list(self.instances.values())
         if not instances:
             return

@@ -35,7 +35,7 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
 
     # The time without a heartbeat after which other coordinators take over the transactions of one.
     lease_ms: int = 3_000
-    # The longest interval of renewals, also with a long lease: the others may have a shorter one.
+    # The longest interval of renewals, even with a long lease: the others may have a shorter one.
     renewal_interval_max_ms: int = 500
     # How often coordinators exchange registrations and tokens. A token that another one revokes is
     # rejected after this time. Its open streams are checked every 2 s, so they end within 5 s.

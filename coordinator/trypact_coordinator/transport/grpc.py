@@ -187,7 +187,7 @@ class ParticipantConnection:
         except Exception as error:  # a bug, which must not leave calls without an answer
             log.critical("call stream failed", exc_info=error)
             code, answer = grpc.StatusCode.UNKNOWN, wire.from_exception(error)
-        # The next call opens a new stream, also if an answer below causes it.
+        # The next call opens a new stream, even if an answer below causes it.
         self._stream = None
         if code is grpc.StatusCode.UNIMPLEMENTED:
             self._unary_until = self._loop.time() + STREAM_RETRY_SECONDS

@@ -158,7 +158,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def _submit(self, request: checkout_pb2.SubmitRequest) -> order_pb2.Order:
         """Store the first submission of a token, and send it for each request with the token.
 
-        A repetition therefore returns the same order, also after a change of the cart, the
+        A repetition therefore returns the same order, even after a change of the cart, the
         preview, the address or the form.
         """
         buyer_user_id = request.buyer_user_id

@@ -1,7 +1,7 @@
 """Reserves ports, so that a process can restart at the same address.
 
 Another demo on the same machine must not use the ports while a process restarts. So a UDP socket of
-the same number claims each port. The kernel closes it when the demo ends, also after a crash.
+the same number claims each port. The kernel closes it when the demo ends, even after a crash.
 """
 
 import socket

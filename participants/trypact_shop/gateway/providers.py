@@ -57,7 +57,7 @@ class Providers:
         return await self.responses.respond(send, Response(status_code=503))
 
     async def _issue_parcel_number(self, request: Request) -> Response:
-        """Return a parcel number. It depends only on the reference, also after a restart."""
+        """Return a parcel number. It depends only on the reference, even after a restart."""
         parcel = await _read(request, ParcelNumberRequest)
         number = int.from_bytes(hashlib.sha256(parcel.reference.encode()).digest()) % 10**13
         issued = ParcelNumber(f"EX{number:013}")

@@ -1,7 +1,7 @@
 """Opens the message broker for events: Redis Streams, NATS JetStream or RabbitMQ.
 
-The functions import the broker's library themselves, because the extra `shop` has none for NATS and
-RabbitMQ.
+The functions import the broker's library themselves, because `trypact-shop` does not depend on the
+libraries for NATS and RabbitMQ.
 """
 
 import asyncio

@@ -187,7 +187,7 @@ class Outbox:
         connection = getattr(connection, "sync_connection", connection)
         if not isinstance(connection, Connection):
             return
-        # Also without subscribers: a relay may start before the commit.
+        # Even without subscribers: a relay may start before the commit.
         pool = connection.engine.pool
         # Not `event.contains`, which mistakes a new pool for a disposed one at the same address.
         if _on_checkin not in tuple(pool.dispatch.checkin):

@@ -32,7 +32,7 @@ _RECONNECT_OPTIONS: Options = (
 # The statuses of calls without a response: a server that stops cancels the calls in flight.
 NO_RESPONSE = frozenset({"UNAVAILABLE", "CANCELLED"})
 
-# For servers of trypact: accept a ping every second, also without calls. After a pause, a process
+# For servers of trypact: accept a ping every second, even without calls. After a pause, a process
 # reads several pings at once, so 20 of them may arrive earlier.
 ACCEPTED_PINGS: Options = (
     ("grpc.keepalive_permit_without_calls", 1),

@@ -215,7 +215,7 @@ def test_batch_rejects_statements_that_end_the_transaction(shop: Shop, ending: s
 
     assert [type(each) for each in results] == [Ok, ParticipantError, ParticipantError, Ok]
     assert (statuses(shop), shop.stock) == ({"a": "TRIED", "d": "TRIED"}, (6, 4, 0))
-    # The neighbours ran once, also after a retry.
+    # The neighbours ran once, even after a retry.
     assert shop.run_many([calls[0], calls[3]]) == [results[0], results[3]]
     assert shop.ran == [TRY, TRY]
 

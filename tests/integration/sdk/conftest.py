@@ -125,7 +125,7 @@ class World:
 
     @property
     def endpoint(self) -> str:
-        """The coordinator's address, also while it is stopped."""
+        """The coordinator's address, even while it is stopped."""
         return str(self.settings["listen"])
 
     async def start(self) -> None:

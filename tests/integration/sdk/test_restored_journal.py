@@ -14,7 +14,7 @@ from tests.integration.sdk.conftest import World
 
 
 def copy(source: Path, target: Path) -> None:
-    """Copy an SQLite database, also while a coordinator writes to it."""
+    """Copy an SQLite database, even while a coordinator writes to it."""
     with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(target)) as new:
         old.backup(new)
 

@@ -106,7 +106,7 @@ def test_concurrent_submissions_of_one_preview_create_one_order(buyer: Buyer) ->
 
     assert len({order.order_id for order in orders}) == 1
     assert buyer.stock() == (9, 1, 0)
-    # Also after the items have left the cart.
+    # Even after the items have left the cart.
     wait_for("the items leave the cart", lambda: not cart(buyer), TIMEOUT)
     assert submit(buyer, token).order_id == orders[0].order_id
 

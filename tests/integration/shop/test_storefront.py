@@ -214,7 +214,7 @@ def test_storefront_shows_the_new_price_when_a_discount_was_not_priced(
     assert f"To pay</dt><dd>{price}" in buyer.page
     priced = {field: buyer.hidden(field) for field in ("token", "priced_discounts")}
     assert f"{price} to pay" in buyer.post("/checkout", **priced, **ticked)
-    # The used token leads to its order, also with other discounts.
+    # The used token leads to its order, even with other discounts.
     order = buyer.path
     buyer.post("/checkout", **priced)
     assert buyer.path == order
@@ -304,7 +304,7 @@ def test_storefront_leads_a_second_click_to_the_placed_order(
     user.post("/checkout", token=token, **RECIPIENT)
     order = user.path
 
-    # Also after the goods have left the cart, for example from an old page.
+    # Even after the goods have left the cart, for example from an old page.
     wait_for("the cart is empty", lambda: "cart is empty" in user.open("/cart"), TIMEOUT)
     user.post("/checkout", token=token, **RECIPIENT)
 

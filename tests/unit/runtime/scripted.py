@@ -29,7 +29,7 @@ class HandTransport:
         self.sent: list[Call] = []
         self.endpoints: list[str] = []
         self._done: list[Callable[[Answer], None]] = []
-        # Of all calls, also after their answer.
+        # Of all calls, even after their answer.
         self.callbacks: list[Callable[[Answer | LateAnswer], None]] = []
         self._next_send: asyncio.Future[None] | None = None
 

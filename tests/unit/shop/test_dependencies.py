@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-# Libraries of the extra `dev` that the extra `shop` lacks.
+# Libraries of the dependency group `dev` that `trypact-shop` does not depend on.
 MISSING = ("aio_pika", "aiormq", "aiosqlite", "asyncpg", "django", "nats", "opentelemetry")
 CODE = f"""
 import sys

@@ -66,7 +66,7 @@ SET default_transaction_isolation = 'read committed'; SET bytea_output = 'hex';
 """
 # A lost session in the middle of a commit keeps the lease locked: it can neither be used nor ended.
 # Any lost session keeps the journal's lock until the server detects that the client is gone.
-# A takeover must survive a crash of the server, also if the role's default is `off`.
+# A takeover must survive a crash of the server, even if the role's default is `off`.
 _WRITER_SETTINGS = b"""
 SET synchronous_commit = 'on';
 SET idle_in_transaction_session_timeout = '2s'; SET tcp_user_timeout = '10s';
