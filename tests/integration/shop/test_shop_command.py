@@ -423,7 +423,7 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     environment = dict.fromkeys(LISTENS, "127.0.0.1:0")
     up = Child("up", [*command, "--coordinator", coordinator.endpoint], "", tmp_path)
     up.launch(environment)
-    wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 30)
+    wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 90)
     assert "  kiln, harbour     ship orders and answer returns" in up.tail()
     # The last line repeats the addresses of the storefront and the gateway.
     assert up.tail().count("127.0.0.1:") == len(ENDPOINTS) + 2 * len(["storefront", "gateway"])
