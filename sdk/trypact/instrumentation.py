@@ -70,11 +70,7 @@ class OverdueObserver(HandlerObserver, Protocol):
 
 @runtime_checkable
 class LockWaitObserver(HandlerObserver, Protocol):
-    """A `HandlerObserver` that is also notified of calls that did not get a database lock.
-
-    >>> isinstance(trypact.otel.HandlerSpans(), LockWaitObserver)
-    True
-    """
+    """A `HandlerObserver` that is also notified of calls that did not get a database lock."""
 
     def lock_wait(self, action: str, operation: Operation, /) -> None:
         """Receive a wait for a lock that ended with a timeout or a deadlock; the call runs again.

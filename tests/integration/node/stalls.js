@@ -76,7 +76,7 @@ const operations = {
   },
   Cancel(call, key, branch) {
     if (branch?.state === "CONFIRMED") return refused("ALREADY_CONFIRMED: no Cancel after Confirm");
-    // Also without a Try, so that a delayed Try is refused.
+    // Even without a Try, so that a delayed Try is refused.
     if (branch?.state !== "REFUSED") write({ seats: 0, ...branch, key, state: "CANCELLED" });
     return ok();
   },

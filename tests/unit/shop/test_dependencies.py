@@ -20,7 +20,7 @@ for name in (*ENDPOINTS, "gateway", "storefront", "demo"):
 
 
 @pytest.mark.processes
-def test_shop_processes_need_only_the_libraries_of_the_shop_extra() -> None:
+def test_shop_needs_only_the_libraries_of_its_distribution() -> None:
     process = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)
     assert process.stderr == ""
     assert process.returncode == 0
