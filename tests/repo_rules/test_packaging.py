@@ -16,6 +16,8 @@ from packaging.utils import canonicalize_name
 
 from tests.repo_rules.repository import PACKAGES, ROOT, python
 
+pytestmark = pytest.mark.reads_repository
+
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 TRYPACT = PYPROJECT["project"]
 SHOP = tomllib.loads((ROOT / "participants/pyproject.toml").read_text())["project"]

@@ -15,6 +15,8 @@ from tests.shop_sim.actions import attempt, open_page, pay_at, refund, reprice_w
 from tests.shop_sim.conftest import Market
 from tests.shop_sim.test_races import VOUCHER, after, pay, return_all
 
+pytestmark = pytest.mark.long
+
 
 async def test_points_follow_a_new_price_with_the_same_total(market: Market) -> None:
     market.sandbox.gateway.trades.exist_only_when_paid = True

@@ -26,6 +26,8 @@ from tests.shop_sim.conftest import Market
 from tests.shop_sim.process import ShopProcess
 from tests.shop_sim.test_races import pay
 
+pytestmark = pytest.mark.long
+
 BUYER, SKU = 1, 1002
 
 

@@ -14,6 +14,8 @@ from tests.shop_sim.actions import cancel, longest_text, refund, ship, write_not
 from tests.shop_sim.conftest import Market
 from tests.shop_sim.test_races import after, pay
 
+pytestmark = pytest.mark.long
+
 
 async def add_goods(market: Market, sku_id: int, name: str, price_cents: int) -> None:
     """Stock goods of a new shop."""

@@ -12,6 +12,8 @@ from tests.shop_sim.actions import Purchase, cancel, submit
 from tests.shop_sim.conftest import Market
 from tests.shop_sim.test_races import OFFSETS_S, after
 
+pytestmark = pytest.mark.long
+
 
 async def submit_in_outage(market: Market, **fields: Any) -> Purchase:
     """Stop the coordinator, and submit an order once."""
