@@ -22,7 +22,7 @@ from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement
 from trypact_coordinator.journal.row import row_of
 from trypact_coordinator.journal.schema import migrations
-from trypact_coordinator.ports import Query, WriteStatus
+from trypact_coordinator.ports import Instance, Query, WriteStatus
 
 from tests.conformance.journal.sample_transactions import closed, created, decided, frozen, write
 from tests.servers.postgres import PostgresServer
@@ -119,6 +119,24 @@ async def test_repeated_batch_waits_for_pending_commit(
     assert (await appending).statuses == (WriteStatus.APPLIED,)
     assert proxy.cuts == 1
     assert await fetch_value(database, "SELECT count(*) FROM transactions") == 1
+
+
+async def test_batch_is_committed_after_a_write_was_cancelled_during_its_begin(
+    journal: PostgresJournal, database: Database
+) -> None:
+    """gRPC cancels the handler of a Register when the participant disconnects or times out."""
+    session = await journal._writer.run(b"SELECT pg_backend_pid()", {})
+    saving = asyncio.create_task(journal.objects.save(Instance("shop", "a", "a:1", (), 0)))
+    # The task sends BEGIN and waits for the reply.
+    await asyncio.sleep(0)
+    saving.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await saving
+
+    assert (await journal.append([write(created("x"))])).statuses == (WriteStatus.APPLIED,)
+    assert await fetch_value(database, "SELECT count(*) FROM transactions") == 1
+    # Only some versions of psycopg roll the old session back.
+    assert await journal._writer.run(b"SELECT pg_backend_pid()", {}) != session
 
 
 async def test_writer_and_readers_reconnect_after_termination(

@@ -344,6 +344,11 @@ class WriterConnection:
         except psycopg.Error as error:
             await connection.close()
             raise _journal_error(error) from error
+        except asyncio.CancelledError:
+            # psycopg 3.2 does not undo an interrupted BEGIN. All later batches would then be
+            # acknowledged inside a transaction that is never committed.
+            await connection.close()
+            raise
 
     async def append(
         self, statement: PreparedStatement, values: Mapping[str, Value]
