@@ -5,6 +5,7 @@ flight. Transactions with a timer are resumed when it is due. Both queries page 
 unreadable transaction does not block the others. Both wait while memory is full, so any number of
 open transactions can be resumed. Between pages they wait for the journal's writes, so that a large
 backlog does not fill the queue of records, which would make admission control reject transactions.
+If new transactions fill that queue, admission control gives the backlog priority.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ class Sweeper:
         journal: is queried.
         driver: resumes the transactions.
         flush: returns once the queued records are written.
-        load: shows whether memory is full.
+        load: shows whether memory is full, and receives whether there is a backlog.
         clock: the journal's time.
         settings: intervals and page size.
         is_oldest: whether this coordinator has run for the longest time; that one deletes old data.
@@ -97,11 +98,14 @@ class Sweeper:
                 for shard in await cluster.delete_empty_shards():
                     self._shards.remove(shard)
                     self._unrecovered.remove(shard)
-        while self._unrecovered:
-            await self._resume_in_flight(self._unrecovered[0])
-            del self._unrecovered[0]
-        self.recovered.set()
-        await self._resume_due()
+        try:
+            while self._unrecovered:
+                await self._resume_in_flight(self._unrecovered[0])
+                del self._unrecovered[0]
+            self.recovered.set()
+            await self._resume_due()
+        finally:
+            self._load.sweeper_is_behind, self._load.sweeper_priority_pages = False, 0
 
     async def _resume_in_flight(self, shard: int) -> None:
         """Resume the transactions of a shard with calls in flight."""
@@ -113,7 +117,7 @@ class Sweeper:
             if len(page) < self._settings.sweep_page_size:
                 return
             after = page[-1].xid
-            await self._flush()
+            await self._wait_between_pages()
 
     async def _resume_due(self) -> None:
         """Resume transactions whose timer is due."""
@@ -126,7 +130,13 @@ class Sweeper:
             if len(page) < self._settings.sweep_page_size:
                 return
             after = (page[-1].due_at, page[-1].transaction.xid)
-            await self._flush()
+            await self._wait_between_pages()
+
+    async def _wait_between_pages(self) -> None:
+        load = self._load
+        load.sweeper_is_behind = True
+        load.sweeper_priority_pages = max(0, load.sweeper_priority_pages - 1)
+        await self._flush()
 
     async def _resume(self, transaction: Transaction) -> None:
         """Resume a transaction of a page, unless it is in memory or has changed."""

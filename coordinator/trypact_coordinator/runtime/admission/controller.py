@@ -17,6 +17,10 @@ from trypact_coordinator.runtime.stats import RuntimeStats
 
 # Clients add their own back-off with jitter.
 RETRY_AFTER_MS = 100
+# The sweeper resumes one page for each pass through the queue of records. With a full queue, that
+# is less than new transactions add, so retries, deadlines and delays would be later and later.
+# Admission therefore pauses until the sweeper has caught up, but for at most this many pages.
+SWEEPER_PRIORITY_PAGES = 32
 
 
 class AdmissionController:
@@ -59,6 +63,10 @@ class AdmissionController:
             mebibytes = settings.active_bytes_max >> 20
             reason = f"The payloads of the active transactions exceed {mebibytes} MiB"
         elif load.records_in_flight >= settings.records_in_flight_max:
+            if load.sweeper_is_behind:
+                load.sweeper_priority_pages = SWEEPER_PRIORITY_PAGES
+            reason = "The coordinator is overloaded"
+        elif load.sweeper_priority_pages:
             reason = "The coordinator is overloaded"
         else:
             return None
