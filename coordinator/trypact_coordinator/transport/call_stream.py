@@ -35,6 +35,7 @@ TIMED_OUT_CALLS_MAX = 4_096
 # Approximate size of a call without its payload.
 _CALL_BYTES = 256
 _TIMED_OUT = Unknown("DEADLINE_EXCEEDED: no answer within the call's timeout", Failure.TIMED_OUT)
+_ENDED = Unknown("UNAVAILABLE: the participant ended the stream", Failure.UNREACHABLE)
 
 
 class CallStream:
@@ -90,7 +91,7 @@ class CallStream:
         finally:
             writing.cancel()
         if code is grpc.StatusCode.OK:
-            return code, Unknown("UNAVAILABLE: the participant ended the stream")
+            return code, _ENDED
         return code, wire.from_status(code, details)
 
     def fail_pending(self, answer: Unknown) -> None:

@@ -25,7 +25,9 @@ _STATUS_FAILURES = {
     grpc.StatusCode.UNAUTHENTICATED: Failure.CALL_KEY_REJECTED,
     grpc.StatusCode.UNIMPLEMENTED: Failure.NO_HANDLER,
 }
-_FAILURES = {failure.value: failure for failure in Failure}
+# These are causes of RETRY. As errors they would pass for backpressure, which needs no operator.
+_NO_ERRORS = (Failure.OVERLOADED, Failure.NO_INSTANCE, Failure.QUEUE_FULL)
+_FAILURES = {failure.value: failure for failure in Failure if failure not in _NO_ERRORS}
 
 _DELIVER = Operation.DELIVER
 _OK = Ok()

@@ -521,7 +521,9 @@ class Answer(_message.Message):
         FAILURE_FIELD_NUMBER: _builtins.int
         MESSAGE_FIELD_NUMBER: _builtins.int
         failure: Global___Failure.ValueType
-        """Unspecified and unknown values count as FAILURE_PARTICIPANT_ERROR."""
+        """Unspecified and unknown values count as FAILURE_PARTICIPANT_ERROR. So do the causes of RETRY:
+        FAILURE_OVERLOADED, FAILURE_NO_INSTANCE and FAILURE_QUEUE_FULL.
+        """
         message: _builtins.str
         """For operators, in any wording and language. Initiators receive it too."""
         def __init__(

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import AsyncIterator
+from typing import Any
 
 import grpc
 import pytest
@@ -13,7 +14,7 @@ from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry,
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
 from trypact_coordinator.ports import Endpoint, LateAnswer
-from trypact_coordinator.transport import call_stream
+from trypact_coordinator.transport import call_stream, wire
 from trypact_coordinator.transport.grpc import GrpcTransport
 
 from tests.integration.server.scripted_participant import (
@@ -91,6 +92,10 @@ async def send(transport: GrpcTransport, endpoint: str, call: Call) -> Answer:
         (errs(Failure.NO_HANDLER, "?"), Unknown("NO_HANDLER: ?", Failure.NO_HANDLER)),
         (errs(0, "?"), Unknown("PARTICIPANT_ERROR: ?", Failure.PARTICIPANT_ERROR)),
         (errs(77, ""), Unknown("PARTICIPANT_ERROR: no details", Failure.PARTICIPANT_ERROR)),
+        *(
+            (errs(failure, "?"), Unknown("PARTICIPANT_ERROR: ?", Failure.PARTICIPANT_ERROR))
+            for failure in (Failure.OVERLOADED, Failure.NO_INSTANCE, Failure.QUEUE_FULL)
+        ),
     ],
 )
 async def test_transport_returns_participant_answer(
@@ -197,6 +202,24 @@ async def test_grpc_status_becomes_unknown_with_its_failure(
     assert answer.failure is failure
     assert answer.error.startswith(f"{code.name}: ddd")
     assert len(answer.error.encode()) <= limits.REASON_BYTES_MAX
+
+
+async def test_instance_that_ends_its_stream_before_an_answer_is_unreachable(
+    transport: GrpcTransport,
+) -> None:
+    async def ends(requests: object, context: Any) -> None:
+        await context.read()
+
+    methods = {"CallStream": grpc.stream_stream_rpc_method_handler(ends)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(wire.SERVICE, methods)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        answer = await send(transport, f"127.0.0.1:{port}", a_call(timeout_ms=600_000))
+    finally:
+        await server.stop(None)
+
+    assert answer == Unknown("UNAVAILABLE: the participant ended the stream", Failure.UNREACHABLE)
 
 
 async def test_call_to_hanging_participant_times_out(
