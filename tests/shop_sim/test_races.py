@@ -130,7 +130,7 @@ async def test_shipment_of_the_warehouse_is_refused_during_a_refund(market: Mark
     assert await market.settle() == ["CLOSED"]
     (shipping,) = (each for each in market.env.transactions() if each.spec.name == "order.ship")
     (shop,) = purchase.answers[-1].shops
-    assert shipping.reason == f"illegal_ship: order {shop.order_id} is CLOSED"
+    assert shipping.cancellation.detail == f"illegal_ship: order {shop.order_id} is CLOSED"
     assert await parcel_states(purchase) == {warehouse_pb2.SHIPMENT_STATE_PUT_BACK}
 
 
