@@ -40,6 +40,9 @@ class ServiceLoop(VirtualLoop):
         self._events_max: float = events_max
         # Replaces `os.urandom`.
         self.random_bytes = random.Random(seed + 2).randbytes
+        # Tasks of crashed processes, which may wait for ever. They are kept until the run ends
+        # and cancels them, because the garbage collector would close them outside of their context.
+        self.abandoned: list[asyncio.Task[Any]] = []
 
     def run_in_executor(self, executor: Any, function: Callable[..., Any], *args: Any) -> Any:
         """Run a function in a callback. Its effects are atomic, like a local transaction."""
@@ -97,6 +100,7 @@ class ShopProcess(InProcessServer):
                 opened.set_result(provided)
                 await asyncio.shield(self._crashed)
                 # The process has no time to stop its jobs.
+                asyncio.get_running_loop().abandoned.append(self._serving)
                 await asyncio.get_running_loop().create_future()
 
         self._serving = self._create_task(serve())
@@ -120,7 +124,9 @@ class ShopProcess(InProcessServer):
         try:
             await asyncio.wait((task, self._crashed), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            if not task.done() and not self.has_crashed:
+            if not task.done() and self.has_crashed:
+                asyncio.get_running_loop().abandoned.append(task)
+            elif not task.done():
                 task.cancel()
         if not task.done():
             raise Crashed
