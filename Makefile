@@ -83,8 +83,9 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 	@$(PYTHON_IN_VENV) -m tests.bench $(ARGS)
 
 .PHONY: soak
-soak: .venv/.dev ## Run load and faults for ten minutes each, and 4,000 seeds of the simulator
+soak: .venv/.dev ## Run the model, 4,000 seeds, and load and faults for ten minutes each
 	@tools/servers.sh
+	@$(PYTHON_IN_VENV) -m tests.model --branches 4
 	@$(PYTHON_IN_VENV) -m tests.sim --count 4000
 	@$(PYTHON_IN_VENV) -m tests.sim --cluster --count 1000
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600

@@ -35,7 +35,7 @@ jobs:
       - run: make test
 
   all:
-    name: lint, all tests with real servers, model and demo
+    name: lint, all tests with real servers, and demo
     runs-on: ubuntu-latest
     timeout-minutes: 45
     # The script installs the servers from Debian's packages, which needs root.
