@@ -14,6 +14,8 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 from trypact_coordinator.cli.main import main
 
+from tests.integration.server.harness import flush_journals
+
 TRYPACT = Path(sys.executable).parent / "trypact"
 # `CliRunner` replaces the streams and the environment of the whole process.
 _STREAMS = threading.Lock()
@@ -75,6 +77,7 @@ async def run(*arguments: str, server: str = "", token: str = "", stdin: str = "
             sys.stderr.flush()
             return Result(code, out.getvalue().decode(), err.getvalue().decode())
 
+    await flush_journals()
     return await asyncio.to_thread(invoke)
 
 

@@ -25,7 +25,7 @@ async def harness() -> AsyncIterator[Harness]:
 
 
 async def until(harness: Harness, xid: str, holds: Callable[[Transaction], object]) -> None:
-    """Wait until the journal has a state; a participant's call precedes its record."""
+    """Wait until a transaction has a state; a participant's call precedes its record."""
     await harness.coordinator._driver.wait(xid, lambda tx: bool(holds(tx)))
 
 

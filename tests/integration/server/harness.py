@@ -131,6 +131,15 @@ def branch(branch_id: str = "b", kind: int = TCC, **fields: Any) -> transaction_
     return transaction_pb2.Branch(id=branch_id, kind=kind, **fields)
 
 
+_running: list[Harness] = []
+
+
+async def flush_journals() -> None:
+    """Write the lazy records of all running harnesses, because searches read only the journal."""
+    for harness in _running:
+        await harness.coordinator.writer.flush()
+
+
 @contextlib.asynccontextmanager
 async def run_harness(
     store: MemoryStore | None = None,
@@ -161,11 +170,13 @@ async def run_harness(
         await coordinator.start(name, server.address)
         await server.open()
         harness = Harness(server, coordinator, participant, admin_socket)
+        _running.append(harness)
         try:
             if registers:
                 await harness.register(participant.endpoint)
             yield harness
         finally:
+            _running.remove(harness)
             await coordinator.stop(0)
             await harness.channel.close()
             await server.stop(0)
