@@ -1,6 +1,7 @@
 """The consumer: commits a message's effects and its inbox row together, then acknowledges it."""
 
 import asyncio
+import inspect
 import logging
 from collections.abc import AsyncIterable, Awaitable, Callable
 from functools import partial
@@ -95,7 +96,7 @@ class Consumer:
     ) -> None:
         self._engine = engine
         self._database = LocalDatabase(engine)
-        if asyncio.iscoroutinefunction(handler) == isinstance(engine, Engine):
+        if inspect.iscoroutinefunction(handler) == isinstance(engine, Engine):
             raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
         self._guarded = SqlAlchemyDatabase(
             engine if isinstance(engine, Engine) else engine.sync_engine

@@ -41,7 +41,7 @@ async def test_reconnect_during_retries_starts_another_search() -> None:
     gate.set()
     assert await searches.get() == "inventory"
     while retries._tasks:
-        await asyncio.gather(*retries._tasks.values())
+        await asyncio.wait(retries._tasks.values())
 
     assert searches.empty()
     await retries.close()
