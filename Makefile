@@ -46,7 +46,7 @@ test: .venv/.dev ## Run the tests that need only Python
 .PHONY: test-all
 test-all: .venv/.dev ## Run all tests; as root it installs the missing servers first
 	@tools/servers.sh
-	@$(PYTEST) $(ARGS)
+	@$(PYTEST) -m "not soak" $(ARGS)
 
 .PHONY: test-jitter
 test-jitter: ## Run tests with random delays, to find those that depend on timing
@@ -85,6 +85,7 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 .PHONY: soak
 soak: .venv/.dev ## Run the model, 4,000 seeds, and load and faults for ten minutes each
 	@tools/servers.sh
+	@$(PYTEST) -m soak
 	@$(PYTHON_IN_VENV) -m tests.model --branches 4
 	@$(PYTHON_IN_VENV) -m tests.sim --count 4000
 	@$(PYTHON_IN_VENV) -m tests.sim --cluster --count 1000

@@ -1,5 +1,6 @@
 """A pytest plugin that assigns each test to one tier, from what the test needs.
 
+* `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
 * `extended` (added by `make test-all`): the test needs a program of `PROGRAMS`, or has the marker
   `processes` or `long`.
 * `lint` (`make lint`): the test has the marker `reads_repository`.
@@ -26,6 +27,7 @@ MARKERS = {
     "lint": "tier of `make lint`; assigned by tests/tiers.py",
     "quick": "tier of `make test`; assigned by tests/tiers.py",
     "extended": "tier that `make test-all` adds; assigned by tests/tiers.py",
+    "soak": "tier of `make soak`: the faults or the load of the test last for minutes",
     "reads_repository": "checks files of the repository, as a linter does",
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",
@@ -134,6 +136,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def _tier(markers: set[str]) -> str:
+    if "soak" in markers:
+        return "soak"
     if markers & PROGRAMS.keys():
         return "extended"
     if "reads_repository" in markers:
