@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from tests.servers import programs
+from tests.servers.names import has_namespaces
 from tests.servers.process import BIN
 from tests.servers.programs import PROGRAMS, check_marker, find, install_command
 
@@ -33,6 +34,7 @@ MARKERS = {
     "smoke": "runs in `make test` although it starts processes",
     "long": "runs in one process, but takes too long for `make test`",
     "linux": "needs Linux, for example /proc",
+    "namespaces": "needs the right to create a mount namespace of Linux",
     **{name: f"needs {program.files[0]}" for name, program in PROGRAMS.items()},
 }
 MARKER_OF_FIXTURE = {
@@ -102,6 +104,8 @@ def pytest_runtest_setup(item: pytest.Function) -> Generator[None]:
         pytest.fail(f"missing {', '.join(missing)}; {install_command(missing)}", pytrace=False)
     if "linux" in markers and sys.platform != "linux":
         missing.append("linux")
+    if "namespaces" in markers and not has_namespaces():
+        missing.append("namespaces")
     if missing:
         pytest.skip(_AND.join(f"missing {name}" for name in missing))  # noqa: TID251
     return (yield)

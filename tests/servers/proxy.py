@@ -23,7 +23,7 @@ class Cut(Enum):
 class Proxy:
     """Forwards connections from its own port to another one. An async context manager."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, host: str = "127.0.0.1", own_port: int = 0) -> None:
         # The target of new connections.
         self.target = port
         self._server: asyncio.Server | None = None
@@ -36,10 +36,11 @@ class Proxy:
         self.cuts = 0
         # Drop all data in both directions, as if the network or the server had stopped.
         self.is_silent = False
-        self.port = 0
+        self.host = host
+        self.port = own_port
 
     async def __aenter__(self) -> "Proxy":
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._serve, self.host, self.port)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
 
