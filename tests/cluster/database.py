@@ -28,6 +28,11 @@ class ReplicatedDatabase:
         """Kill the primary, and replace it with the standby."""
         await asyncio.to_thread(self._fail_over)
 
+    async def promote_standby(self) -> None:
+        """Replace the primary with the standby, but do not stop the old primary."""
+        self.primary, self._standby = self._standby, self.primary
+        await asyncio.to_thread(self.primary.promote)
+
     async def add_standby(self) -> None:
         """Replace the failed server with a new standby."""
         await asyncio.to_thread(self._standby.remove)

@@ -218,8 +218,9 @@ class GroupCommit:
                 if self._closing:
                     self._failure = error
                     break
+                if not self._last_error:
+                    log.warning("journal unavailable; will retry", error=str(error))
                 self._last_error = str(error)
-                log.warning("journal unavailable; will retry", error=str(error))
                 await asyncio.sleep(retry_delay)
                 retry_delay = min(retry_delay * 2, _RETRY_SECONDS_MAX)
             except JournalError as error:

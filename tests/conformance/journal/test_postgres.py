@@ -473,7 +473,6 @@ async def test_read_only_database_is_reported(
     with pytest.raises(JournalUnavailable, match="read-only"):
         await journal.append(batch)
     await database.execute(f"ALTER DATABASE {name} RESET ALL".encode())
-    proxy.next_cut = Cut.REQUEST
     assert (await journal.append(batch)).statuses == (WriteStatus.APPLIED,)
 
 

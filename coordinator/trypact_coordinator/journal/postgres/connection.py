@@ -6,7 +6,6 @@ excludes commands such as `trypact journal migrate`.
 """
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib.metadata import version
@@ -16,22 +15,28 @@ from typing import Any, NoReturn, TypeVar
 import psycopg
 import structlog
 from msgspec.structs import asdict
-from psycopg import AsyncConnection
 
 from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.location import Location, require_location
+from trypact_coordinator.journal.postgres.database import (
+    SQL,
+    Connection,
+    Database,
+    InvalidRecord,
+    Row,
+    journal_error,
+    run,
+    transaction,
+)
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement, Value
 from trypact_coordinator.journal.schema import (
     Migration,
     SchemaSteps,
     create_or_require_schema,
-    load_queries,
 )
 from trypact_coordinator.journal.url import redact_password
 from trypact_coordinator.ports import Member, Term
-from trypact_coordinator.text import one_line
 
-SQL = {name: query.encode() for name, query in load_queries("postgres").items()}
 # Identifies the journal's lock among the advisory locks of a database ("trya").
 _LOCK_KEY = 0x74727961
 # Of the lock under which coordinators start one after the other.
@@ -44,26 +49,6 @@ _NEW_SHARDS = 16
 _BACKEND_PID = b"SELECT pg_backend_pid()"
 # Other clients of the pooler may take the session between two statements.
 _POOLER_CHECKS = 5
-_CONNECT: dict[str, Any] = {
-    "connect_timeout": 5,
-    # A dead server is detected within seconds; the default is hours.
-    "keepalives_idle": 5,
-    "keepalives_interval": 2,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 10_000,
-}
-# The defaults of the role and the database must not change the meaning of data, nor end the session
-# that holds the journal's lock. PostgreSQL 13 has no `idle_session_timeout`.
-# Always use the indexes: without current statistics a fast-growing table would be scanned for every
-# batch. JIT compilation costs more than these queries take.
-_SETTINGS = """
-SET datestyle = 'ISO'; SET timezone = 'UTC'; SET client_encoding = 'UTF8'; SET array_nulls = on;
-SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout';
-SET enable_seqscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;
-SET plan_cache_mode = force_generic_plan; SET jit = off; SET max_parallel_workers_per_gather = 0;
-SET statement_timeout = '60s'; SET idle_in_transaction_session_timeout = '60s';
-SET default_transaction_isolation = 'read committed'; SET bytea_output = 'hex';
-"""
 # A lost session in the middle of a commit keeps the lease locked: it can neither be used nor ended.
 # Any lost session keeps the journal's lock until the server detects that the client is gone.
 # A takeover must survive a crash of the server, even if the role's default is `off`.
@@ -72,90 +57,10 @@ SET synchronous_commit = 'on';
 SET idle_in_transaction_session_timeout = '2s'; SET tcp_user_timeout = '10s';
 SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 3;
 """
-# SQLSTATE classes of invalid records: data exception, constraint violation, program limit.
-_INVALID_RECORD_STATES = ("22", "23", "54")
-
-# libpq distinguishes these errors only by their text.
-_NO_DATABASE = re.compile(r'database "(.+)" does not exist')
-_REFUSED = re.compile(r'server at "([^"]+)"(?: \([^)]*\))?, port (\d+) failed: Connection refused')
 
 log = structlog.get_logger(__name__)
 
-Row = tuple[Any, ...]
 ResultT = TypeVar("ResultT")
-
-
-class InvalidRecord(Exception):
-    """The database rejected a statement's data. A retry would fail too."""
-
-
-async def connect(url: str, application_name: str) -> AsyncConnection[Row]:
-    """Connect in autocommit mode. Raises JournalUnavailable."""
-    try:
-        connection = await AsyncConnection.connect(
-            url, autocommit=True, application_name=application_name, **_CONNECT
-        )
-    except (psycopg.OperationalError, psycopg.ProgrammingError, OSError) as error:
-        raise JournalUnavailable(
-            f"the journal {redact_password(url)} cannot be reached: {_connection_error(error)}"
-        ) from error
-    connection.prepare_threshold = 1
-    try:
-        await run(connection, _SETTINGS.encode())
-    except BaseException:
-        await connection.close()
-        raise
-    return connection
-
-
-def _connection_error(error: Exception) -> str:
-    """Return why a connection failed, with the remedy for common causes."""
-    message = str(error)
-    if missing := _NO_DATABASE.search(message):
-        name = missing[1]
-        return f'database "{name}" does not exist. Create it: an empty one is enough.'
-    if refused := _REFUSED.search(message):
-        return f"nothing listens on {refused[1]}:{refused[2]}. Is PostgreSQL running there?"
-    return _message_of(error)
-
-
-async def run(
-    connection: AsyncConnection[Row], query: bytes, parameters: Mapping[str, Any] | None = None
-) -> Sequence[Row]:
-    """Run one statement; return its rows.
-
-    Raises InvalidRecord if its data was rejected, and JournalUnavailable for all other errors. If
-    the connection was lost, it is closed, and the statement may or may not have been executed.
-    """
-    try:
-        cursor = await connection.execute(query, parameters)
-        return await cursor.fetchall() if cursor.description else ()
-    except psycopg.Error as error:
-        raise _journal_error(error) from error
-
-
-async def run_many(
-    connection: AsyncConnection[Row], query: bytes, rows: Sequence[Mapping[str, Any]]
-) -> None:
-    """Run one statement for each mapping of parameters. Raises the errors of `run`."""
-    try:
-        async with connection.cursor() as cursor:
-            await cursor.executemany(query, rows)
-    except psycopg.Error as error:
-        raise _journal_error(error) from error
-
-
-def _journal_error(error: psycopg.Error) -> InvalidRecord | JournalUnavailable:
-    state = error.sqlstate or ""
-    if state.startswith(_INVALID_RECORD_STATES) or (
-        not state and isinstance(error, psycopg.DataError)
-    ):
-        return InvalidRecord(_message_of(error))
-    return JournalUnavailable(f"PostgreSQL: {_message_of(error)}")
-
-
-def _message_of(error: Exception) -> str:
-    return one_line(str(error)) or type(error).__name__
 
 
 # ---------------------------------------------------------------- the writer
@@ -165,16 +70,17 @@ class WriterConnection:
     """The connection that writes under a lease. It reconnects when it is lost.
 
     Args:
-        url: the database's URL.
+        database: opens the connection.
         moved: accept a database that was copied from another location.
         exclusive: fail while a coordinator uses the journal.
     """
 
-    def __init__(self, url: str, *, moved: bool, exclusive: bool) -> None:
-        self._url = url
+    def __init__(self, database: Database, *, moved: bool, exclusive: bool) -> None:
+        self._database = database
+        self._url = database.url
         self._moved = moved
         self._exclusive = exclusive
-        self._connection: AsyncConnection[Row] | None = None
+        self._connection: Connection | None = None
         # The statements prepared on the current connection.
         self._prepared: set[PreparedStatement] = set()
         self._closed = True
@@ -196,7 +102,7 @@ class WriterConnection:
         self._closed, self._owner, self._id = False, owner, term_id
         try:
             connection = await self._connect()
-            await require_own_session(connection, self._url)
+            await require_own_session(connection)
             if not await acquire_lock(connection, exclusive=self._exclusive):
                 raise await lock_error(connection, self._url)
             await run(connection, SQL["acquire_lock"], {"key": _START_KEY})
@@ -207,10 +113,11 @@ class WriterConnection:
             stored = await run(connection, SQL["read_location"])
             require_location(Location(*stored[0]) if stored else None, current, moved=self._moved)
             await run(connection, SQL["save_location"], asdict(current))
-            ((self._timeline,),) = await run(connection, SQL["timeline"])
+            ((self._database.journal_id,),) = await run(connection, SQL["read_journal_id"])
+            self._timeline = connection.server.timeline
             # Before the lease begins, because no heartbeats are sent meanwhile.
             await self._wait_for_confirmations(connection)
-            async with connection.transaction():
+            async with transaction(connection):
                 term = await self._join(connection, owner, address)
             await run(connection, SQL["release_lock"], {"key": _START_KEY})
         except BaseException:
@@ -218,7 +125,7 @@ class WriterConnection:
             raise
         return term
 
-    async def _join(self, connection: AsyncConnection[Row], owner: str, address: str) -> Term:
+    async def _join(self, connection: Connection, owner: str, address: str) -> Term:
         """Begin a lease, and take over the shards of coordinators without one."""
         await run(connection, SQL["end_lease_of_name"], {"name": owner})
         rows = await run(connection, SQL["take_term"], {"owner": owner})
@@ -255,7 +162,7 @@ class WriterConnection:
         connection = self._connection
         if connection is None:
             raise JournalUnavailable("the journal is closed")
-        ((timeline,),) = await run(connection, SQL["timeline"])
+        timeline = connection.server.timeline
         if timeline != self._timeline:
             parameters = {"timeline": timeline, "lease_epoch": self.epoch}
             await run(connection, SQL["confirm_timeline"], parameters)
@@ -263,7 +170,7 @@ class WriterConnection:
             self._timeline = timeline
         await self._wait_for_confirmations(connection)
 
-    async def _wait_for_confirmations(self, connection: AsyncConnection[Row]) -> None:
+    async def _wait_for_confirmations(self, connection: Connection) -> None:
         """Wait for a limited time, because a coordinator may have failed with the database."""
         for _ in range(_CONFIRMATION_POLLS_MAX):
             if not await run(connection, SQL["unconfirmed"], {"timeline": self._timeline}):
@@ -298,12 +205,13 @@ class WriterConnection:
         self._closed = True
         connection, self._connection = self._connection, None
         if connection is not None:
-            if not connection.closed:
+            if connection.is_usable:
                 # Otherwise the lock stays held until the server notices the closed connection.
                 with suppress(InvalidRecord, JournalUnavailable):
                     await run(connection, SQL["leave"], {"lease_epoch": self.epoch})
                     await run(connection, SQL["release_locks"])
             await connection.close()
+        await self._database.close()
 
     async def reconnect_if_lost(self) -> bool:
         """Restore a lost connection; return whether it was lost.
@@ -312,12 +220,12 @@ class WriterConnection:
         """
         if self._closed:
             raise JournalUnavailable("the journal is closed")
-        if self._connection is not None and not self._connection.closed:
+        if self._connection is not None and self._connection.is_usable:
             return False
         await self._reconnect()
         return True
 
-    async def run(self, query: bytes, parameters: Mapping[str, Any]) -> Sequence[Row]:
+    async def run(self, query: bytes, parameters: Mapping[str, Any] | None) -> Sequence[Row]:
         """Run one statement, after `reconnect_if_lost`.
 
         Raises InvalidRecord, JournalUnavailable.
@@ -327,7 +235,7 @@ class WriterConnection:
             raise JournalUnavailable("the journal is closed")
         try:
             return await run(connection, query, parameters)
-        except (JournalUnavailable, asyncio.CancelledError):
+        except JournalUnavailable:
             # The session may be unusable, so the next statement uses a new one.
             await connection.close()
             raise
@@ -338,17 +246,8 @@ class WriterConnection:
         connection = self._connection
         if connection is None:
             raise JournalUnavailable("the journal is closed")
-        try:
-            async with connection.transaction():
-                yield
-        except psycopg.Error as error:
-            await connection.close()
-            raise _journal_error(error) from error
-        except asyncio.CancelledError:
-            # psycopg 3.2 does not undo an interrupted BEGIN. All later batches would then be
-            # acknowledged inside a transaction that is never committed.
-            await connection.close()
-            raise
+        async with transaction(connection):
+            yield
 
     async def append(
         self, statement: PreparedStatement, values: Mapping[str, Value]
@@ -367,22 +266,24 @@ class WriterConnection:
                 self._prepared.add(statement)
             row = await statement.run(connection, values)
         except psycopg.Error as error:
-            journal_error = _journal_error(error)
-            if isinstance(journal_error, JournalUnavailable):
+            converted = journal_error(error)
+            if isinstance(converted, JournalUnavailable):
                 await connection.close()
-            raise journal_error from error
-        except asyncio.CancelledError:
-            await connection.close()
-            raise
+            raise converted from error
         lease, applied, time = row
         if lease is None:
             raise await self.lease_error()
         return int(applied or 0), int(time or 0)
 
-    async def _connect(self) -> AsyncConnection[Row]:
+    async def _connect(self) -> Connection:
         self._prepared.clear()
-        self._connection = connection = await connect(self._url, f"trypact {self._owner}"[:63])
-        await run(connection, _WRITER_SETTINGS)
+        previous = self._connection
+        if previous is not None:
+            await previous.close()
+        self._connection = connection = await self._database.connect(f"trypact {self._owner}"[:63])
+        await self.run(_WRITER_SETTINGS, None)
+        if previous is not None and previous.server == connection.server:
+            await self.run(SQL["end_session"], {"pid": previous.pid})
         return connection
 
     async def _reconnect(self) -> None:
@@ -408,18 +309,18 @@ class WriterConnection:
         log.info("journal connection restored", epoch=self.epoch)
 
 
-async def require_own_session(connection: AsyncConnection[Row], url: str) -> None:
+async def require_own_session(connection: Connection) -> None:
     """Raise JournalUnavailable if a pooler shares PostgreSQL sessions between connections.
 
     The journal's lock, its settings and its prepared statements belong to a session. A pooler
     reports a process id of its own. In transaction mode it then serves a second connection with the
     session that the first one has just used.
     """
-    (pid,) = (await run(connection, _BACKEND_PID))[0]
-    if pid == connection.info.backend_pid:
+    if connection.pid == connection.info.backend_pid:
         return
+    url = connection.database.url
     for _ in range(_POOLER_CHECKS):
-        async with await connect(url, "trypact pooler check") as other:
+        async with await connection.database.connect("trypact pooler check") as other:
             (pid,) = (await run(connection, _BACKEND_PID))[0]
             if (await run(other, _BACKEND_PID))[0] == (pid,):
                 raise JournalUnavailable(
@@ -428,7 +329,7 @@ async def require_own_session(connection: AsyncConnection[Row], url: str) -> Non
                 )
 
 
-async def require_schema(connection: AsyncConnection[Row], url: str) -> None:
+async def require_schema(connection: Connection, url: str) -> None:
     """Raise JournalUnavailable if a changed `search_path` hides the journal, or names no schema.
 
     An empty journal would be created otherwise, and open transactions would not continue.
@@ -446,14 +347,14 @@ async def require_schema(connection: AsyncConnection[Row], url: str) -> None:
     )
 
 
-async def location_of(connection: AsyncConnection[Row]) -> Location:
+async def location_of(connection: Connection) -> Location:
     """Return the location of the connection's database."""
     info = connection.info
     ((identity,),) = await run(connection, SQL["database_identity"])
     return Location(f"{info.host}:{info.port}/{info.dbname}", identity)
 
 
-async def acquire_lock(connection: AsyncConnection[Row], *, exclusive: bool) -> bool:
+async def acquire_lock(connection: Connection, *, exclusive: bool) -> bool:
     """Take the journal's lock, which coordinators share; return whether it was free.
 
     Waits 0.3 s for a session that is ending.
@@ -470,7 +371,7 @@ async def acquire_lock(connection: AsyncConnection[Row], *, exclusive: bool) -> 
     return True
 
 
-async def lock_error(connection: AsyncConnection[Row], url: str) -> JournalLocked:
+async def lock_error(connection: Connection, url: str) -> JournalLocked:
     """Return the error that names the lock's holder."""
     rows = await run(connection, SQL["lock_holder"], {"key": _LOCK_KEY})
     holder = f" ({rows[0][0]}, backend {rows[0][1]})" if rows else ""
@@ -483,7 +384,7 @@ async def lock_error(connection: AsyncConnection[Row], url: str) -> JournalLocke
 # ---------------------------------------------------------------- the schema
 
 
-async def run_steps(connection: AsyncConnection[Row], steps: SchemaSteps[ResultT]) -> ResultT:
+async def run_steps(connection: Connection, steps: SchemaSteps[ResultT]) -> ResultT:
     """Execute the queries and migrations that a generator of `journal.schema` yields."""
     row = None
     try:
@@ -499,8 +400,8 @@ async def run_steps(connection: AsyncConnection[Row], steps: SchemaSteps[ResultT
         return result
 
 
-async def _apply(connection: AsyncConnection[Row], migration: Migration) -> None:
-    async with connection.transaction():
+async def _apply(connection: Connection, migration: Migration) -> None:
+    async with transaction(connection):
         await run(connection, migration.sql.encode())
         parameters = {"version": migration.version, "name": migration.name}
         await run(connection, SQL["record_migration"], parameters)
@@ -514,13 +415,13 @@ class ReaderPool:
     """A pool of read-only connections, opened when they are needed.
 
     Args:
-        url: the database's URL.
+        database: opens the connections.
         size: the maximum number of connections. Further queries wait for a free one.
     """
 
-    def __init__(self, url: str, size: int = 3) -> None:
-        self._url = url
-        self._idle: list[AsyncConnection[Row]] = []
+    def __init__(self, database: Database, size: int = 3) -> None:
+        self._database = database
+        self._idle: list[Connection] = []
         self._slots = asyncio.Semaphore(size)
         self._closed = False
 
@@ -535,26 +436,29 @@ class ReaderPool:
     async def _run(self, query: bytes, parameters: Mapping[str, Any]) -> Sequence[Row]:
         while self._idle:
             connection = self._idle.pop()
+            if not connection.is_usable:
+                await connection.close()
+                continue
             try:
                 return await self._run_on(connection, query, parameters)
             except JournalUnavailable:
-                # A connection that was lost while idle is replaced.
+                # The query is repeated once if the connection was lost, perhaps while it was idle.
                 if not connection.broken:
                     raise
+                break
         if self._closed:
             raise JournalUnavailable("the journal is closed")
-        connection = await connect(self._url, "trypact reader")
+        connection = await self._database.connect("trypact reader")
         await run(connection, b"SET default_transaction_read_only = on")
         return await self._run_on(connection, query, parameters)
 
     async def _run_on(
-        self, connection: AsyncConnection[Row], query: bytes, parameters: Mapping[str, Any]
+        self, connection: Connection, query: bytes, parameters: Mapping[str, Any]
     ) -> Sequence[Row]:
         try:
             rows = await run(connection, query, parameters)
-        except (JournalUnavailable, asyncio.CancelledError):
-            if not connection.closed:
-                await connection.close()
+        except JournalUnavailable:
+            await connection.close()
             raise
         finally:
             if not connection.closed:

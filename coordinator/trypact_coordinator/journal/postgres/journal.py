@@ -26,12 +26,8 @@ from trypact_coordinator.journal.postgres.array_literals import (
     text_array,
 )
 from trypact_coordinator.journal.postgres.cluster import PostgresCluster
-from trypact_coordinator.journal.postgres.connection import (
-    SQL,
-    InvalidRecord,
-    ReaderPool,
-    WriterConnection,
-)
+from trypact_coordinator.journal.postgres.connection import ReaderPool, WriterConnection
+from trypact_coordinator.journal.postgres.database import SQL, Database, InvalidRecord
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement, Value
 from trypact_coordinator.journal.row import (
     Row,
@@ -118,9 +114,9 @@ class PostgresJournal(SqlJournal):
 
     def __init__(self, url: str, *, moved: bool = False, exclusive: bool = False) -> None:
         super().__init__(load_queries("postgres"), _DIALECT, _FIND_VARIANTS)
-        self._url = url
-        self._writer = WriterConnection(url, moved=moved, exclusive=exclusive)
-        self._readers = ReaderPool(url)
+        self._database = Database(url)
+        self._writer = WriterConnection(self._database, moved=moved, exclusive=exclusive)
+        self._readers = ReaderPool(self._database)
         self._write_lock = asyncio.Lock()
         # Lazy batches since the last flushed commit. Their commits do not wait for the disk, so a
         # crash of the server may lose the latest of them.
@@ -139,7 +135,7 @@ class PostgresJournal(SqlJournal):
         self._unflushed.clear()
         self._last_flushed = (), {}
         self._must_rewrite = False
-        self._readers = ReaderPool(self._url)
+        self._readers = ReaderPool(self._database)
         return term
 
     async def close(self) -> None:
@@ -243,8 +239,8 @@ class PostgresJournal(SqlJournal):
 
         The first attempt may have been committed without a reply.
         """
+        await self._reconnect_if_lost()
         try:
-            await self._reconnect_if_lost()
             return await write()
         except JournalUnavailable as error:
             log.warning("journal write interrupted; repeating it", error=str(error))

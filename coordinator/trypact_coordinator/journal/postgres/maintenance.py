@@ -5,18 +5,21 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
-from psycopg import AsyncConnection
 
 from trypact_coordinator.journal.postgres.connection import (
-    SQL,
-    Row,
     acquire_lock,
-    connect,
     lock_error,
     require_schema,
+    run_steps,
+)
+from trypact_coordinator.journal.postgres.database import (
+    SQL,
+    Connection,
+    Row,
+    connected,
     run,
     run_many,
-    run_steps,
+    transaction,
 )
 from trypact_coordinator.journal.row import Header, StoredRow
 from trypact_coordinator.journal.schema import (
@@ -37,9 +40,8 @@ async def migrate_database(url: str) -> MigrationResult:
 
     Coordinators can run meanwhile if all missing migrations are additive.
     """
-    connection = await connect(url, "trypact journal migrate")
     location = redact_password(url)
-    async with connection:
+    async with connected(url, "trypact journal migrate") as connection:
         await require_schema(connection, url)
         version = await run_steps(connection, find_version(location))
         missing = missing_migrations("postgres", version)
@@ -54,7 +56,7 @@ async def migrate_database(url: str) -> MigrationResult:
 class DatabaseSession:
     """Runs named queries in one transaction; see `journal.copying.Session`."""
 
-    def __init__(self, connection: AsyncConnection[Row]) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     async def fetch(self, query: str, parameters: Mapping[str, Any]) -> Sequence[Row]:
@@ -69,8 +71,7 @@ class DatabaseSession:
 @asynccontextmanager
 async def session_on_database(url: str) -> AsyncIterator[DatabaseSession]:
     """Open a session that commits at the end of the block."""
-    connection = await connect(url, "trypact journal copy")
-    async with connection, connection.transaction():
+    async with connected(url, "trypact journal copy") as connection, transaction(connection):
         yield DatabaseSession(connection)
 
 
@@ -81,8 +82,7 @@ def _to_postgres(row: Mapping[str, Any]) -> Mapping[str, Any]:
 
 async def read_database(url: str) -> AsyncGenerator[Header | StoredRow, None]:
     """Yield the header and then every row, read page by page."""
-    connection = await connect(url, "trypact journal verify")
-    async with connection:
+    async with connected(url, "trypact journal verify", writable=False) as connection:
         await run(connection, b"SET default_transaction_read_only = on")
         version = await run_steps(connection, require_version("postgres", redact_password(url)))
         instances = (await run(connection, SQL["count_instances"]))[0][0]

@@ -81,8 +81,28 @@ WHERE id = 1
 RETURNING
     epoch, incarnation, batch, loss, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint;
 
--- name: timeline
-SELECT left(pg_walfile_name(pg_current_wal_insert_lsn()), 8);
+-- name: describe_server
+-- It reads no table of the journal, which may be locked. The last column has the sessions that
+-- execute a statement: they do not wait for their client.
+SELECT
+    system_identifier,
+    CASE WHEN pg_is_in_recovery() THEN ''
+        ELSE left(pg_walfile_name(pg_current_wal_insert_lsn()), 8) END,
+    extract(epoch FROM pg_postmaster_start_time())::text,
+    (SELECT oid FROM pg_database WHERE datname = current_database()),
+    pg_backend_pid(), current_setting('transaction_read_only')::boolean,
+    ARRAY(SELECT pid FROM pg_stat_activity WHERE wait_event_type IS DISTINCT FROM 'Client')
+FROM pg_control_system();
+
+-- name: read_journal_id
+SELECT journal_id FROM term;
+
+-- name: end_session
+-- Ends the writer's previous session, so that a statement that the network has delayed is not
+-- executed after later ones. If the session is executing one, the lock of the lease orders them.
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE pid = %(pid)s AND pid <> pg_backend_pid() AND wait_event_type = 'Client'
+    AND application_name = current_setting('application_name');
 
 -- name: confirm_timeline
 UPDATE coordinators SET timeline = %(timeline)s WHERE epoch = %(lease_epoch)s;

@@ -10,6 +10,8 @@ CREATE TABLE term (
     id int PRIMARY KEY CHECK (id = 1),
     owner text NOT NULL,
     epoch bigint NOT NULL CHECK (epoch >= 0),
+    -- Never changes, unlike the incarnation. Distinguishes the journal from others at its address.
+    journal_id text NOT NULL DEFAULT gen_random_uuid()::text,
     incarnation text NOT NULL,
     batch bigint NOT NULL CHECK (batch >= 0),
     -- How a coordinator has detected that the journal lost history; "" for no loss.
