@@ -37,7 +37,7 @@ def _run_cell(cell: Cell) -> str:
     with tempfile.TemporaryDirectory(prefix="trypact-cell-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         # Servers run as other users.
-        folder.chmod(0o755)
+        folder.chmod(0o1777)
         (files := folder / "files").mkdir()
         program = [sys.executable, "-m", "tests.connections.cell"]
         command = [*with_own_hosts(folder / "hosts"), *command_prefix(), *program]
