@@ -88,7 +88,7 @@ LIMIT_DESCRIPTIONS = {
     "CALL_TIMEOUT_MS_MAX": "The longest call timeout of an action",
     "RETRY_AFTER_MS_MAX": "The longest delay that a participant may request with RETRY",
     "TIMELINE_ENTRIES_MAX": "Entries of one transaction's timeline; new ones replace the middle",
-    "PAGE_SIZE_MAX": "Transactions on one page of a search",
+    "PAGE_SIZE_MAX": "Transactions on one page of a search, and xids in one `GetDecisions`",
     "ENDPOINT_BYTES_MAX": "A participant's endpoint",
     "INSTANCE_BYTES_MAX": "The name of a participant's instance",
     "INSTANCES_MAX": "Instances of one participant",

@@ -13,7 +13,7 @@ import msgspec
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditQuery, AuditRow
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call, Record
-from trypact_coordinator.core.transaction import Kind, State, Transaction
+from trypact_coordinator.core.transaction import Decision, Kind, State, Transaction
 
 # ---------------------------------------------------------------- time and identity
 
@@ -110,6 +110,16 @@ class DueTransaction(msgspec.Struct, frozen=True, gc=False):
     transaction: Transaction
 
 
+class DecisionStatus(NamedTuple):
+    """The decision, and whether the transaction is settled and closed."""
+
+    decision: Decision
+    # All tcc and saga branches are done.
+    settled: bool = False
+    # The deliveries are done too: no participant will be called again.
+    closed: bool = False
+
+
 # A search converts this number of rows in one turn of the event loop, which takes about 1 ms.
 # Otherwise, a long list would delay all transactions.
 ROWS_IN_TURN = 10
@@ -201,8 +211,10 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     received_at: int
     # How far the instance's clock is ahead of the journal's.
     clock_ahead_us: int = 0
-    # Transactions with a reservation of the participant that the journal lacks.
+    # Transactions with a reservation of the participant that no Confirm or Cancel will end.
     orphaned_xids: tuple[str, ...] = ()
+    # The time since the start of the last complete run of fence cleanup.
+    cleanup_lag_ms: int = 0
 
 
 class Token(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -424,6 +436,13 @@ class Journal(Protocol):
 
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
         """Return the xids that are stored."""
+        ...
+
+    async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
+        """Return the status of each stored xid, whichever coordinator drives its transaction.
+
+        The statuses survive a crash of the database, even if their records were lazy.
+        """
         ...
 
     async def flush(self, xid: str) -> None:

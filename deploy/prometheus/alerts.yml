@@ -140,10 +140,17 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: >-
-            {{ $labels.participant }} has reservations of {{ $value }} unknown transactions.
+            {{ $labels.participant }} has orphaned reservations of {{ $value }} transactions.
           description: >-
             No Confirm or Cancel will arrive for them. List them with `trypact participant orphans
             {{ $labels.participant }}`.
+
+      - alert: TrypactFenceCleanupLags
+        expr: max by (job, participant) (trypact_fence_cleanup_lag_seconds) > 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "Fence cleanup of {{ $labels.participant }} has not completed for a day."
+          description: "Its fence table grows. The participant's log has the errors."
 
       - alert: TrypactOverloaded
         expr: rate(trypact_transactions_rejected_total{reason="OVERLOADED"}[5m]) > 0

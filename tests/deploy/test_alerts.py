@@ -33,6 +33,7 @@ HEALTHY: Series = {
     "trypact_shards_without_coordinator": "0 16 0+0x88",
     "trypact_requests_not_forwarded_total": "0 9 9+0x88",
     "trypact_participant_orphaned_transactions{participant=inventory}": "0+0x90",
+    "trypact_fence_cleanup_lag_seconds{participant=inventory}": "21600+10x90",
     "trypact_transactions_in_memory": "3 5 2 4 3 5 2 4 3 5 2 4 3+0x78",
     # An undecided transaction may stay open for long; a decided one must settle.
     "trypact_oldest_open_transaction_age_seconds{state=trying}": "40+10x90",
@@ -118,7 +119,11 @@ FAULTS: dict[str, tuple[Series, str]] = {
     ),
     "TrypactOrphanedReservations": (
         {"trypact_participant_orphaned_transactions{participant=inventory}": "3+0x90"},
-        "inventory has reservations of 3 unknown transactions.",
+        "inventory has orphaned reservations of 3 transactions.",
+    ),
+    "TrypactFenceCleanupLags": (
+        {"trypact_fence_cleanup_lag_seconds{participant=inventory}": "86400+10x90"},
+        "Fence cleanup of inventory has not completed for a day.",
     ),
     "TrypactOverloaded": (
         {"trypact_transactions_rejected_total{reason=OVERLOADED}": "0+3x90"},
@@ -144,6 +149,7 @@ ALERT_LABELS = {
     "TrypactTransactionsFailing": {"participant": "inventory"},
     "TrypactBreakerOpen": {"participant": "inventory"},
     "TrypactOrphanedReservations": {"participant": "inventory"},
+    "TrypactFenceCleanupLags": {"participant": "inventory"},
     "TrypactOverloaded": {"reason": "OVERLOADED"},
     "TrypactParticipantUnavailable": {"reason": "PARTICIPANT_UNAVAILABLE"},
 }

@@ -130,9 +130,9 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
 def orphans(name: str, server: str, timeout: int) -> None:
     """List the transactions whose reservations no Confirm or Cancel will end.
 
-    The coordinator's journal lacks these transactions, for example because an older backup of it
-    was restored. Instances search for them hourly, among reservations that are older than
-    the participant's `fence_retention`. At most 100 are listed.
+    These transactions are settled, or the journal lacks them, for example because a backup of the
+    journal or of the participant's database was restored. Instances search for them hourly, among
+    reservations that are older than the participant's `fence_retention`. At most 100 are listed.
     """
     from trypact.v1 import registry_pb2
 

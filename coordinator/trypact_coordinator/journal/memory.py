@@ -22,12 +22,13 @@ from trypact_coordinator.audit import (
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import State, Transaction
 from trypact_coordinator.journal.outcome import outcome_of
-from trypact_coordinator.journal.row import Row, check_batch, row_of
+from trypact_coordinator.journal.row import Row, check_batch, decision_status, row_of
 from trypact_coordinator.journal.transaction_query import matches, read_cursor, write_cursor
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
     AppendResult,
     Backlog,
+    DecisionStatus,
     DueTransaction,
     Heartbeat,
     Instance,
@@ -222,6 +223,12 @@ class MemoryJournal:
         self.require_open()
         store = self.store
         return frozenset(xid for xid in xids if xid in store.transactions or xid in store.outcomes)
+
+    async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
+        self.require_open()
+        transactions, outcomes = self.store.transactions, self.store.outcomes
+        found = [transactions[xid][0] if xid in transactions else outcomes.get(xid) for xid in xids]
+        return {tx.xid: decision_status(tx.state, tx.due_at is None) for tx in found if tx}
 
     async def flush(self, xid: str) -> None:
         """Return at once, because a crash loses no record of the store."""

@@ -22,6 +22,7 @@ class OutcomeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The columns of an outcome."""
 
     xid: str
+    state: int
     settled_at: int
     spec: bytes
     progress: bytes
@@ -38,5 +39,6 @@ def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]
     transactions = [decode_or_log(*row) for row in stored]
     outcomes = [outcome_of(tx) for tx in transactions if tx is not None]
     return [
-        OutcomeRow(tx.xid, tx.settled_at, encode_spec(tx), encode_progress(tx)) for tx in outcomes
+        OutcomeRow(tx.xid, int(tx.state), tx.settled_at, encode_spec(tx), encode_progress(tx))
+        for tx in outcomes
     ]

@@ -7,16 +7,22 @@ them.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 
 import msgspec
 import structlog
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import UnreadableRow, invariant
-from trypact_coordinator.core.transaction import SETTLED, Transaction, participant_of
+from trypact_coordinator.core.transaction import (
+    DECISION_OF,
+    SETTLED,
+    State,
+    Transaction,
+    participant_of,
+)
 from trypact_coordinator.journal.codec import decode, encode_progress, encode_spec
-from trypact_coordinator.ports import AppendResult, Write, WriteStatus
+from trypact_coordinator.ports import AppendResult, DecisionStatus, Write, WriteStatus
 
 log = structlog.get_logger(__name__)
 
@@ -132,6 +138,12 @@ def append_result(
     return AppendResult(
         tuple([statuses.get(xid, WriteStatus.REJECTED) for xid in xids]), database_time
     )
+
+
+@cache
+def decision_status(state: int, is_closed: bool) -> DecisionStatus:
+    """Return the status of a stored transaction or outcome, from its columns."""
+    return DecisionStatus(DECISION_OF[State(state)], state >= State.CONFIRMED, bool(is_closed))
 
 
 def participants_of(tx: Transaction) -> tuple[str, ...]:

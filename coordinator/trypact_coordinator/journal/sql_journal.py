@@ -16,13 +16,14 @@ from trypact_coordinator.core.transaction import State, Transaction
 from trypact_coordinator.journal.codec import decode
 from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX
-from trypact_coordinator.journal.row import decode_or_log
+from trypact_coordinator.journal.row import decision_status, decode_or_log
 from trypact_coordinator.journal.sql_audit import SqlAudit
 from trypact_coordinator.journal.sql_objects import SqlObjects
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint, to_sql, write_cursor
 from trypact_coordinator.ports import (
     ROWS_IN_TURN,
     Backlog,
+    DecisionStatus,
     DueTransaction,
     OpenCount,
     Page,
@@ -72,6 +73,14 @@ class SqlJournal(ABC):
         parameters = {"xids": msgspec.json.encode(xids).decode()}
         rows = await self.fetch("existing_xids", parameters)
         return frozenset(row[0] for row in rows)
+
+    async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
+        rows = await self._read_flushed("decisions", {"xids": msgspec.json.encode(xids).decode()})
+        return {xid: decision_status(state, is_closed) for xid, state, is_closed in rows}
+
+    async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        """Return rows that survive a crash of the database."""
+        return await self.fetch(query, parameters)
 
     async def _closed_before(self, before: int, limit: int) -> Sequence[tuple[str, bytes, bytes]]:
         """Return a page of closed transactions, oldest first, as (xid, spec, progress)."""

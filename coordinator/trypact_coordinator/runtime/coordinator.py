@@ -25,6 +25,7 @@ from trypact_coordinator.core.errors import (
     CoordinatorError,
     InvalidArgument,
     JournalError,
+    LimitExceeded,
     NothingToChange,
     ShuttingDown,
     UnknownBranch,
@@ -65,6 +66,7 @@ from trypact_coordinator.core.validation import (
 )
 from trypact_coordinator.ports import (
     Backlog,
+    DecisionStatus,
     Ids,
     Instance,
     Journal,
@@ -94,7 +96,6 @@ from trypact_coordinator.runtime.sweeper import Sweeper
 from trypact_coordinator.runtime.tokens import Tokens
 from trypact_coordinator.runtime.wait_conditions import (
     CONDITION_FOR,
-    DecisionStatus,
     WaitUntil,
     decision_status,
     exists,
@@ -486,6 +487,15 @@ class Coordinator:
         if stored is not None:
             await self._journal.flush(xid)
         return decision_status(tx, stored)
+
+    async def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+        """Return the durable status of each xid. Raises InvalidArgument or LimitExceeded."""
+        if len(xids) > PAGE_SIZE_MAX:
+            raise LimitExceeded("xids", f"has {len(xids)}", f"at most {PAGE_SIZE_MAX}")
+        for xid in xids:
+            check_xid(xid)
+        stored, unknown = await self._journal.decisions(xids), DecisionStatus(Decision.UNKNOWN)
+        return [stored.get(xid, unknown) for xid in xids]
 
     async def report(
         self, xid: str, branch_id: str, operation: Operation, answer: Ok | Refused

@@ -69,8 +69,10 @@ class ParticipantView(msgspec.Struct, frozen=True):
     call_timeouts_ms: tuple[tuple[str, int], ...] = ()
     # How far the clock of the live instance with the largest difference is ahead of this one.
     clock_ahead_us: int = 0
-    # Transactions with a reservation that the journal lacks.
+    # Transactions with a reservation that no Confirm or Cancel will end.
     orphaned_xids: tuple[str, ...] = ()
+    # The longest time since a live instance began a complete run of fence cleanup.
+    cleanup_lag_ms: int = 0
 
 
 class _Participant:
@@ -394,6 +396,7 @@ class Registry:
         instance: str,
         clock_ahead_us: int = 0,
         orphaned_xids: tuple[str, ...] = (),
+        cleanup_lag_ms: int = 0,
     ) -> bool:
         """Process a heartbeat; return False if the instance must register first.
 
@@ -401,14 +404,15 @@ class Registry:
             participant: the participant's name.
             instance: the instance's name.
             clock_ahead_us: how far the instance's clock is ahead of this one.
-            orphaned_xids: transactions with a reservation that the journal lacks.
+            orphaned_xids: transactions with a reservation that no Confirm or Cancel will end.
+            cleanup_lag_ms: the time since its last complete run of fence cleanup began.
         """
         row = self._row(participant, instance)
         if row is None or row.draining:
             return False
         now = self._clock.now()
         xids = orphaned_xids[: limits.ORPHANED_XIDS_MAX]
-        heartbeat = Heartbeat(participant, instance, now, clock_ahead_us, xids)
+        heartbeat = Heartbeat(participant, instance, now, clock_ahead_us, xids, cleanup_lag_ms)
         known = self._participants[participant]
         _log_problems(heartbeat, known.heartbeats.get(instance))
         known.heartbeats[instance] = self._received[participant, instance] = heartbeat
@@ -580,6 +584,9 @@ class Registry:
                     default=0,
                 ),
                 orphaned_xids=participant.live_orphaned_xids(now),
+                cleanup_lag_ms=max(
+                    (each.cleanup_lag_ms for each in participant.live_heartbeats(now)), default=0
+                ),
             )
             for name, participant in sorted(self._participants.items())
         )
@@ -630,7 +637,7 @@ def _log_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
         )
     if heartbeat.orphaned_xids and not (last and last.orphaned_xids):
         log.warning(
-            "a participant has reservations of unknown transactions",
+            "a participant has orphaned reservations",
             participant=heartbeat.participant,
             remedy=f"see `trypact participant orphans {heartbeat.participant}`",
         )

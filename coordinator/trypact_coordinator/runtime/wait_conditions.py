@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from enum import Enum
 from operator import attrgetter
-from typing import NamedTuple
 
 from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.topics import as_submitted
@@ -15,6 +14,7 @@ from trypact_coordinator.core.transaction import (
     Spec,
     Transaction,
 )
+from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.active_transaction import Condition
 
 
@@ -53,16 +53,6 @@ def settled_or_conflicting(spec: Spec, until: WaitUntil) -> Condition:
     """Return a condition that holds when `until` is reached, or at once if the content differs."""
     is_reached, fingerprint = CONDITION_FOR[until], spec.fingerprint
     return lambda tx: is_reached(tx) or tx.spec.fingerprint != fingerprint
-
-
-class DecisionStatus(NamedTuple):
-    """The decision, and whether the transaction is settled and closed."""
-
-    decision: Decision
-    # All tcc and saga branches are done.
-    settled: bool = False
-    # The deliveries are done too: no participant will be called again.
-    closed: bool = False
 
 
 def decision_status(tx: Transaction, flushed: Transaction | None) -> DecisionStatus:

@@ -39,6 +39,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Get": (INITIATOR,),
         "Wait": (INITIATOR,),
         "GetDecision": (INITIATOR, PARTICIPANT),
+        "GetDecisions": (INITIATOR, PARTICIPANT),
         "ReportBranch": (PARTICIPANT,),
     },
     "trypact.v1.RegistryService": {

@@ -42,6 +42,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             request.instance,
             request.clock_ahead_us,
             tuple(request.orphaned_xids),
+            request.cleanup_lag_ms,
         )
         position = await self._exchange_position(request)
         return registry_pb2.RenewResponse(

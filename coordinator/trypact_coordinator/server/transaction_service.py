@@ -3,9 +3,11 @@
 # ruff: noqa: N802 - gRPC names the methods
 
 from collections.abc import AsyncIterator
+from functools import cache
 
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
+from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.tokens import INITIATOR
 from trypact_coordinator.server import wire
@@ -132,12 +134,14 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         if request.cancel_if_unknown:
             current_caller().require(INITIATOR)
         xid = wire.xid_of(request.xid)
-        decision = await self._coordinator.decision(xid, request.cancel_if_unknown)
-        return initiator_pb2.GetDecisionResponse(
-            decision=wire.number(decision.decision),
-            settled=decision.settled,
-            closed=decision.closed,
-        )
+        return _decision(await self._coordinator.decision(xid, request.cancel_if_unknown))
+
+    async def GetDecisions(
+        self, request: initiator_pb2.GetDecisionsRequest, context: object
+    ) -> initiator_pb2.GetDecisionsResponse:
+        """Return the decisions for many xids."""
+        statuses = await self._coordinator.decisions(list(request.xids))
+        return initiator_pb2.GetDecisionsResponse(decisions=map(_decision, statuses))
 
     async def ReportBranch(
         self, request: initiator_pb2.ReportBranchRequest, context: object
@@ -163,3 +167,11 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         for branch in (await self._coordinator.get(xid)).branches:
             if branch.spec.id == branch_id:
                 caller.require_participant(branch.spec.participant)
+
+
+# There are only a few statuses, and a response has up to 1,000.
+@cache
+def _decision(status: DecisionStatus) -> initiator_pb2.GetDecisionResponse:
+    return initiator_pb2.GetDecisionResponse(
+        decision=wire.number(status.decision), settled=status.settled, closed=status.closed
+    )

@@ -104,6 +104,7 @@ ROLLBACK = _transaction_rpc("Rollback", initiator_pb2.RollbackResponse)
 GET = _transaction_rpc("Get", initiator_pb2.GetResponse)
 WAIT = _transaction_rpc("Wait", initiator_pb2.WaitResponse, waits_for_connection=True)
 GET_DECISION = _transaction_rpc("GetDecision", initiator_pb2.GetDecisionResponse)
+GET_DECISIONS = _transaction_rpc("GetDecisions", initiator_pb2.GetDecisionsResponse)
 REPORT_BRANCH = _transaction_rpc("ReportBranch", initiator_pb2.ReportBranchResponse)
 HEALTH = Rpc("/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse)
 

@@ -194,7 +194,7 @@ class AsyncFenceCleaner:
         *,
         older_than: float = OLDER_THAN_S,
     ) -> None:
-        require_same_mode(self, client.decision, fence.run, is_async=True)
+        require_same_mode(self, client.decisions, fence.run, is_async=True)
         require_age(older_than)
         self._client = _SyncClientInGreenlet(client)
         self._rows = fence.local
@@ -210,9 +210,9 @@ class _SyncClientInGreenlet(NamedTuple):
 
     client: Client
 
-    def decision(self, xid: str) -> DecisionStatus:
-        """Return the decision about a transaction."""
-        return await_only(self.client.decision(xid))
+    def decisions(self, xids: Sequence[str]) -> Sequence[DecisionStatus]:
+        """Return the decision for each transaction."""
+        return await_only(self.client.decisions(xids))
 
 
 def _sleep(seconds: float) -> None:

@@ -7,26 +7,36 @@ therefore reports the state of each transaction:
 * settled, with the decision Confirm: also rows of saga steps in TRIED, which receive no Confirm
 * closed: also rows of deliveries
 
-Reservations stay. If the coordinator's journal lacks their transaction, they are orphaned: no
-Confirm or Cancel will arrive. This happens when an older backup of the journal was restored.
+Reservations stay. They are orphaned if their transaction is unknown or settled, because no Confirm
+or Cancel will arrive. This happens when an older backup of the journal or of the participant's
+database was restored, and when an operator has skipped the branch.
 
 A delayed Try whose row has been deleted would run again. So a row is deleted only if its last
 change and the `not_after` of its Try are both older than any call can be delayed.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import Any, NamedTuple, Protocol
 
 from trypact.client.outcome import DecisionStatus
 from trypact.enums import Decision
 from trypact.fence.protocols import CleanableFence, FenceRows
-from trypact.fence.rules import CONFIRMED_SAGA_STEPS, DELIVERED, REMOVABLE, SETTLED, RowFilter
+from trypact.fence.rules import (
+    CONFIRMED_SAGA_STEPS,
+    DELIVERED,
+    RESERVED,
+    SETTLED,
+    ExpiredRow,
+    RowFilter,
+)
 from trypact.protocol.limits import ORPHANED_XIDS_MAX
 
 OLDER_THAN_S = 24 * 60 * 60.0
 OLDER_THAN_MIN_S = 60.0
-PAGE_TRANSACTIONS = 200
+# The rows that one statement reads, and that one local transaction deletes.
+READ_ROWS_MAX = 5_000
+DELETED_ROWS_MAX = 1_000
 
 
 class CleanupResult(NamedTuple):
@@ -43,15 +53,15 @@ class CleanupResult(NamedTuple):
     # Transactions that do not exist at the coordinator, whose rows stay. Check the cause before
     # you delete them by hand.
     unknown: int
-    # Unknown transactions with a reservation, which no Confirm or Cancel will end; the first 100.
+    # Transactions with a reservation that no Confirm or Cancel will end; the first 100.
     orphaned: tuple[str, ...] = ()
 
 
 class DecisionSource(Protocol):
     """The part of a client that cleanup uses."""
 
-    def decision(self, xid: str) -> DecisionStatus:
-        """Return the decision for a transaction, and whether it is settled and closed."""
+    def decisions(self, xids: Sequence[str]) -> Sequence[DecisionStatus]:
+        """Return the decision for each transaction, and whether it is settled and closed."""
         ...
 
 
@@ -83,7 +93,7 @@ class FenceCleaner:
         *,
         older_than: float = OLDER_THAN_S,
     ) -> None:
-        require_same_mode(self, client.decision, fence.run, is_async=False)
+        require_same_mode(self, client.decisions, fence.run, is_async=False)
         require_age(older_than)
         self._client = client
         self._rows = fence.local
@@ -103,29 +113,47 @@ def delete_expired(client: DecisionSource, rows: FenceRows, older_than: float) -
     removed = kept = unknown = 0
     orphaned: list[str] = []
     after = ""
-    while xids := rows.expired_xids(after, before_us, PAGE_TRANSACTIONS):
-        unknown_xids: list[str] = []
-        matches: dict[RowFilter, list[str]] = {removable: [] for removable in REMOVABLE}
-        for xid in xids:
-            status = client.decision(xid)
-            if status.settled:
-                matches[SETTLED].append(xid)
-            elif status.decision is Decision.UNKNOWN:
-                unknown_xids.append(xid)
-            else:
-                kept += 1
-            if status.settled and status.decision is Decision.CONFIRM:
-                matches[CONFIRMED_SAGA_STEPS].append(xid)
-            if status.closed:
-                matches[DELIVERED].append(xid)
-        for removable, matching_xids in matches.items():
-            if matching_xids:
-                removed += rows.delete_rows(matching_xids, before_us, removable)
-        unknown += len(unknown_xids)
-        if unknown_xids and len(orphaned) < ORPHANED_XIDS_MAX:
-            orphaned += sorted(rows.reserved_xids(unknown_xids))
-        after = xids[-1]
-    return CleanupResult(removed, kept, unknown, tuple(orphaned[:ORPHANED_XIDS_MAX]))
+    while True:
+        page = rows.expired_rows(after, before_us, READ_ROWS_MAX)
+        xids = list(dict.fromkeys([row.xid for row in page.rows]))
+        statuses = dict(zip(xids, client.decisions(xids), strict=True))
+        removable, suspects = _classify(page.rows, statuses)
+        for rule, matching in removable.items():
+            for first in range(0, len(matching), DELETED_ROWS_MAX):
+                part = matching[first : first + DELETED_ROWS_MAX]
+                removed += rows.delete_rows(part, before_us, rule)
+        unsettled = [status.decision for status in statuses.values() if not status.settled]
+        unknown += unsettled.count(Decision.UNKNOWN)
+        kept += len(unsettled) - unsettled.count(Decision.UNKNOWN)
+        if suspects and len(orphaned) < ORPHANED_XIDS_MAX:
+            # A Confirm or Cancel may have arrived between reading the row and reading the status.
+            unchanged = suspects.intersection(rows.expired_rows(after, before_us, READ_ROWS_MAX)[0])
+            orphaned += sorted({row.xid for row in unchanged})
+        after = page.last_xid
+        if not after:
+            return CleanupResult(removed, kept, unknown, tuple(orphaned[:ORPHANED_XIDS_MAX]))
+
+
+def _classify(
+    rows: Sequence[ExpiredRow], statuses: Mapping[str, DecisionStatus]
+) -> tuple[dict[RowFilter, list[ExpiredRow]], set[ExpiredRow]]:
+    """Return the removable rows by their rule, and the reservations that get no further call."""
+    settled: list[ExpiredRow] = []
+    steps: list[ExpiredRow] = []
+    delivered: list[ExpiredRow] = []
+    orphaned: set[ExpiredRow] = set()
+    for row in rows:
+        status = statuses[row.xid]
+        is_confirmed = status.settled and status.decision is Decision.CONFIRM
+        if status.settled and SETTLED.matches(row):
+            settled.append(row)
+        elif is_confirmed and CONFIRMED_SAGA_STEPS.matches(row):
+            steps.append(row)
+        elif status.closed and DELIVERED.matches(row):
+            delivered.append(row)
+        elif (status.settled or status.decision is Decision.UNKNOWN) and RESERVED.matches(row):
+            orphaned.add(row)
+    return {SETTLED: settled, CONFIRMED_SAGA_STEPS: steps, DELIVERED: delivered}, orphaned
 
 
 def require_age(older_than: float, name: str = "older_than") -> None:

@@ -22,7 +22,16 @@ from trypact.errors import (
 )
 from trypact.fence import rules
 from trypact.fence.protocols import Handler
-from trypact.fence.rules import CallOutcome, FenceRow, Key, Row, RowFilter, Status
+from trypact.fence.rules import (
+    CallOutcome,
+    ExpiredPage,
+    ExpiredRow,
+    FenceRow,
+    Key,
+    Row,
+    RowFilter,
+    Status,
+)
 from trypact.protocol.text import shorten
 
 logger = logging.getLogger("trypact.fence")
@@ -111,23 +120,16 @@ class RowStore(Protocol):
         """Return the meaning of an error for the transaction that raised it."""
         ...
 
-    def expired_xids(self, after: str, before_us: int, limit: int) -> Sequence[str]:
-        """Return sorted xids greater than `after` that have a row to check.
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        """Return the rows to check among the `limit` rows that follow the xid `after`.
 
-        Such a row is in `rules.CHECKED`, and its `updated_at` and `not_after` are at most
-        `before_us`.
+        The range also includes the remaining rows of its last xid. A row to check is in
+        `rules.CHECKED`, and its `updated_at` and `not_after` are at most `before_us`.
         """
         ...
 
-    def reserved_xids(self, xids: Sequence[str]) -> Sequence[str]:
-        """Return which of these xids have a row in `rules.RESERVED`."""
-        ...
-
-    def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
-        """Delete the removable rows of these xids; return their number.
-
-        Rows whose `updated_at` or `not_after` is greater than `before_us` stay.
-        """
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
+        """Delete these rows if they are still expired and removable; return their number."""
         ...
 
 
@@ -235,17 +237,13 @@ class LocalFence:
                 # Random, so that the two transactions do not collide again.
                 self._sleep(random.random() * RETRY_SPREAD_S * failures)  # noqa: S311
 
-    def expired_xids(self, after: str, before_us: int, limit: int) -> Sequence[str]:
-        """Call `RowStore.expired_xids` with retries. Raises FenceUnavailable."""
-        return self.run_with_retries(lambda: self.store.expired_xids(after, before_us, limit))
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        """Call `RowStore.expired_rows` with retries. Raises FenceUnavailable."""
+        return self.run_with_retries(lambda: self.store.expired_rows(after, before_us, limit))
 
-    def reserved_xids(self, xids: Sequence[str]) -> Sequence[str]:
-        """Call `RowStore.reserved_xids` with retries. Raises FenceUnavailable."""
-        return self.run_with_retries(lambda: self.store.reserved_xids(xids))
-
-    def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
         """Call `RowStore.delete_rows` with retries. Raises FenceUnavailable."""
-        return self.run_with_retries(lambda: self.store.delete_rows(xids, before_us, removable))
+        return self.run_with_retries(lambda: self.store.delete_rows(rows, before_us, removable))
 
     def complete(
         self,

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 from trypact.call import Answer, FenceRequest, PendingType
 from trypact.enums import Operation
 from trypact.errors import Refuse, RetryLater
-from trypact.fence.rules import RowFilter
+from trypact.fence.rules import ExpiredPage, ExpiredRow, RowFilter
 
 # Takes the open connection and, for a Confirm or Cancel, the stored result of the Try.
 Handler = Callable[[Any, bytes], "bytes | PendingType"]
@@ -142,16 +142,12 @@ class FenceRows(Protocol):
         """The fence's clock, in microseconds since 1970-01-01T00:00Z."""
         ...
 
-    def expired_xids(self, after: str, before_us: int, limit: int) -> Sequence[str]:
-        """Return sorted xids greater than `after` that have a row to check."""
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        """Return the rows to check among about `limit` rows that follow the xid `after`."""
         ...
 
-    def reserved_xids(self, xids: Sequence[str]) -> Sequence[str]:
-        """Return which of these xids have a reservation, or a pending Try."""
-        ...
-
-    def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
-        """Delete the removable rows of these xids; return their number."""
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
+        """Delete these rows if they are still expired and removable; return their number."""
         ...
 
 

@@ -26,7 +26,7 @@ from trypact.clock import now_us
 from trypact.errors import ParticipantError
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
-from trypact.fence.rules import FenceRow, Key, Row, RowFilter, Status
+from trypact.fence.rules import ExpiredPage, ExpiredRow, FenceRow, Key, Row, RowFilter, Status
 
 logger = logging.getLogger("trypact.fence")
 
@@ -36,8 +36,8 @@ ResultT = TypeVar("ResultT")
 _SEPARATOR: Final = " "
 # Sorts directly after the separator, so it ends the range of one xid.
 _RANGE_END: Final = "!"
-# Rows of the sorted set that cleanup reads at a time.
-_PAGE_ROWS: Final = 500
+# Rows that cleanup reads or deletes with one command, during which Redis serves no other client.
+_PAGE_ROWS: Final = 200
 _UNAVAILABLE = (
     exceptions.ConnectionError,
     exceptions.TimeoutError,
@@ -167,55 +167,45 @@ class _Database:
             return ErrorClass.RETRYABLE
         return ErrorClass.UNAVAILABLE if isinstance(error, _UNAVAILABLE) else ErrorClass.NONE
 
-    def expired_xids(self, after: str, before_us: int, limit: int) -> list[str]:
-        found: dict[str, None] = {}
-        start = f"[{after}{_RANGE_END}" if after else "-"
-        while len(found) < limit:
-            names: list[Any] = self._client.zrangebylex(self._prefix, start, "+", 0, _PAGE_ROWS)
-            for name in map(_text, names):
-                row = _decode(self._client.get(f"{self._prefix}:{name}"))
-                if row and any(_is_expired(row, before_us, rows) for rows in rules.CHECKED):
-                    found[row.xid] = None
-                start = f"({name}"
-            if len(names) < _PAGE_ROWS:
-                break
-        return list(found)[:limit]
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        start, limit = f"[{after}{_RANGE_END}" if after else "-", min(limit, _PAGE_ROWS)
+        names: list[Any] = self._client.zrangebylex(self._prefix, start, "+", 0, limit)
+        last = ""
+        if len(names) == limit:
+            last = _text(names[-1]).partition(_SEPARATOR)[0]
+            names += self._client.zrangebylex(
+                self._prefix, f"({_text(names[-1])}", f"({last}{_RANGE_END}"
+            )
+        expired = [
+            ExpiredRow(row.xid, row.branch_id, row.kind, row.status)
+            for row in self._read_rows(self._client, list(map(_text, names)))
+            if _is_expired(row, before_us) and any(rows.matches(row) for rows in rules.CHECKED)
+        ]
+        return ExpiredPage(expired, last)
 
-    def reserved_xids(self, xids: Sequence[str]) -> list[str]:
-        return [xid for xid in xids if any(map(self._is_reserved, self._row_names(xid)))]
-
-    def _is_reserved(self, name: str) -> bool:
-        row = _decode(self._client.get(f"{self._prefix}:{name}"))
-        return row is not None and _matches(row, rules.RESERVED)
-
-    def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
-        return sum(
-            self._delete_row(name, before_us, removable)
-            for xid in xids
-            for name in self._row_names(xid)
-        )
-
-    def _row_names(self, xid: str) -> list[str]:
-        first, end = f"[{xid}{_SEPARATOR}", f"({xid}{_RANGE_END}"
-        names: list[Any] = self._client.zrangebylex(self._prefix, first, end)
-        return list(map(_text, names))
-
-    def _delete_row(self, name: str, before_us: int, removable: RowFilter) -> int:
-        key = f"{self._prefix}:{name}"
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
+        names = [_name((row.xid, row.branch_id)) for row in rows]
         with self._client.pipeline() as pipeline:
-            pipeline.watch(key)  # type: ignore[no-untyped-call]
-            row = _decode(pipeline.get(key))
-            if row is None or not _is_expired(row, before_us, removable):
-                return 0
-            pipeline.multi()
-            pipeline.delete(key)
-            pipeline.zrem(self._prefix, name)
-            try:
+            # If a call changes one of the rows, EXEC fails and the fence repeats the deletion.
+            pipeline.watch(*self._keys(names))  # type: ignore[no-untyped-call]
+            names = [
+                _name((row.xid, row.branch_id))
+                for row in self._read_rows(pipeline, names)
+                if _is_expired(row, before_us) and removable.matches(row)
+            ]
+            if names:
+                pipeline.multi()
+                pipeline.delete(*self._keys(names))
+                pipeline.zrem(self._prefix, *names)
                 pipeline.execute()
-            except exceptions.WatchError:
-                # A call has changed the row meanwhile.
-                return 0
-        return 1
+        return len(names)
+
+    def _read_rows(self, client: Redis, names: Sequence[str]) -> list[FenceRow]:
+        texts: Any = client.mget(self._keys(names)) if names else ()
+        return [row for row in map(_decode, texts) if row is not None]
+
+    def _keys(self, names: Sequence[str]) -> list[str]:
+        return [f"{self._prefix}:{name}" for name in names]
 
     def _read_commands(self) -> frozenset[str]:
         """Return the names of the commands that the server lists as read-only."""
@@ -339,12 +329,8 @@ def _decode(text: Any) -> FenceRow | None:
     return FenceRow(**{**found, "result": b64decode(found["result"])})
 
 
-def _matches(row: FenceRow, rows: RowFilter) -> bool:
-    return row.kind in rows.kinds and row.status in rows.statuses
-
-
-def _is_expired(row: FenceRow, before_us: int, rows: RowFilter) -> bool:
-    return _matches(row, rows) and max(row.updated_at, row.not_after) <= before_us
+def _is_expired(row: FenceRow, before_us: int) -> bool:
+    return max(row.updated_at, row.not_after) <= before_us
 
 
 def _text(value: Any) -> str:

@@ -11,7 +11,16 @@ from trypact._local_transactions.guard import MYSQL, SqlDatabase, SqlTransaction
 from trypact.call import FenceRequest
 from trypact.errors import ParticipantError
 from trypact.fence.bulk_statements import BulkStatements, bulk_statements, row_of
-from trypact.fence.rules import DONE_STATUS, FenceRow, Key, Row, RowFilter, Status
+from trypact.fence.rules import (
+    DONE_STATUS,
+    ExpiredPage,
+    ExpiredRow,
+    FenceRow,
+    Key,
+    Row,
+    RowFilter,
+    Status,
+)
 from trypact.fence.table import Statements, key_values
 
 ResultT = TypeVar("ResultT")
@@ -90,20 +99,18 @@ class FenceTable:
                 transaction.execute(self.sql.update_own, {**row._asdict(), **key_and_own})
             transaction.commit()
 
-    def expired_xids(self, after: str, before_us: int, limit: int) -> list[str]:
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
         values = {"after": after, "before_us": before_us, "limit": limit}
-        # Read-only, since the scan can be long and SQLite's write lock would block all handlers.
+        # Read-only, because SQLite's write lock would block all handlers.
         with self.database.begin(read_only=True) as transaction:
-            return [xid for (xid,) in transaction.execute(self.sql.select_expired, values).rows]
+            ((last, count),) = transaction.execute(self.sql.select_range, values).rows
+            found = transaction.execute(self.sql.select_expired, {**values, "last": last or ""})
+        return ExpiredPage(list(map(ExpiredRow._make, found.rows)), last if count == limit else "")
 
-    def reserved_xids(self, xids: Sequence[str]) -> list[str]:
-        with self.database.begin(read_only=True) as transaction:
-            found = transaction.execute(self.sql.select_reserved, {"xids": list(xids)})
-            return [xid for (xid,) in found.rows]
-
-    def delete_rows(self, xids: Sequence[str], before_us: int, removable: RowFilter) -> int:
+    def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
+        xids = list(dict.fromkeys([row.xid for row in rows]))
         kinds, statuses = list(map(str, removable.kinds)), list(map(str, removable.statuses))
-        values = {"xids": list(xids), "kinds": kinds, "statuses": statuses, "before_us": before_us}
+        values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
         with self.database.begin() as transaction:
             deleted = transaction.execute(self.sql.delete_removable, values).changed
             transaction.commit()

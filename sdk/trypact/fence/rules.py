@@ -4,6 +4,7 @@ All functions here are pure. `LocalFence` applies them to one call in a local tr
 `Batch` to many.
 """
 
+from collections.abc import Sequence
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
@@ -170,6 +171,27 @@ class RowFilter(NamedTuple):
     kinds: tuple[Kind, ...]
     statuses: tuple[Status, ...]
 
+    def matches(self, row: "ExpiredRow | FenceRow") -> bool:
+        """Return whether the filter selects a row."""
+        return row.kind in self.kinds and row.status in self.statuses
+
+
+class ExpiredRow(NamedTuple):
+    """A row whose last change and `not_after` are older than the fence's retention."""
+
+    xid: str
+    branch_id: str
+    kind: str
+    status: str
+
+
+class ExpiredPage(NamedTuple):
+    """The expired rows in a range of xids."""
+
+    rows: Sequence[ExpiredRow]
+    # The last xid of the range; "" if no range follows.
+    last_xid: str
+
 
 # Removable once the transaction is settled.
 SETTLED = RowFilter((Kind.TCC, Kind.SAGA), (_S.REFUSED, _S.CONFIRMED, _S.CANCELLED))
@@ -178,12 +200,10 @@ SETTLED = RowFilter((Kind.TCC, Kind.SAGA), (_S.REFUSED, _S.CONFIRMED, _S.CANCELL
 CONFIRMED_SAGA_STEPS = RowFilter((Kind.SAGA,), (_S.TRIED,))
 # Removable once the transaction is closed.
 DELIVERED = RowFilter((Kind.MESSAGE, Kind.NOTICE), (_S.DELIVERED,))
-# Rows with a reservation or a pending operation are never removable.
-REMOVABLE = (SETTLED, CONFIRMED_SAGA_STEPS, DELIVERED)
 # Waits for a Confirm or Cancel.
 RESERVED = RowFilter((Kind.TCC, Kind.SAGA), (_S.TRY_PENDING, _S.TRIED))
 # Cleanup requests the decision of these rows' transactions from the coordinator.
-CHECKED = (*REMOVABLE, RESERVED)
+CHECKED = (SETTLED, CONFIRMED_SAGA_STEPS, DELIVERED, RESERVED)
 
 
 def key_of(call: FenceRequest) -> Key:

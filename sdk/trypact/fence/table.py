@@ -133,22 +133,16 @@ class Statements:
                 for rows in rules.CHECKED
             )
         )
-        # Scans the primary key in pages. An index on the times would slow down every call.
+        # Scans the primary key in ranges of a fixed number of rows, so that no statement is long
+        # even if few rows are expired. An index on the times would slow down every call.
+        follows = columns.xid > bindparam("after")
+        limit = bindparam("limit", type_=BigInteger)
+        keys = select(columns.xid).where(follows).order_by(columns.xid).limit(limit).subquery()
+        self.select_range = select(func.max(keys.c.xid), func.count())
         self.select_expired = (
-            select(columns.xid)
-            .where(columns.xid > bindparam("after"), checked, *expired)
+            select(columns.xid, columns.branch_id, columns.kind, columns.status)
+            .where(follows, columns.xid <= bindparam("last"), checked, *expired)
             .order_by(columns.xid)
-            .limit(bindparam("limit", type_=BigInteger))
-            .distinct()
-        )
-        self.select_reserved = (
-            select(columns.xid)
-            .where(
-                columns.xid.in_(bindparam("xids", expanding=True)),
-                columns.kind.in_(map(str, rules.RESERVED.kinds)),
-                columns.status.in_(map(str, rules.RESERVED.statuses)),
-            )
-            .distinct()
         )
         self.delete_removable = delete(table).where(
             columns.xid.in_(bindparam("xids", expanding=True)),

@@ -1,7 +1,7 @@
-"""Background task that runs fence cleanup hourly in each participant.
+"""Background task that runs fence cleanup in each participant, hourly by default.
 
 Errors are logged and never stop the participant. The first run starts at a random time within the
-first hour, so that instances that start together do not all query the same transactions.
+first interval, so that instances that start together do not all query the same transactions.
 """
 
 import asyncio
@@ -22,8 +22,12 @@ from trypact.protocol.text import shorten
 logger = logging.getLogger("trypact.participant")
 
 INTERVAL_S = 60 * 60.0
-# Minimum pause between runs, as a multiple of the last run's duration.
+# A short retention shortens the interval, so that the fence stays small.
+RUNS_IN_RETENTION = 24
+# The pause after a long run is this multiple of its duration, to limit the load on the database.
 IDLE_FACTOR = 9.0
+# Without this limit, each longer pause would leave more rows for the next run under heavy load.
+PAUSE_INTERVALS_MAX = 6
 
 
 class FenceCleanupTask:
@@ -35,7 +39,8 @@ class FenceCleanupTask:
         coordinator: the address of the coordinator that runs the fence's transactions, or several,
             as for `Client`.
         older_than: see `FenceCleaner`.
-        report_orphaned: called after each run with `CleanupResult.orphaned`.
+        report: called at the start and after each complete run, with the time of the event loop at
+            which it began and with `CleanupResult.orphaned`.
         clock: the difference to the coordinator's clock. If this machine's clock is ahead, rows of
             other instances look older than they are.
         sleep: waits for the given number of seconds.
@@ -47,7 +52,7 @@ class FenceCleanupTask:
         fence: CleanableFence,
         coordinator: str,
         older_than: float,
-        report_orphaned: Callable[[Sequence[str]], None],
+        report: Callable[[float, Sequence[str]], None],
         clock: CoordinatorClock,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
@@ -55,7 +60,7 @@ class FenceCleanupTask:
         self._fence = fence
         self._coordinator = coordinator
         self._older_than = older_than
-        self._report_orphaned = report_orphaned
+        self._report = report
         self._clock = clock
         self._sleep = sleep
         self._task: asyncio.Task[None] | None = None
@@ -72,21 +77,22 @@ class FenceCleanupTask:
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        pause_s = INTERVAL_S * random.random()  # noqa: S311
+        self._report(loop.time(), ())
+        interval_s = min(INTERVAL_S, self._older_than / RUNS_IN_RETENTION)
+        pause_s = interval_s * random.random()  # noqa: S311
         while True:
             await self._sleep(pause_s)
             started_at = loop.time()
             try:
                 result = await self._clean_up()
                 self._log(result)
-                self._report_orphaned(result.orphaned)
+                self._report(started_at, result.orphaned)
             except (CoordinatorUnavailable, FenceUnavailable) as error:
                 logger.warning("%s: fence cleanup failed: %s", self._name, error)
             except Exception:
                 logger.exception("%s: fence cleanup failed", self._name)
-            duration_s = loop.time() - started_at
-            interval_s = INTERVAL_S * random.uniform(0.5, 1.5)  # noqa: S311
-            pause_s = max(interval_s, IDLE_FACTOR * duration_s)
+            idle_s = min(IDLE_FACTOR * (loop.time() - started_at), PAUSE_INTERVALS_MAX * interval_s)
+            pause_s = max(interval_s * random.uniform(0.5, 1.5), idle_s)  # noqa: S311
 
     async def _clean_up(self) -> CleanupResult:
         older_than = self._older_than + max(0.0, -self._clock.ahead_us / 1e6)
@@ -125,7 +131,7 @@ class FenceCleanupTask:
         if result.orphaned:
             logger.error(
                 "%s: these reservations will get no Confirm or Cancel; their transactions are "
-                "unknown to the coordinator: %s",
+                "settled, or unknown to the coordinator: %s",
                 self._name,
                 shorten(", ".join(result.orphaned)),
             )

@@ -70,6 +70,7 @@ class Registration:
         self._on_call_key = on_call_key
         self._clocks_differ = False
         self._orphaned_xids: Sequence[str] = ()
+        self._cleanup_began_at: float | None = None
         self._channel: grpc.aio.Channel | None = None
         self._stub: Any = None
         self._task: asyncio.Task[None] | None = None
@@ -83,9 +84,9 @@ class Registration:
         """The gRPC target of the instance; with `local_family` final once registered."""
         return str(self._request.endpoint).removeprefix(TLS_PREFIX)
 
-    def report_orphaned(self, xids: Sequence[str]) -> None:
-        """Report transactions with orphaned reservations from the next heartbeat on."""
-        self._orphaned_xids = xids
+    def report_cleanup(self, began_at: float, orphaned_xids: Sequence[str]) -> None:
+        """Report a run of fence cleanup from the next heartbeat on, by the event loop's time."""
+        self._cleanup_began_at, self._orphaned_xids = began_at, orphaned_xids
 
     def start(self) -> None:
         """Start a background task that registers the instance."""
@@ -179,6 +180,9 @@ class Registration:
             journal_position=self._request.journal_position,
             orphaned_xids=self._orphaned_xids,
         )
+        if self._cleanup_began_at is not None:
+            lag_s = asyncio.get_running_loop().time() - self._cleanup_began_at
+            request.cleanup_lag_ms = round(lag_s * 1000)
         sent_at_us = now_us()
         timeout = RPC_TIMEOUT_S if len(self._routes) == 1 else FAILOVER_TIMEOUT_S
         reply = await self._stub.Renew(request, timeout=timeout, metadata=token_metadata())

@@ -218,7 +218,7 @@ class ParticipantServer:
             fence,
             coordinator,
             older_than,
-            registration.report_orphaned,
+            registration.report_cleanup,
             clock,
         )
         cleanup.start()

@@ -87,6 +87,11 @@ class TransactionServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionResponse.FromString,
                 _registered_method=True)
+        self.GetDecisions = channel.unary_unary(
+                '/trypact.v1.TransactionService/GetDecisions',
+                request_serializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionsRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionsResponse.FromString,
+                _registered_method=True)
         self.ReportBranch = channel.unary_unary(
                 '/trypact.v1.TransactionService/ReportBranch',
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.ReportBranchRequest.SerializeToString,
@@ -177,6 +182,13 @@ class TransactionServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetDecisions(self, request, context):
+        """Returns the decisions for up to 1,000 xids from durable records, for fence cleanup.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReportBranch(self, request, context):
         """Completes an operation that a participant answered with PENDING.
         """
@@ -236,6 +248,11 @@ def add_TransactionServiceServicer_to_server(servicer, server):
                     servicer.GetDecision,
                     request_deserializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionResponse.SerializeToString,
+            ),
+            'GetDecisions': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDecisions,
+                    request_deserializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionsRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_initiator__pb2.GetDecisionsResponse.SerializeToString,
             ),
             'ReportBranch': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportBranch,
@@ -516,6 +533,33 @@ class TransactionService(object):
             '/trypact.v1.TransactionService/GetDecision',
             trypact_dot_v1_dot_initiator__pb2.GetDecisionRequest.SerializeToString,
             trypact_dot_v1_dot_initiator__pb2.GetDecisionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDecisions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.TransactionService/GetDecisions',
+            trypact_dot_v1_dot_initiator__pb2.GetDecisionsRequest.SerializeToString,
+            trypact_dot_v1_dot_initiator__pb2.GetDecisionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

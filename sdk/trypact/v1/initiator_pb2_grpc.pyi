@@ -69,6 +69,8 @@ class TransactionServiceStub:
     """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
     first.
     """
+    GetDecisions: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionsRequest, _initiator_pb2.GetDecisionsResponse]
+    """Returns the decisions for up to 1,000 xids from durable records, for fence cleanup."""
     ReportBranch: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.ReportBranchRequest, _initiator_pb2.ReportBranchResponse]
     """Completes an operation that a participant answered with PENDING."""
 
@@ -113,6 +115,8 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
     first.
     """
+    GetDecisions: _aio.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionsRequest, _initiator_pb2.GetDecisionsResponse]  # type: ignore[assignment]
+    """Returns the decisions for up to 1,000 xids from durable records, for fence cleanup."""
     ReportBranch: _aio.UnaryUnaryMultiCallable[_initiator_pb2.ReportBranchRequest, _initiator_pb2.ReportBranchResponse]  # type: ignore[assignment]
     """Completes an operation that a participant answered with PENDING."""
 
@@ -214,6 +218,14 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
         first.
         """
+
+    @_abc_1.abstractmethod
+    def GetDecisions(
+        self,
+        request: _initiator_pb2.GetDecisionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_initiator_pb2.GetDecisionsResponse, _abc.Awaitable[_initiator_pb2.GetDecisionsResponse]]:
+        """Returns the decisions for up to 1,000 xids from durable records, for fence cleanup."""
 
     @_abc_1.abstractmethod
     def ReportBranch(

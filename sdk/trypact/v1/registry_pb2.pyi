@@ -219,20 +219,23 @@ class RenewRequest(_message.Message):
     CLOCK_AHEAD_US_FIELD_NUMBER: _builtins.int
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
     ORPHANED_XIDS_FIELD_NUMBER: _builtins.int
+    CLEANUP_LAG_MS_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     instance: _builtins.str
     clock_ahead_us: _builtins.int
     """How far the participant's clock is ahead of the coordinator's, in microseconds, as measured by
     earlier heartbeats. Negative if it is behind, 0 if it is unknown.
     """
+    cleanup_lag_ms: _builtins.int
+    """The time since the start of the last complete run of fence cleanup; 0 without fence cleanup."""
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition:
         """The last known position; unset if there is none."""
 
     @_builtins.property
     def orphaned_xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Transactions with a reservation in the participant's fence that the journal lacks.
-        At most 100.
+        """Transactions with a reservation in the participant's fence, although they are settled or the
+        journal lacks them. At most 100.
         """
 
     def __init__(
@@ -243,10 +246,11 @@ class RenewRequest(_message.Message):
         clock_ahead_us: _builtins.int = ...,
         journal_position: Global___JournalPosition | None = ...,
         orphaned_xids: _abc.Iterable[_builtins.str] | None = ...,
+        cleanup_lag_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ahead_us", b"clock_ahead_us", "instance", b"instance", "journal_position", b"journal_position", "orphaned_xids", b"orphaned_xids", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanup_lag_ms", b"cleanup_lag_ms", "clock_ahead_us", b"clock_ahead_us", "instance", b"instance", "journal_position", b"journal_position", "orphaned_xids", b"orphaned_xids", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

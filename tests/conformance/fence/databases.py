@@ -7,7 +7,7 @@ A handler of the suite is a plain function of a handle, and changes the stock wi
 import asyncio
 import json
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
@@ -97,15 +97,16 @@ class Decisions(NamedTuple):
 
     statuses: Mapping[str, DecisionStatus]
 
-    def decision(self, xid: str) -> DecisionStatus:
-        return self.statuses.get(xid, DecisionStatus(Decision.UNKNOWN, settled=False, closed=False))
+    def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+        unknown = DecisionStatus(Decision.UNKNOWN, settled=False, closed=False)
+        return [self.statuses.get(xid, unknown) for xid in xids]
 
 
 class AsyncDecisions(NamedTuple):
-    decisions: Decisions
+    source: Decisions
 
-    async def decision(self, xid: str) -> DecisionStatus:
-        return self.decisions.decision(xid)
+    async def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+        return self.source.decisions(xids)
 
 
 def update(**by: int) -> str:

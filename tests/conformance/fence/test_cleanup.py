@@ -1,7 +1,7 @@
 """`FenceCleaner`: removable and kept rows, on every database."""
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -93,7 +93,8 @@ def test_cleanup_keeps_rows_with_reservation_or_pending_operation(
     shop.run("try", handler)
     shop.clock_us += 1000 * HOUR_US
 
-    assert clean_up(shop, x=CLOSED) == CleanupResult(0, 0, 0)
+    # The participant's database was restored, or an operator has skipped the branch.
+    assert clean_up(shop, x=CLOSED) == CleanupResult(0, 0, 0, orphaned=("x",))
     assert shop.store.keys() == {("x", "b")}
 
 
@@ -154,7 +155,7 @@ def test_cleanup_removes_saga_steps_of_confirmed_transactions(shop: Shop) -> Non
     undone = DecisionStatus(Decision.CANCEL, settled=True, closed=True)
 
     result = clean_up(shop, settled=SETTLED, closed=CLOSED, open=OPEN, undone=undone)
-    assert result == CleanupResult(removed=2, kept=1, unknown=0)
+    assert result == CleanupResult(2, 1, 0, orphaned=("closed", "settled", "undone"))
     gone = {("settled", "step"), ("closed", "step")}
     branches = ("step", "pending", "reserved")
     xids = ("settled", "closed", "open", "undone")
@@ -163,7 +164,8 @@ def test_cleanup_removes_saga_steps_of_confirmed_transactions(shop: Shop) -> Non
 
 @every_database
 def test_cleanup_reads_transactions_in_pages(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleanup_module, "PAGE_TRANSACTIONS", 2)
+    monkeypatch.setattr(cleanup_module, "READ_ROWS_MAX", 3)
+    monkeypatch.setattr(cleanup_module, "DELETED_ROWS_MAX", 3)
     xids = ["a", "a!", "aa", "b", "~", "A", "7"]
     for xid in xids:
         for branch_id in ("1", "2"):
@@ -177,10 +179,38 @@ def test_cleanup_reads_transactions_in_pages(shop: Shop, monkeypatch: pytest.Mon
 
 
 @every_database
+def test_cleanup_continues_after_pages_of_young_rows_and_open_transactions(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cleanup_module, "READ_ROWS_MAX", 2)
+    for xid in ("a1", "a2", "c"):
+        shop.run("cancel", xid=xid)
+    shop.clock_us += HOUR_US
+    for xid in ("b1", "b2"):
+        shop.run("cancel", xid=xid)
+
+    assert clean_up(shop, a1=OPEN, a2=OPEN, b1=CLOSED, c=CLOSED) == CleanupResult(1, 2, 0)
+
+
+@pytest.mark.parametrize("shop", [("sqlite", "individually")], indirect=True)
+def test_cleanup_reports_no_reservation_that_is_confirmed_during_the_run(shop: Shop) -> None:
+    shop.run("try")
+    shop.clock_us += HOUR_US
+
+    class ConfirmedMeanwhile:
+        def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+            shop.run("confirm")
+            return [CLOSED]
+
+    assert isinstance(shop.fence, SqlAlchemyFence)
+    assert FenceCleaner(ConfirmedMeanwhile(), shop.fence, older_than=3600).run().orphaned == ()
+
+
+@every_database
 def test_concurrent_cleanups_remove_each_row_once(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cleanup_module, "PAGE_TRANSACTIONS", 3)
+    monkeypatch.setattr(cleanup_module, "READ_ROWS_MAX", 6)
     xids = [f"x{number}" for number in range(12)]
     for xid in xids:
         for branch_id in ("1", "2"):

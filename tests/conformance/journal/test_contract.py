@@ -16,6 +16,7 @@ from trypact_coordinator.core.transaction import (
     NO_TIMER,
     Branch,
     BranchSpec,
+    Decision,
     Kind,
     Role,
 )
@@ -385,6 +386,27 @@ async def test_prune_keeps_outcome_that_blocks_its_xid(journal: Journal) -> None
     assert (outcome.state, outcome.branches, outcome.timeline) == (last.transaction.state, (), ())
     assert await journal.existing_xids(["x", "y", "z"]) == {"x", "y"}
     assert [tx.xid for tx in (await journal.find(Query(), "", 10)).transactions] == ["y"]
+
+
+async def test_decisions_describe_transactions_and_outcomes(journal: Journal) -> None:
+    for xid, records in (("outcome", 3), ("trying", 1), ("confirming", 2), ("delivering", 2)):
+        first = created(xid)
+        for record in (first, decided(first), closed(decided(first)))[:records]:
+            await store(journal, record)
+    await store(journal, next_version(closed(decided(first)), version=3, due_at=T0 + 5))
+    await journal.prune(T0 + SECOND, 10)
+    first = created('"closed"')
+    for record in (first, decided(first), closed(decided(first))):
+        await store(journal, record)
+    expected = {
+        "trying": (Decision.UNDECIDED, False, False),
+        "confirming": (Decision.CONFIRM, False, False),
+        "delivering": (Decision.CONFIRM, True, False),
+        '"closed"': (Decision.CONFIRM, True, True),
+        "outcome": (Decision.CONFIRM, True, True),
+    }
+
+    assert await journal.decisions([*expected, "unknown"]) == expected
 
 
 async def test_xid_can_be_reused_after_its_outcome_is_deleted(journal: Journal) -> None:

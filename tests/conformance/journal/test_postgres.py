@@ -258,6 +258,22 @@ async def test_flush_writes_lazy_records_to_the_disk(
     assert await fetch_value(database, f"SELECT pg_current_wal_flush_lsn() >= '{written}'")
 
 
+async def test_decisions_flush_lazy_records_of_another_coordinator(
+    journal: PostgresJournal, postgres_url: str, database: Database
+) -> None:
+    other = PostgresJournal(postgres_url)
+    await other.open("other")
+    first = created("x")
+    for record in (first, decided(first), closed(decided(first))):
+        await journal.append([write(record)])
+    written = await fetch_value(database, "SELECT pg_current_wal_insert_lsn()::text")
+
+    assert (await other.decisions(["x"]))["x"].closed
+
+    assert await fetch_value(database, f"SELECT pg_current_wal_flush_lsn() >= '{written}'")
+    await other.close()
+
+
 async def test_only_batches_of_lazy_records_are_unflushed(
     journal: PostgresJournal,
 ) -> None:
@@ -362,7 +378,7 @@ async def test_xid_is_not_started_again_while_its_transaction_is_pruned(
     await other.open("other")
     locked = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     async with await AsyncConnection.connect(postgres_url) as blocking:
-        await blocking.execute("INSERT INTO outcomes VALUES ('x', 0, '', '')")
+        await blocking.execute("INSERT INTO outcomes VALUES ('x', 4, 0, '', '')")
         pruning = asyncio.create_task(journal.prune(settled_at + 1, 9))
         while not await fetch_value(database, locked):
             assert not pruning.done()

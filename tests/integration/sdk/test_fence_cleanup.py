@@ -12,6 +12,7 @@ from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.fence import CleanupResult, FenceCleaner, SqlAlchemyFence
 from trypact.participant import _fence_cleanup
+from trypact.protocol.limits import PAGE_SIZE_MAX
 
 from tests.integration.cli.process import run
 from tests.integration.sdk.conftest import World
@@ -62,6 +63,27 @@ async def test_cleanup_follows_transaction_state_of_coordinator(
     assert world.bank.account == (30, 0)
 
 
+async def test_client_reads_more_decisions_than_fit_in_a_request(client: trypact.Client) -> None:
+    await client.decision("x1000", cancel_if_unknown=True)
+
+    statuses = await client.decisions([f"x{number}" for number in range(PAGE_SIZE_MAX + 1)])
+
+    assert [status.decision for status in statuses] == ["unknown"] * PAGE_SIZE_MAX + ["cancel"]
+
+
+async def test_participant_reports_time_without_complete_fence_cleanup(tmp_path: Path) -> None:
+    world = World(tmp_path)
+    world.settings |= {"heartbeat_interval_ms": 50}
+    await world.start()
+    async with asyncio.timeout(20), world.bank.participant.serve(coordinator=world.endpoint):
+        assert world.coordinator is not None
+        registry = world.coordinator.coordinator.registry
+        while not any(view.cleanup_lag_ms > 100 for view in registry.overview()):
+            await run(*ORPHANS, server=world.endpoint)
+    await world.stop()
+    world.bank.engine.dispose()
+
+
 ORPHANS = ("participant", "orphans", "bank")
 AGE = text("UPDATE trypact_fence SET updated_at = updated_at - :days, not_after = 0")
 
@@ -69,7 +91,7 @@ AGE = text("UPDATE trypact_fence SET updated_at = updated_at - :days, not_after 
 async def test_participant_runs_fence_cleanup_in_background(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.0)
+    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.02)
     world, till = World(tmp_path), Till(tmp_path)
     await world.start()
     await till.create()
@@ -98,7 +120,7 @@ async def test_participant_runs_fence_cleanup_in_background(
 async def test_participant_reports_orphaned_reservations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.0)
+    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.02)
     world = World(tmp_path)
     world.settings |= {"heartbeat_interval_ms": 50}
     await world.start()

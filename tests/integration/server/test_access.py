@@ -29,10 +29,10 @@ from tests.integration.server.harness import (
 from tests.integration.server.scripted_participant import ok, pends
 
 TRANSACTIONS = {
-    "Begin", "Commit", "EndCall", "Execute", "ExecuteStream", "Get", "GetDecision", "Rollback",
-    "Try", "Wait",
+    "Begin", "Commit", "EndCall", "Execute", "ExecuteStream", "Get", "GetDecision", "GetDecisions",
+    "Rollback", "Try", "Wait",
 }  # fmt: skip
-REGISTRY = {"Register", "Renew", "Deregister", "ReportBranch", "GetDecision"}
+REGISTRY = {"Register", "Renew", "Deregister", "ReportBranch", "GetDecision", "GetDecisions"}
 READS = {
     "GetActivity", "ListCauses", "ListCoordinators", "ListParticipants", "ListTransactions",
     "PingParticipant", "ShowTransaction", "SignIn",
@@ -49,7 +49,7 @@ TOKENS = {
 ALLOWED = {
     "initiator": TRANSACTIONS,
     "participant:inventory": REGISTRY,
-    "participant:mail": {"GetDecision"},
+    "participant:mail": {"GetDecision", "GetDecisions"},
     "viewer": READS,
     "payloads": READS,
     "operator": READS | ACTS,

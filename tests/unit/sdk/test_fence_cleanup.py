@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from trypact.fence import (
 )
 from trypact.participant import _fence_cleanup
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._fence_cleanup import INTERVAL_S, FenceCleanupTask
+from trypact.participant._fence_cleanup import FenceCleanupTask
 
 OLDER_THAN_S = 60.0
 
@@ -48,6 +48,10 @@ def create_old_row(folder: Path) -> SqlAlchemyFence:
     old.create_tables()
     old.run(FenceRequest("x", "b", "shop.sell", Kind.TCC, Operation.CANCEL), _must_not_run)
     return SqlAlchemyFence(engine)
+
+
+def ignore(began_at: float, orphaned_xids: Sequence[str]) -> None:
+    pass
 
 
 def _must_not_run(handle: Any) -> bytes:
@@ -80,7 +84,7 @@ async def test_cleanup_task_logs_errors_and_continues(
         fence_of(tmp_path),
         "127.0.0.1:1",
         OLDER_THAN_S,
-        [].extend,
+        ignore,
         CoordinatorClock(),
         sleep=sleeps,
     )
@@ -92,8 +96,9 @@ async def test_cleanup_task_logs_errors_and_continues(
 
     assert caplog.text.count(message) == 2
     first, second, third = sleeps.seconds
-    assert 0 <= first <= INTERVAL_S
-    assert all(INTERVAL_S / 2 <= each <= INTERVAL_S * 1.5 for each in (second, third))
+    interval_s = OLDER_THAN_S / 24
+    assert 0 <= first <= interval_s
+    assert all(interval_s / 2 <= each <= interval_s * 6 for each in (second, third))
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
@@ -108,7 +113,7 @@ async def test_cleanup_task_stops_while_coordinator_hangs(tmp_path: Path, is_asy
     with socket.create_server(("127.0.0.1", 0)) as hangs:
         endpoint = f"127.0.0.1:{hangs.getsockname()[1]}"
         cleanup = FenceCleanupTask(
-            "shop", fence, endpoint, OLDER_THAN_S, [].extend, CoordinatorClock(), sleep=Sleeps(1)
+            "shop", fence, endpoint, OLDER_THAN_S, ignore, CoordinatorClock(), sleep=Sleeps(1)
         )
         cleanup.start()
         await asyncio.to_thread(hangs.accept)
@@ -123,7 +128,7 @@ async def test_cleanup_task_keeps_recent_rows_when_its_clock_is_ahead(
     fence, clock, sleeps = create_old_row(tmp_path), CoordinatorClock(), Sleeps(1)
     clock.ahead_us = -90_000_000
     cleanup = FenceCleanupTask(
-        "shop", fence, "127.0.0.1:1", OLDER_THAN_S, [].extend, clock, sleep=sleeps
+        "shop", fence, "127.0.0.1:1", OLDER_THAN_S, ignore, clock, sleep=sleeps
     )
     cleanup.start()
     async with asyncio.timeout(30):
@@ -134,22 +139,22 @@ async def test_cleanup_task_keeps_recent_rows_when_its_clock_is_ahead(
     assert "fence cleanup failed" not in caplog.text
 
 
-async def test_cleanup_task_pause_grows_with_run_duration(
+async def test_cleanup_task_pauses_for_at_most_six_intervals_after_a_long_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.0)
+    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 1e-9)
     sleeps = Sleeps(1)
     fence = SqlAlchemyFence(sqlite_engine(tmp_path / "shop.db"))
     fence.create_tables()
     cleanup = FenceCleanupTask(
-        "shop", fence, "127.0.0.1:1", OLDER_THAN_S, [].extend, CoordinatorClock(), sleep=sleeps
+        "shop", fence, "127.0.0.1:1", OLDER_THAN_S, ignore, CoordinatorClock(), sleep=sleeps
     )
     cleanup.start()
     async with asyncio.timeout(10):
         await sleeps.exhausted.wait()
         await cleanup.stop()
 
-    assert sleeps.seconds[0] == 0.0 < sleeps.seconds[1]
+    assert sleeps.seconds[1] == 6 * 1e-9
 
 
 def test_participant_fence_retention_defaults_to_one_day(tmp_path: Path) -> None:

@@ -311,8 +311,9 @@ class PostgresJournal(SqlJournal):
         await self._run_with_lease(
             "save_outcomes",
             {
-                "outcome_xid": [row.xid for row in outcomes],
-                "settled_at": [row.settled_at for row in outcomes],
+                "outcome_xid": text_array([row.xid for row in outcomes]),
+                "state": number_array([row.state for row in outcomes]),
+                "settled_at": number_array([row.settled_at for row in outcomes]),
                 "spec": [row.spec for row in outcomes],
                 "progress": [row.progress for row in outcomes],
             },
@@ -384,6 +385,15 @@ class PostgresJournal(SqlJournal):
         if holder not in (None, self._writer.epoch):
             raise HeldElsewhere(address or "")
         return decode(*row)
+
+    async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        """Read in a flushed commit, which also flushes the lazy records of other coordinators."""
+        # Old rows are rarely cached, and batches must not wait while the disk reads them.
+        await self.fetch(query, parameters)
+        async with self._connected_writer(), self._writer.transaction():
+            # Without this write, the commit would flush nothing.
+            await self._lock_lease()
+            return await self._writer.run(SQL[query], parameters)
 
     async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
         return await self._readers.run(sql.encode(), parameters)

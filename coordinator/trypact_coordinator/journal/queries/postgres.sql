@@ -246,6 +246,11 @@ WITH wanted AS (SELECT jsonb_array_elements_text(%(xids)s::jsonb) AS xid)
 SELECT xid FROM transactions WHERE xid IN (SELECT xid FROM wanted)
 UNION ALL SELECT xid FROM outcomes WHERE xid IN (SELECT xid FROM wanted);
 
+-- name: decisions
+WITH wanted AS (SELECT ARRAY(SELECT json_array_elements_text(%(xids)s::json)) AS xids)
+SELECT xid, state, due_at IS NULL FROM wanted, transactions WHERE xid = ANY (xids)
+UNION ALL SELECT xid, state, true FROM wanted, outcomes WHERE xid = ANY (xids);
+
 -- name: in_flight
 SELECT xid, spec, progress FROM transactions
 WHERE shard = %(shard)s AND due_at = 0 AND xid > %(after)s
@@ -304,9 +309,10 @@ SELECT xid, spec, progress FROM (
 WITH lease AS (
     SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 )
-INSERT INTO outcomes (xid, settled_at, spec, progress)
+INSERT INTO outcomes (xid, state, settled_at, spec, progress)
 SELECT o.* FROM lease, unnest(
-    %(outcome_xid)s::text[], %(settled_at)s::bigint[], %(spec)s::bytea[], %(progress)s::bytea[]
+    %(outcome_xid)s::text[], %(state)s::smallint[], %(settled_at)s::bigint[], %(spec)b::bytea[],
+    %(progress)b::bytea[]
 ) AS o
 ON CONFLICT (xid) DO NOTHING;
 
@@ -402,7 +408,7 @@ WHERE l.locktype = 'advisory' AND l.granted AND l.classid = %(key)s
     AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database());
 
 -- name: outcomes_after
-SELECT xid, settled_at, spec, progress FROM outcomes
+SELECT xid, state, settled_at, spec, progress FROM outcomes
 WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
 -- name: copy_transaction
@@ -416,8 +422,8 @@ INSERT INTO transactions (
 );
 
 -- name: copy_outcome
-INSERT INTO outcomes (xid, settled_at, spec, progress)
-VALUES (%(xid)s, %(settled_at)s, %(spec)s, %(progress)s);
+INSERT INTO outcomes (xid, state, settled_at, spec, progress)
+VALUES (%(xid)s, %(state)s, %(settled_at)s, %(spec)s, %(progress)s);
 
 -- name: copy_term
 -- Epochs of this database are not used again. The copied transactions are in shard 0.

@@ -86,6 +86,11 @@ UNION ALL SELECT xid, spec, progress FROM outcomes WHERE xid = :xid;
 SELECT xid FROM transactions WHERE xid IN (SELECT value FROM json_each(:xids))
 UNION ALL SELECT xid FROM outcomes WHERE xid IN (SELECT value FROM json_each(:xids));
 
+-- name: decisions
+SELECT xid, state, due_at IS NULL FROM transactions
+WHERE xid IN (SELECT value FROM json_each(:xids))
+UNION ALL SELECT xid, state, true FROM outcomes WHERE xid IN (SELECT value FROM json_each(:xids));
+
 -- name: in_flight
 SELECT xid, spec, progress FROM transactions INDEXED BY transactions_due
 WHERE due_at = 0 AND xid > :after
@@ -134,7 +139,8 @@ WHERE page.bytes_before < :bytes_max;
 DELETE FROM transactions WHERE xid = ? AND due_at IS NULL;
 
 -- name: save_outcome
-INSERT INTO outcomes (xid, settled_at, spec, progress) VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING;
+INSERT INTO outcomes (xid, state, settled_at, spec, progress) VALUES (?, ?, ?, ?, ?)
+ON CONFLICT DO NOTHING;
 
 -- name: delete_outcomes
 DELETE FROM outcomes WHERE xid IN (
@@ -168,7 +174,7 @@ SELECT
 FROM transactions WHERE xid > :after ORDER BY xid LIMIT :limit;
 
 -- name: outcomes_after
-SELECT xid, settled_at, spec, progress FROM outcomes
+SELECT xid, state, settled_at, spec, progress FROM outcomes
 WHERE xid > :after ORDER BY xid LIMIT :limit;
 
 -- name: copy_transaction
@@ -181,8 +187,8 @@ INSERT INTO transactions (
 );
 
 -- name: copy_outcome
-INSERT INTO outcomes (xid, settled_at, spec, progress)
-VALUES (:xid, :settled_at, :spec, :progress);
+INSERT INTO outcomes (xid, state, settled_at, spec, progress)
+VALUES (:xid, :state, :settled_at, :spec, :progress);
 
 -- name: copy_term
 UPDATE term SET epoch = :epoch, incarnation = :incarnation, batch = :batch, loss = :loss

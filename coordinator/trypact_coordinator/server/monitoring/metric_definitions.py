@@ -94,8 +94,14 @@ METRICS = {
     ),
     "trypact_participant_orphaned_transactions": Metric(
         MetricType.GAUGE,
-        "Transactions with a reservation of the participant that the journal lacks; at most 100 "
-        "are counted.",
+        "Transactions with a reservation of the participant that no Confirm or Cancel will end; "
+        "at most 100 are counted.",
+        ("participant",),
+    ),
+    "trypact_fence_cleanup_lag_seconds": Metric(
+        MetricType.GAUGE,
+        "Time since the last complete run of fence cleanup began, or since the instance started; "
+        "that of the live instance with the longest time. Normally up to a few hours.",
         ("participant",),
     ),
     "trypact_transactions_in_memory": Metric(

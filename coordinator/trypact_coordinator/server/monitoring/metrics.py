@@ -149,6 +149,10 @@ class _RuntimeCollector(Collector):
             "trypact_participant_orphaned_transactions",
             {(view.name,): len(view.orphaned_xids) for view in views},
         )
+        yield _family(
+            "trypact_fence_cleanup_lag_seconds",
+            {(view.name,): view.cleanup_lag_ms / 1000 for view in views},
+        )
 
     def _backlog(self) -> Iterator[Family]:
         if self.backlog is None:

@@ -60,6 +60,7 @@ CREATE INDEX transactions_labels ON transactions USING gin (labels) WHERE labels
 -- The outcomes of transactions after their retention.
 CREATE TABLE outcomes (
     xid text COLLATE "C" PRIMARY KEY,
+    state smallint NOT NULL,
     settled_at bigint NOT NULL,
     spec bytea NOT NULL,
     progress bytea NOT NULL

@@ -65,6 +65,7 @@ CREATE TABLE objects (
 -- The outcomes of transactions after their retention.
 CREATE TABLE outcomes (
     xid TEXT NOT NULL PRIMARY KEY,
+    state INTEGER NOT NULL,
     settled_at INTEGER NOT NULL,
     spec BLOB NOT NULL,
     progress BLOB NOT NULL
