@@ -154,6 +154,30 @@ class Page(msgspec.Struct, frozen=True, gc=False):
     next_cursor: str
 
 
+# Coordinators take turns to prune the rows of this period, which are neighbours on the disk.
+PRUNE_SLICE_US = 100_000
+
+
+class PruneScope(msgspec.Struct, frozen=True, gc=False):
+    """Limits pruning by the time of a row: the start of a transaction, the end of an outcome."""
+
+    # Skips earlier rows, because an index keeps the entries of deleted rows until a vacuum.
+    since: int = 0
+    # Selects the rows with `time // PRUNE_SLICE_US % parts == part`.
+    part: int = 0
+    parts: int = 1
+
+
+ALL_ROWS = PruneScope()
+
+
+class Pruned(msgspec.Struct, frozen=True, gc=False):
+    """The number of rows in a pruned page, and the time of its last row."""
+
+    count: int = 0
+    last_at: int = 0
+
+
 class OpenCount(msgspec.Struct, frozen=True, gc=False):
     """The number of open transactions in one state."""
 
@@ -465,23 +489,29 @@ class Journal(Protocol):
         ...
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
-        """Return a page of a search, newest first. Raises InvalidArgument for a bad cursor."""
+        """Return a page of a search, newest first. Raises InvalidArgument for a bad cursor.
+
+        A slow search delays neither `load` nor the sweeper's queries.
+        """
         ...
 
     async def backlog(self) -> Backlog:
         """Count open and stuck transactions. The cost does not depend on the closed ones."""
         ...
 
-    async def prune(self, settled_before: int, limit: int) -> int:
+    async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
         """Replace closed transactions that were settled before a time with their outcomes.
 
-        Returns how many, at most `limit`; fewer if they are large. `load` and `existing_xids` still
-        find an outcome, and a new transaction with its xid is a CONFLICT. `find` does not find it.
+        Replaces the oldest `limit` ones; fewer if they are large. The cost does not depend on the
+        open ones. `load` and `existing_xids` still find an outcome, and a new transaction with its
+        xid is a CONFLICT. `find` does not find it.
         """
         ...
 
-    async def delete_outcomes(self, settled_before: int, limit: int) -> int:
-        """Delete outcomes that were settled before a time; return how many."""
+    async def delete_outcomes(
+        self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS
+    ) -> Pruned:
+        """Delete the oldest `limit` outcomes that were settled before a time."""
         ...
 
     async def last_batch(self) -> int:

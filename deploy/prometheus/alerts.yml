@@ -145,6 +145,16 @@ groups:
             No Confirm or Cancel will arrive for them. List them with `trypact participant orphans
             {{ $labels.participant }}`.
 
+      - alert: TrypactPruningLags
+        expr: max by (job, instance) (trypact_journal_pruning_lag_seconds) > 3600
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} prunes {{ $value | humanizeDuration }} too late."
+          description: >-
+            The journal grows unless the lag decreases. Check the coordinator's log and the load of
+            the journal's database.
+
       - alert: TrypactFenceCleanupLags
         expr: max by (job, participant) (trypact_fence_cleanup_lag_seconds) > 86400
         labels: {severity: ticket}

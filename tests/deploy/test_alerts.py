@@ -34,6 +34,7 @@ HEALTHY: Series = {
     "trypact_requests_not_forwarded_total": "0 9 9+0x88",
     "trypact_participant_orphaned_transactions{participant=inventory}": "0+0x90",
     "trypact_fence_cleanup_lag_seconds{participant=inventory}": "21600+10x90",
+    "trypact_journal_pruning_lag_seconds{table=outcomes}": "60+0x90",
     "trypact_transactions_in_memory": "3 5 2 4 3 5 2 4 3 5 2 4 3+0x78",
     # An undecided transaction may stay open for long; a decided one must settle.
     "trypact_oldest_open_transaction_age_seconds{state=trying}": "40+10x90",
@@ -120,6 +121,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
     "TrypactOrphanedReservations": (
         {"trypact_participant_orphaned_transactions{participant=inventory}": "3+0x90"},
         "inventory has orphaned reservations of 3 transactions.",
+    ),
+    "TrypactPruningLags": (
+        {"trypact_journal_pruning_lag_seconds{table=outcomes}": "3600+10x90"},
+        "c:7080 prunes 1h 10m 0s too late.",
     ),
     "TrypactFenceCleanupLags": (
         {"trypact_fence_cleanup_lag_seconds{participant=inventory}": "86400+10x90"},

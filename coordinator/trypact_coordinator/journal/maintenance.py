@@ -16,7 +16,7 @@ from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal import url as urls
 from trypact_coordinator.journal.row import Header, StoredRow, find_inconsistencies
 from trypact_coordinator.journal.schema import MigrationResult
-from trypact_coordinator.ports import Journal, Term
+from trypact_coordinator.ports import Journal, PruneScope, Term
 
 PROBLEMS_MAX = 100
 _PRUNE_PAGE_SIZE = 500
@@ -127,9 +127,9 @@ async def prune(url: str, owner: str, older_than_us: int) -> int:
     JournalUnavailable, also for an SQLite file that does not exist.
     """
     async with opened(url, owner) as (journal, term):
-        total = 0
-        while deleted := await journal.prune(term.database_time - older_than_us, _PRUNE_PAGE_SIZE):
-            total += deleted
+        total, before, scope = 0, term.database_time - older_than_us, PruneScope()
+        while (page := await journal.prune(before, _PRUNE_PAGE_SIZE, scope)).count:
+            total, scope = total + page.count, PruneScope(page.last_at)
         return total
 
 

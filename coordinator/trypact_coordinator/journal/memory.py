@@ -21,11 +21,13 @@ from trypact_coordinator.audit import (
 )
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import State, Transaction
-from trypact_coordinator.journal.outcome import outcome_of
+from trypact_coordinator.journal.outcome import outcome_of, pruned_page
 from trypact_coordinator.journal.row import Row, check_batch, decision_status, row_of
 from trypact_coordinator.journal.transaction_query import matches, read_cursor, write_cursor
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
+    ALL_ROWS,
+    PRUNE_SLICE_US,
     AppendResult,
     Backlog,
     DecisionStatus,
@@ -36,6 +38,8 @@ from trypact_coordinator.ports import (
     ObjectT,
     OpenCount,
     Page,
+    Pruned,
+    PruneScope,
     Query,
     StoredObject,
     Term,
@@ -281,28 +285,36 @@ class MemoryJournal:
             sum(tx.stuck for tx in self.transactions()),
         )
 
-    async def prune(self, settled_before: int, limit: int) -> int:
+    async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
         self.require_lease()
         old = [
             tx
             for tx in self.transactions()
-            if tx.due_at is None and tx.settled and tx.settled_at < settled_before
+            if tx.due_at is None
+            and tx.settled_at < settled_before
+            and _is_in_scope(tx.created_at, scope)
         ]
         old.sort(key=lambda tx: (tx.created_at, tx.xid))
         for tx in old[:limit]:
             del self.store.transactions[tx.xid]
             del self.store.shard_of[tx.xid]
             self.store.outcomes[tx.xid] = outcome_of(tx)
-        return len(old[:limit])
+        return pruned_page([tx.created_at for tx in old[:limit]])
 
-    async def delete_outcomes(self, settled_before: int, limit: int) -> int:
+    async def delete_outcomes(
+        self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS
+    ) -> Pruned:
         self.require_lease()
         outcomes = self.store.outcomes
-        old = [tx for tx in outcomes.values() if tx.settled_at < settled_before]
+        old = [
+            tx
+            for tx in outcomes.values()
+            if tx.settled_at < settled_before and _is_in_scope(tx.settled_at, scope)
+        ]
         old.sort(key=lambda tx: (tx.settled_at, tx.xid))
         for tx in old[:limit]:
             del outcomes[tx.xid]
-        return len(old[:limit])
+        return pruned_page([tx.settled_at for tx in old[:limit]])
 
     def transactions(self) -> list[Transaction]:
         self.require_open()
@@ -465,6 +477,10 @@ class MemoryAudit:
         deleted = len(store.audit) - len(kept)
         store.audit = kept
         return deleted
+
+
+def _is_in_scope(time: int, scope: PruneScope) -> bool:
+    return time >= scope.since and time // PRUNE_SLICE_US % scope.parts == scope.part
 
 
 def _place(row: AuditRow | AuditPosition) -> tuple[int, int]:

@@ -5,7 +5,7 @@ same content returns it, and other content is rejected. It is a transaction with
 labels and timeline, stored in a table of its own.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.codec import encode_progress, encode_spec
 from trypact_coordinator.journal.row import decode_or_log
+from trypact_coordinator.ports import Pruned
 
 # The size of the transactions that are read at a time. Their payloads may be large.
 PAGE_BYTES_MAX = 8 * 1024 * 1024
@@ -42,3 +43,8 @@ def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]
         OutcomeRow(tx.xid, int(tx.state), tx.settled_at, encode_spec(tx), encode_progress(tx))
         for tx in outcomes
     ]
+
+
+def pruned_page(times: Sequence[int]) -> Pruned:
+    """Return the result of pruning the rows with these times."""
+    return Pruned(len(times), max(times, default=0))

@@ -10,24 +10,38 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
+from msgspec.structs import asdict
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.transaction import State, Transaction
 from trypact_coordinator.journal.codec import decode
 from trypact_coordinator.journal.named_queries import Statement
-from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX
+from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX, pruned_page
 from trypact_coordinator.journal.row import decision_status, decode_or_log
 from trypact_coordinator.journal.sql_audit import SqlAudit
 from trypact_coordinator.journal.sql_objects import SqlObjects
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint, to_sql, write_cursor
 from trypact_coordinator.ports import (
+    ALL_ROWS,
+    PRUNE_SLICE_US,
     ROWS_IN_TURN,
     Backlog,
     DecisionStatus,
     DueTransaction,
     OpenCount,
     Page,
+    Pruned,
+    PruneScope,
     Query,
+)
+
+# The queries that may read many rows. Like searches, they run on connections of their own, so that
+# they do not delay requests and the sweeper.
+_SCANS = frozenset(
+    {
+        *("closed_before", "outcomes_before", "decisions", "find_audit", "audit_rows_before"),
+        *("count_open", "count_open_by_coordinator", "count_stuck"),
+    }
 )
 
 
@@ -56,14 +70,23 @@ class SqlJournal(ABC):
 
     @abstractmethod
     async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        """Return the rows of a query. Raises JournalUnavailable."""
+        """Return the rows of a short query. Raises JournalUnavailable."""
+
+    @abstractmethod
+    async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        """Return the rows of a query without delaying `_read`. Raises JournalUnavailable."""
+
+    @abstractmethod
+    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+        """Save the outcomes of (xid, spec, progress), and delete the transactions."""
 
     @abstractmethod
     async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
         """Run statements under the lease, as `NamedQueries.commit` specifies."""
 
     async def fetch(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await self._read(self._sql[query], parameters)
+        read = self._scan if query in _SCANS else self._read
+        return await read(self._sql[query], parameters)
 
     async def load(self, xid: str) -> Transaction | None:
         rows = await self.fetch("load", {"xid": xid})
@@ -82,10 +105,31 @@ class SqlJournal(ABC):
         """Return rows that survive a crash of the database."""
         return await self.fetch(query, parameters)
 
-    async def _closed_before(self, before: int, limit: int) -> Sequence[tuple[str, bytes, bytes]]:
-        """Return a page of closed transactions, oldest first, as (xid, spec, progress)."""
-        parameters = {"before": before, "limit": limit, "bytes_max": PAGE_BYTES_MAX}
-        return await self.fetch("closed_before", parameters)
+    async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
+        old = await self._oldest("closed_before", settled_before, limit, scope)
+        if old:
+            await self._replace_with_outcomes([row[1:] for row in old])
+        return pruned_page([row[0] for row in old])
+
+    async def delete_outcomes(
+        self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS
+    ) -> Pruned:
+        old = await self._oldest("outcomes_before", settled_before, limit, scope)
+        if old:
+            xids = msgspec.json.encode([xid for _, xid in old]).decode()
+            await self._delete("delete_outcomes", {"xids": xids})
+        return pruned_page([settled_at for settled_at, _ in old])
+
+    async def _oldest(
+        self, query: str, before: int, limit: int, scope: PruneScope
+    ) -> Sequence[Any]:
+        """Return a page of rows to prune. Batches do not wait for this search."""
+        limits = {"limit": limit, "bytes_max": PAGE_BYTES_MAX, "slice": PRUNE_SLICE_US}
+        return await self.fetch(query, {"before": before, **limits, **asdict(scope)})
+
+    async def _delete(self, query: str, parameters: dict[str, Any]) -> None:
+        """Run a statement under the lease."""
+        await self.commit([(query, parameters)])
 
     async def in_flight(self, shard: int, after: str, limit: int) -> Sequence[Transaction]:
         found: list[Transaction] = []
@@ -128,15 +172,18 @@ class SqlJournal(ABC):
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
         where = to_sql(query, cursor, self._dialect)
-        variant = self._find_variants[where.index_hint]
-        sql = self._sql["find"].format(conditions=where.conditions, **variant)
+        if where.index_hint is IndexHint.GROUPS:
+            sql = self._sql["find_in_groups"].format(**asdict(where))
+        else:
+            variant = self._find_variants[where.index_hint]
+            sql = self._sql["find"].format(conditions=where.conditions, **variant)
         # One row more than the page shows whether there is a next page.
         parameters = {
             **where.parameters,
             "held_shards": self._held_shards,
             "limit": limit + 1,
         }
-        rows = await self._read(sql, parameters)
+        rows = await self._scan(sql, parameters)
         page = rows[:limit]
         transactions = []
         for number, row in enumerate(page, 1):

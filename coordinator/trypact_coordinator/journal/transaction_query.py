@@ -2,6 +2,11 @@
 
 Results are sorted from the newest to the oldest. A cursor is the key of a page's last row, so every
 page costs the same, and inserted or deleted rows do not shift the next one.
+
+Closed transactions with the same name, participants and state form a group, and one index lists
+each group by time. A search for any of the three visits one row of each group, and then reads the
+newest rows of the groups that match. An index for each of them would cost more in every write, and
+could not sort the transactions of a participant.
 """
 
 import re
@@ -16,6 +21,8 @@ from trypact_coordinator.journal.row import label_of, labels_of, participants_of
 from trypact_coordinator.ports import Query
 
 _CURSOR = re.compile(r"(\d{1,18}):([!-~]{1,128})")
+# With more groups, for example because names contain ids, a search reads the newest rows instead.
+GROUPS_MAX = 2_000
 
 
 def write_cursor(created_at: int, xid: str) -> str:
@@ -34,9 +41,11 @@ def read_cursor(cursor: str) -> tuple[int, str]:
 class IndexHint(Enum):
     """The index that leaves the fewest rows to read."""
 
-    NEWEST = "newest"
-    OPEN = "due"
+    GROUPS = "groups"
+    OPEN = "open"
+    DUE = "due"
     STUCK = "stuck"
+    PAUSED = "paused"
     LABEL = "labels"
     XID = "xid"
 
@@ -58,6 +67,9 @@ class SqlFilter(msgspec.Struct, frozen=True):
     """A Query as a WHERE clause."""
 
     conditions: str
+    # Those that hold for all transactions of a group or for none, and the one on the name alone.
+    group_conditions: str
+    name_condition: str
     parameters: dict[str, Any]
     index_hint: IndexHint
 
@@ -68,7 +80,7 @@ _UNSETTLED_STATES = frozenset({State.TRYING, State.CONFIRMING, State.CANCELLING}
 def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     """Return the conditions for one page. Raises InvalidArgument for an invalid cursor."""
     conditions: list[str] = []
-    parameters: dict[str, Any] = {}
+    parameters: dict[str, Any] = {"with_open": query.open is not False}
 
     def add(condition: str, **values: Any) -> None:
         placeholders = {name: dialect.parameter.format(name) for name in values}
@@ -76,25 +88,28 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
         parameters.update(values)
 
     is_open = query.open or query.state in _UNSETTLED_STATES or query.due_before is not None
-    if query.state is not None:
-        add("state = {state}", state=query.state.value)
     if query.name:
         add("name = {name}", name=without_nul(query.name))
+    of_name = _all(conditions)
+    if query.state is not None:
+        add("state = {state}", state=query.state.value)
+    if query.participant:
+        add(dialect.has_participant, participant=query.participant)
+    of_group = _all(conditions)
+    parameters["groups_max"] = GROUPS_MAX if conditions else 0
     if query.label is not None:
         add(dialect.has_label, label=label_of(*query.label))
     if query.text:
         labels = msgspec.json.encode(_text_labels(query)).decode()
         add(dialect.has_text, text=without_nul(query.text), text_labels=labels)
-    if query.participant:
-        add(dialect.has_participant, participant=query.participant)
-    if query.stuck is not None:
-        add("stuck" if query.stuck else "NOT stuck")
-    if query.paused is not None:
-        add("paused" if query.paused else "NOT paused")
+    for column, is_set in (("stuck", query.stuck), ("paused", query.paused)):
+        if is_set is not None:
+            add(column if is_set else f"NOT {column}")
     if is_open:
         add("due_at IS NOT NULL")
     if query.open is False:
-        add("due_at IS NULL")
+        # Not `due_at IS NULL`, whose index the planner could prefer to that of the groups.
+        add("closed_group IS NOT NULL")
     if query.held:
         add(dialect.is_held)
     if query.created_before is not None:
@@ -110,8 +125,13 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
             last_created_at=created_at,
             last_xid=xid,
         )
-    conditions_sql = " AND ".join(conditions) or "true"
-    return SqlFilter(conditions_sql, parameters, _index_hint(query, is_open=is_open))
+    return SqlFilter(
+        _all(conditions), of_group, of_name, parameters, _index_hint(query, is_open=is_open)
+    )
+
+
+def _all(conditions: list[str]) -> str:
+    return " AND ".join(conditions) or "true"
 
 
 def _index_hint(query: Query, *, is_open: bool) -> IndexHint:
@@ -121,7 +141,11 @@ def _index_hint(query: Query, *, is_open: bool) -> IndexHint:
         return IndexHint.XID
     if query.stuck:
         return IndexHint.STUCK
-    return IndexHint.OPEN if is_open else IndexHint.NEWEST
+    if query.paused:
+        return IndexHint.PAUSED
+    if query.due_before is not None:
+        return IndexHint.DUE
+    return IndexHint.OPEN if is_open else IndexHint.GROUPS
 
 
 def _text_labels(query: Query) -> list[str]:

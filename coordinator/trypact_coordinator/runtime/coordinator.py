@@ -89,6 +89,7 @@ from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.group_commit import GroupCommit
 from trypact_coordinator.runtime.load import Load
+from trypact_coordinator.runtime.pruner import Pruner
 from trypact_coordinator.runtime.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
@@ -185,6 +186,7 @@ class Coordinator:
         self.writer = GroupCommit(journal, clock.observe, settings, stats, load, clock.elapsed)
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
+        self.pruner = Pruner(journal, clock, settings, self._position)
         self._sweeper = self._create_sweeper(settings)
         self.membership = Membership(
             journal.cluster, lease, self._on_renewed, self._sweeper.add_shards, self._on_fatal
@@ -243,7 +245,7 @@ class Coordinator:
             self._load,
             self.clock,
             settings,
-            self._is_oldest,
+            self.pruner.prune,
             self._on_fatal,
         )
 
@@ -265,6 +267,7 @@ class Coordinator:
         self.clock.observe(term.database_time)
         self._driver.start_term(term.epoch)
         self._sweeper.add_shards(term.shards)
+        self.pruner.start()
         instances = await self.registry.load()
         await self.tokens.load()
         self.history.start(term, term_id, instances)
@@ -351,8 +354,8 @@ class Coordinator:
                 raise
         return check()
 
-    def _is_oldest(self) -> bool:
-        return self.membership.is_oldest()
+    def _position(self) -> tuple[int, int]:
+        return self.membership.position()
 
     async def _on_renewed(self, members: Sequence[Member]) -> None:
         self._dispatcher.resume()

@@ -1,4 +1,4 @@
-"""Recovery of transactions, retries of due ones, and pruning of closed ones.
+"""Recovery of transactions and retries of due ones.
 
 When this coordinator takes over shards, the sweeper resumes the transactions whose calls were in
 flight. Transactions with a timer are resumed when it is due. Both queries page by key, so one
@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal
 from trypact_coordinator.runtime.driver import Driver
@@ -20,8 +20,12 @@ from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-# The part of the time for deleting closed transactions.
-_PRUNING_SHARE = 0.25
+# The part of the time for the periodic search of all open transactions. The search is slow while a
+# backup holds back vacuum, because it then also reads the transactions that were closed since.
+_RECOVERY_SCAN_SHARE = 0.02
+_RECOVERY_SCAN_PERIOD_US_MAX = 600 * SECOND
+# The search for due timers begins this long before the last one, for records that were in flight.
+_DUE_OVERLAP_US = 5 * SECOND
 
 
 class Sweeper:
@@ -34,7 +38,7 @@ class Sweeper:
         load: shows whether memory is full, and receives whether there is a backlog.
         clock: the journal's time.
         settings: intervals and page size.
-        is_oldest: whether this coordinator has run for the longest time; that one deletes old data.
+        prune: deletes old data; it is called at the interval of sweeps, after the recovery.
         on_fatal: called with an error after which this coordinator must stop.
     """
 
@@ -46,7 +50,7 @@ class Sweeper:
         load: Load,
         clock: Clock,
         settings: RuntimeSettings,
-        is_oldest: Callable[[], bool],
+        prune: Callable[[], Awaitable[None]],
         on_fatal: Callable[[CoordinatorError], None],
     ) -> None:
         self._journal = journal
@@ -55,7 +59,7 @@ class Sweeper:
         self._load = load
         self._clock = clock
         self._settings = settings
-        self._is_oldest = is_oldest
+        self._prune = prune
         self._on_fatal = on_fatal
         self._next_recovery_at = 0
         # The shards whose transactions this coordinator drives, and those of them that are still to
@@ -64,8 +68,8 @@ class Sweeper:
         self._unrecovered: list[int] = []
         # Set when shards were taken over.
         self._wake = asyncio.Event()
-        # Whether there may be transactions or outcomes to delete.
-        self._has_old = False
+        # No earlier timer is due. The index keeps the entries of expired timers until a vacuum.
+        self._due_since = 0
         # Set when all transactions of the first shards are resumed.
         self.recovered = asyncio.Event()
 
@@ -88,12 +92,13 @@ class Sweeper:
 
     async def _resume_all(self) -> None:
         """Resume transactions with lost calls, at a long interval, and those that are due."""
-        if self._clock.now() >= self._next_recovery_at:
+        began_at = self._clock.now()
+        is_periodic = self.recovered.is_set() and began_at >= self._next_recovery_at
+        if began_at >= self._next_recovery_at:
             # Transactions leave memory after a rejected record or a failed read, and have no timer.
             self._unrecovered = list(self._shards)
             interval_us = self._settings.recovery_scan_interval_ms * MILLISECOND
-            self._next_recovery_at = self._clock.now() + interval_us
-            self._has_old = True
+            self._next_recovery_at = began_at + interval_us
             if cluster := self._journal.cluster:
                 for shard in await cluster.delete_empty_shards():
                     self._shards.remove(shard)
@@ -102,8 +107,13 @@ class Sweeper:
             while self._unrecovered:
                 await self._resume_in_flight(self._unrecovered[0])
                 del self._unrecovered[0]
+                self._due_since = 0
             self.recovered.set()
             await self._resume_due()
+            if is_periodic and not self._load.sweeper_is_behind:
+                period_us = round((self._clock.now() - began_at) / _RECOVERY_SCAN_SHARE)
+                period_us = min(period_us, _RECOVERY_SCAN_PERIOD_US_MAX)
+                self._next_recovery_at = max(self._next_recovery_at, began_at + period_us)
         finally:
             self._load.sweeper_is_behind, self._load.sweeper_priority_pages = False, 0
 
@@ -122,12 +132,15 @@ class Sweeper:
     async def _resume_due(self) -> None:
         """Resume transactions whose timer is due."""
         now = self._clock.now()
-        after = (0, "")
+        after, earliest = (self._due_since, ""), now - _DUE_OVERLAP_US
         while True:
             page = await self._journal.due(now, after, self._settings.sweep_page_size)
             for due in page:
+                # A timer is searched until it is gone, because its next record may be rejected.
+                earliest = min(earliest, due.due_at)
                 await self._resume(due.transaction)
             if len(page) < self._settings.sweep_page_size:
+                self._due_since = earliest
                 return
             after = (page[-1].due_at, page[-1].transaction.xid)
             await self._wait_between_pages()
@@ -152,37 +165,8 @@ class Sweeper:
         self._driver.recover(transaction)
 
     async def _delete_old(self) -> None:
-        """Delete what is older than its retention, for a limited share of the time."""
         await self.recovered.wait()
-        if self._has_old and self._is_oldest():
-            loop = asyncio.get_running_loop()
-            started_at = loop.time()
-            self._has_old = await self._prune()
-            if not self._has_old:
-                audit_retention_us = self._settings.audit_retention_ms * MILLISECOND
-                await self._journal.audit.prune(self._clock.now() - audit_retention_us)
-            pause_s = (loop.time() - started_at) * (1 / _PRUNING_SHARE - 1)
-            # `repeat` waits for one interval.
-            await asyncio.sleep(max(0.0, pause_s - self._settings.sweep_every_ms / 1000))
-
-    async def _prune(self) -> bool:
-        """Delete transactions and outcomes after their retention; return whether there may be more.
-
-        Stops after a share of the sweep interval, so that a large number does not delay other
-        writes for long.
-        """
-        loop = asyncio.get_running_loop()
-        stop_at = loop.time() + _PRUNING_SHARE * self._settings.sweep_every_ms / 1000
-        before = self._clock.now() - self._settings.retention_ms * MILLISECOND
-        outcomes_before = before - self._settings.outcome_retention_ms * MILLISECOND
-        page_size = self._settings.sweep_page_size
-        while True:
-            pruned = await self._journal.prune(before, page_size)
-            deleted = await self._journal.delete_outcomes(outcomes_before, page_size)
-            if not pruned and not deleted:
-                return False
-            if loop.time() >= stop_at:
-                return True
+        await self._prune()
 
     async def _wait_for_memory(self) -> bool:
         """Wait while memory is full; return whether it was."""

@@ -23,7 +23,18 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.journal import sql_journal
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal.outcome import outcome_of
-from trypact_coordinator.ports import Alert, Instance, Journal, Query, Token, Write, WriteStatus
+from trypact_coordinator.ports import (
+    PRUNE_SLICE_US,
+    Alert,
+    Instance,
+    Journal,
+    Pruned,
+    PruneScope,
+    Query,
+    Token,
+    Write,
+    WriteStatus,
+)
 
 from tests.conformance.journal.sample_transactions import (
     SECOND,
@@ -366,11 +377,27 @@ async def test_prune_keeps_open_and_recent_transactions(journal: Journal) -> Non
     settled = next_version(closed(decided(undelivered)), version=3, due_at=T0 + 5)
     assert await append(journal, settled) == (APPLIED,)
     before = T0 + 30 * SECOND
-    assert await journal.prune(before, 1) == 1
-    assert await journal.prune(before, 10) == 1
-    assert await journal.prune(before, 10) == 0
+    assert (await journal.prune(before, 1)).count == 1
+    assert (await journal.prune(before, 10)).count == 1
+    assert (await journal.prune(before, 10)).count == 0
     kept = (await journal.find(Query(), "", 10)).transactions
     assert {tx.xid for tx in kept} == {"recent", "open", "undelivered"}
+
+
+async def test_prune_and_delete_outcomes_keep_rows_outside_of_their_scope(journal: Journal) -> None:
+    times = [T0 + number * PRUNE_SLICE_US for number in range(6)]
+    for number, at in enumerate(times):
+        first = created(f"x{number}", at=at)
+        for record in (first, decided(first, at), closed(decided(first, at), at)):
+            await store(journal, record)
+    later_odd = PruneScope(since=times[2], part=1, parts=2)
+
+    assert await journal.prune(2 * T0, 10, later_odd) == Pruned(2, times[5])
+    kept = (await journal.find(Query(), "", 10)).transactions
+    assert [tx.xid for tx in kept] == ["x4", "x2", "x1", "x0"]
+    assert await journal.prune(2 * T0, 10) == Pruned(4, times[4])
+    assert await journal.delete_outcomes(2 * T0, 1, later_odd) == Pruned(1, times[3])
+    assert await journal.existing_xids(["x1", "x2", "x3", "x5"]) == {"x1", "x2", "x5"}
 
 
 async def test_prune_keeps_outcome_that_blocks_its_xid(journal: Journal) -> None:
@@ -378,7 +405,7 @@ async def test_prune_keeps_outcome_that_blocks_its_xid(journal: Journal) -> None
     last = closed(decided(first))
     for record in (first, decided(first), last):
         await store(journal, record)
-    assert await journal.prune(T0 + SECOND, 10) == 1
+    assert (await journal.prune(T0 + SECOND, 10)).count == 1
     assert await append(journal, first, created("y")) == (CONFLICT, APPLIED)
     outcome = await journal.load("x")
     assert outcome == outcome_of(last.transaction)
@@ -406,6 +433,7 @@ async def test_decisions_describe_transactions_and_outcomes(journal: Journal) ->
         "outcome": (Decision.CONFIRM, True, True),
     }
 
+    assert await journal.decisions(["unknown"]) == {}
     assert await journal.decisions([*expected, "unknown"]) == expected
 
 
@@ -414,10 +442,10 @@ async def test_xid_can_be_reused_after_its_outcome_is_deleted(journal: Journal) 
     last = closed(decided(first))
     for record in (first, decided(first), last):
         await store(journal, record)
-    assert await journal.prune(T0 + SECOND, 10) == 1
+    assert (await journal.prune(T0 + SECOND, 10)).count == 1
     settled_at = last.transaction.settled_at
-    assert await journal.delete_outcomes(settled_at, 10) == 0
-    assert await journal.delete_outcomes(settled_at + 1, 10) == 1
+    assert (await journal.delete_outcomes(settled_at, 10)).count == 0
+    assert (await journal.delete_outcomes(settled_at + 1, 10)).count == 1
     assert await append(journal, first) == (APPLIED,)
     assert await journal.load("x") == first.transaction
 
@@ -432,7 +460,7 @@ async def test_prune_reads_a_limited_number_of_bytes(
             await store(journal, record)
     # The memory journal reads no bytes.
     expected = [2, 0, 0] if isinstance(journal, MemoryJournal) else [1, 1, 0]
-    assert [await journal.prune(T0 + SECOND, 10) for _ in range(3)] == expected
+    assert [(await journal.prune(T0 + SECOND, 10)).count for _ in range(3)] == expected
 
 
 async def test_next_term_starts_with_the_last_batch(open_another: Opener) -> None:

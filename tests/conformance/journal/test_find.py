@@ -1,14 +1,22 @@
 """Searches in the journal: every condition, the order and the pages."""
 
+from itertools import product
+
 import pytest
 from msgspec.structs import replace as with_fields
+from trypact_coordinator.core.enum_members import TRY
 from trypact_coordinator.core.errors import InvalidArgument
+from trypact_coordinator.core.events import Refused
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import BranchSpec, Kind, State
+from trypact_coordinator.journal import transaction_query
 from trypact_coordinator.ports import Journal, Query, WriteStatus
 
 from tests.conformance.journal.sample_transactions import (
+    BRANCHES,
     T0,
+    after_events,
+    answers,
     closed,
     created,
     decided,
@@ -126,6 +134,37 @@ async def test_find_pages_contain_every_match_once(
         if not cursor:
             break
     assert xids == [tx.xid for tx in all_matches.transactions]
+
+
+@pytest.mark.parametrize("groups_max", [2_000, 1], ids=["by groups", "too many groups"])
+async def test_find_merges_groups_of_closed_transactions_with_open_ones(
+    journal: Journal, groups_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transaction_query, "GROUPS_MAX", groups_max)
+    stored = []
+    for number in range(24):
+        name, branches = "abc"[number % 3], (BRANCHES, BRANCHES[:1])[number % 2]
+        records = [created(f"x{number}", at=T0 + number // 2, name=name, branches=branches)]
+        if number % 5 == 1:
+            records.append(after_events(records[0], *answers(records[0], TRY, Refused("no"))))
+        elif number % 5:
+            records += [decided(records[0]), closed(decided(records[0]))]
+        for version, record in enumerate(records, 1):
+            await store(journal, next_version(record, version=version))
+        stored.append(records[-1].transaction)
+    stored.sort(key=lambda tx: (tx.created_at, tx.xid), reverse=True)
+
+    for name, participant, state, is_open in product(
+        ("", "b"), ("", "balance"), (None, State.CANCELLED), (None, False)
+    ):
+        query = Query(name=name, participant=participant, state=state, open=is_open)
+        page = await journal.find(query, "", 3)
+        found = list(page.transactions)
+        while page.next_cursor:
+            page = await journal.find(query, page.next_cursor, 3)
+            found += page.transactions
+        expected = [tx.xid for tx in stored if transaction_query.matches(tx, query)]
+        assert [tx.xid for tx in found] == expected != [], query
 
 
 async def test_find_pages_equal_creation_times_by_xid(journal: Journal) -> None:

@@ -29,6 +29,7 @@ from tests.servers.postgres import PostgresServer
 from tests.servers.proxy import Cut, Proxy
 
 NEEDED = migrations("postgres")[-1].version
+COPY_FLUSHED = "CREATE TABLE flushed AS TABLE transactions; ALTER TABLE flushed DROP closed_group"
 Database = AsyncConnection[tuple[Any, ...]]
 
 
@@ -202,7 +203,7 @@ async def test_lazy_records_lost_in_server_crash_are_rewritten(
     third = closed(second)
     await journal.append([write(first)])
     await journal.append([write(second)])
-    await database.execute("CREATE TABLE flushed AS SELECT * FROM transactions")
+    await database.execute(COPY_FLUSHED)
     assert not third.forced
     assert (await journal.append([write(third)])).statuses == (WriteStatus.APPLIED,)
     # Simulates a crash of the server before it flushed the last commit.
@@ -222,7 +223,7 @@ async def test_rewriting_lazy_records_is_retried_after_failure(
     third = closed(second)
     for record in (first, second):
         await journal.append([write(record)])
-    await database.execute("CREATE TABLE flushed AS SELECT * FROM transactions")
+    await database.execute(COPY_FLUSHED)
     await journal.append([write(third)])
     await database.execute("DELETE FROM transactions")
     await database.execute("INSERT INTO transactions SELECT * FROM flushed")
@@ -387,7 +388,7 @@ async def test_xid_is_not_started_again_while_its_transaction_is_pruned(
             pass
         await blocking.rollback()
     assert (await starting).statuses == (WriteStatus.CONFLICT,)
-    assert await pruning == 1
+    assert (await pruning).count == 1
     await other.close()
 
 
@@ -643,7 +644,7 @@ async def test_batch_does_not_wait_for_search_of_old_outcomes(
         appended = await journal.append([write(decided(first))])
         assert appended.statuses == (WriteStatus.APPLIED,)
         await other.rollback()
-        assert await deleting == 0
+        assert (await deleting).count == 0
 
 
 async def test_large_batch_is_split_into_statements(

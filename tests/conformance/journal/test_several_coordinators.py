@@ -169,12 +169,15 @@ async def test_read_members_returns_the_members_of_renew_without_a_heartbeat(
 async def test_coordinator_without_lease_cannot_write(coordinators: list[Coordinator]) -> None:
     a, b, _ = coordinators
     await a.begin("x")
+    old = created("old")
+    for record in (old, decided(old), closed(decided(old))):
+        await a.journal.append([write(record)])
     assert await b.journal.cluster.end_lease(await b.member(a.epoch))
     for operation in (
         a.journal.append([write(decided(created("x")))]),
         a.journal.append([write(created("y"))]),
         a.journal.cluster.renew(),
-        a.journal.prune(1, 1),
+        a.journal.prune(2 * T0, 1),
         a.journal.objects.delete(Instance("p", "1", "p:1", (), T0)),
         a.journal.objects.compare_and_set(None, Alert("p.do", "it fails", T0)),
         a.journal.audit.write(AuditEntry(T0, "ada", "pause")),
@@ -252,7 +255,7 @@ async def test_outcomes_are_read_by_every_coordinator(coordinators: list[Coordin
         await a.journal.append([write(record)])
     settled_at = closed(decided(first)).transaction.settled_at
     assert settled_at
-    assert await b.journal.prune(settled_at + 1, 9) == 1
+    assert (await b.journal.prune(settled_at + 1, 9)).count == 1
     outcome = await b.journal.load("x")
     assert outcome is not None
     assert outcome.settled

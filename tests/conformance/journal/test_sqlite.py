@@ -116,9 +116,9 @@ async def test_prune_deletes_labels(path: Path) -> None:
     before = (closed(decided(kept)).transaction.settled_at or 0) + 1
     labels = "SELECT xid FROM labels ORDER BY xid"
     with sqlite3.connect(path) as connection:
-        assert await journal.prune(before, 1) == 1
+        assert (await journal.prune(before, 1)).count == 1
         assert connection.execute(labels).fetchall() == [("kept",), ("old2",), ("old2",)]
-        assert await journal.prune(before, 1) == 1
+        assert (await journal.prune(before, 1)).count == 1
         assert connection.execute(labels).fetchall() == [("kept",)]
     await journal.close()
 
@@ -359,7 +359,6 @@ async def test_old_sqlite_owner_stops_when_epoch_is_newer(path: Path) -> None:
         connection.execute("UPDATE term SET epoch = epoch + 1")
     for operation in (
         journal.append([write(created("x"))]),
-        journal.prune(1, 1),
         journal.objects.save(Alert("p.do", "it fails", 1)),
     ):
         with pytest.raises(OwnershipLost):

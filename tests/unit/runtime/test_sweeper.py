@@ -86,59 +86,12 @@ async def test_sweeper_reads_a_transaction_again_after_waiting_for_memory() -> N
     await shop.coordinator.stop(grace_ms=0)
 
 
-async def test_sweep_deletes_all_pages_of_transactions_after_their_retention() -> None:
-    shop = Shop()
-    await shop.open()
-    for number in range(20):
-        run = shop.execute(f"x{number}", STOCK)
-        await shop.answer(Refused("sold out"))
-        await run
-    await memory_is_empty(shop)
-    await shop.coordinator.stop(grace_ms=0)
-    store = shop.journal.store
-    assert len(store.transactions) == 20
-
-    # The second sweep would be an hour later.
-    settings = replace(SETTINGS, sweep_every_ms=3_600_000, sweep_page_size=4, retention_ms=1)
-    shop.now_us += SECOND
-    later = Shop(settings, store=store)
-    await later.open()
-    await turns_until(lambda: not store.transactions)
-    await later.coordinator.stop(grace_ms=0)
-
-
-async def test_sweeper_resumes_transactions_while_pages_remain_to_be_deleted() -> None:
-    shop = Shop(replace(SETTINGS, sweep_every_ms=1))
-    await shop.open()
-    pages = sweeps = 0
-    swept = asyncio.Event()
-
-    async def prune(settled_before: int, limit: int) -> int:
-        nonlocal pages
-        pages += 1
-        await asyncio.sleep(0)
-        return limit
-
-    async def due(now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
-        nonlocal sweeps
-        sweeps += 1
-        if sweeps >= 5 and pages >= 4:
-            swept.set()
-        return []
-
-    shop.journal.prune = prune  # type: ignore[method-assign]
-    shop.journal.due = due  # type: ignore[method-assign]
-    async with asyncio.timeout(20):
-        await swept.wait()
-    await shop.coordinator.stop(grace_ms=0)
-
-
 async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
     shop = Shop(replace(SETTINGS, sweep_every_ms=1))
     deleting, swept = asyncio.Event(), asyncio.Event()
     sweeps = 0
 
-    async def prune(settled_before: int, limit: int) -> int:
+    async def prune(before: int) -> int:
         deleting.set()
         await asyncio.Event().wait()
         return 0
@@ -150,11 +103,31 @@ async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
             swept.set()
         return []
 
-    shop.journal.prune = prune  # type: ignore[method-assign]
+    shop.journal.audit.prune = prune  # type: ignore[method-assign]
     shop.journal.due = due  # type: ignore[method-assign]
     await shop.open()
     async with asyncio.timeout(5):
         await swept.wait()
+    await shop.coordinator.stop(grace_ms=0)
+
+
+async def test_sweeper_searches_only_recent_timers_between_recovery_scans() -> None:
+    """While a backup holds back vacuum, the index has an entry for each timer that has expired."""
+    shop = Shop(replace(SETTINGS, sweep_every_ms=1))
+    cursors: asyncio.Queue[int] = asyncio.Queue()
+
+    async def due(now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
+        cursors.put_nowait(after[0])
+        return []
+
+    shop.journal.due = due  # type: ignore[method-assign]
+    await shop.open()
+    async with asyncio.timeout(20):
+        assert await cursors.get() == 0
+        assert shop.now_us - 6 * SECOND < await cursors.get() < shop.now_us
+        shop.now_us += 61 * SECOND
+        while await cursors.get() != 0:
+            pass
     await shop.coordinator.stop(grace_ms=0)
 
 

@@ -55,6 +55,8 @@ from trypact_coordinator.ports import (
 # The size of one statement. A larger batch is split.
 _STATEMENT_BYTES_MAX = 8 * 1024 * 1024
 _UNFLUSHED_BATCHES_MAX = 64
+# The number of connections for searches, counts and pruning.
+_SCANNERS = 2
 
 _DIALECT = Dialect(
     parameter="%({})s",
@@ -68,9 +70,10 @@ _BY_INDEX = {"newest_first": "created_at DESC, xid DESC"}
 # The sum prevents the planner from scanning the index on created_at for a few matching rows.
 _BY_SORT = {"newest_first": "created_at + 0 DESC, xid DESC"}
 _FIND_VARIANTS = {
-    IndexHint.NEWEST: _BY_INDEX,
+    IndexHint.OPEN: _BY_INDEX,
     IndexHint.STUCK: _BY_INDEX,
-    IndexHint.OPEN: _BY_SORT,
+    IndexHint.PAUSED: _BY_INDEX,
+    IndexHint.DUE: _BY_SORT,
     IndexHint.LABEL: _BY_SORT,
     IndexHint.XID: _BY_SORT,
 }
@@ -117,6 +120,7 @@ class PostgresJournal(SqlJournal):
         self._database = Database(url)
         self._writer = WriterConnection(self._database, moved=moved, exclusive=exclusive)
         self._readers = ReaderPool(self._database)
+        self._scanners = ReaderPool(self._database, _SCANNERS)
         self._write_lock = asyncio.Lock()
         # Lazy batches since the last flushed commit. Their commits do not wait for the disk, so a
         # crash of the server may lose the latest of them.
@@ -136,10 +140,12 @@ class PostgresJournal(SqlJournal):
         self._last_flushed = (), {}
         self._must_rewrite = False
         self._readers = ReaderPool(self._database)
+        self._scanners = ReaderPool(self._database, _SCANNERS)
         return term
 
     async def close(self) -> None:
         await self._readers.close()
+        await self._scanners.close()
         await self._writer.close()
 
     # ------------------------------------------------------------ writing
@@ -303,9 +309,8 @@ class PostgresJournal(SqlJournal):
             values |= _columns("update", updated)
         return BATCH_STATEMENTS[bool(inserted), bool(updated)], values
 
-    async def prune(self, settled_before: int, limit: int) -> int:
-        old = await self._closed_before(settled_before, limit)
-        outcomes = outcome_rows(old)
+    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+        outcomes = outcome_rows(closed)
         # In a commit of its own. Otherwise, another coordinator that starts a transaction with the
         # same xid waits for the deletion, and does not see the outcome.
         await self._run_with_lease(
@@ -318,20 +323,13 @@ class PostgresJournal(SqlJournal):
                 "progress": [row.progress for row in outcomes],
             },
         )
-        return await self._delete("prune", {"xids": [xid for xid, _, _ in old]})
+        await self._delete("prune", {"xids": text_array([xid for xid, _, _ in closed])})
 
-    async def delete_outcomes(self, settled_before: int, limit: int) -> int:
-        # Batches do not wait for this search. It is slow while a snapshot is open, because the
-        # index keeps the entries of deleted rows.
-        old = await self.fetch("outcomes_before", {"before": settled_before, "limit": limit})
-        return await self._delete("delete_outcomes", {"xids": [xid for (xid,) in old]})
-
-    async def _delete(self, query: str, parameters: dict[str, Any]) -> int:
-        """Run a query that returns whether there is a lease and how many rows it deleted."""
-        has_lease, deleted = (await self._run_with_lease(query, parameters))[0]
+    async def _delete(self, query: str, parameters: dict[str, Any]) -> None:
+        """Run a query that returns whether there is a lease."""
+        ((has_lease,),) = await self._run_with_lease(query, parameters)
         if not has_lease:
             raise await self._writer.lease_error()
-        return int(deleted)
 
     async def last_batch(self) -> int:
         return self._writer.batch
@@ -390,13 +388,18 @@ class PostgresJournal(SqlJournal):
         """Read in a flushed commit, which also flushes the lazy records of other coordinators."""
         # Old rows are rarely cached, and batches must not wait while the disk reads them.
         await self.fetch(query, parameters)
-        async with self._connected_writer(), self._writer.transaction():
-            # Without this write, the commit would flush nothing.
-            await self._lock_lease()
-            return await self._writer.run(SQL[query], parameters)
+        sql = SQL["read_flushed"].replace(b"{query}", SQL[query])
+        async with self._connected_writer():
+            rows = await self._writer.run(sql, {"lease_epoch": self._writer.epoch, **parameters})
+            if not rows:
+                raise await self._writer.lease_error()
+        return [row for row in rows if row[0] is not None]
 
     async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
         return await self._readers.run(sql.encode(), parameters)
+
+    async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        return await self._scanners.run(sql.encode(), parameters)
 
 
 def _split_by_size(rows: Sequence[Row]) -> list[Sequence[Row]]:

@@ -251,6 +251,14 @@ WITH wanted AS (SELECT ARRAY(SELECT json_array_elements_text(%(xids)s::json)) AS
 SELECT xid, state, due_at IS NULL FROM wanted, transactions WHERE xid = ANY (xids)
 UNION ALL SELECT xid, state, true FROM wanted, outcomes WHERE xid = ANY (xids);
 
+-- name: read_flushed
+-- The lock is a write, without which the commit would flush nothing. Returns no row without a
+-- lease, and a row of NULLs for an empty result.
+WITH lease AS (
+    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
+)
+SELECT found.* FROM lease LEFT JOIN ({query}) AS found ON true;
+
 -- name: in_flight
 SELECT xid, spec, progress FROM transactions
 WHERE shard = %(shard)s AND due_at = 0 AND xid > %(after)s
@@ -272,6 +280,49 @@ ORDER BY t.due_at, t.xid;
 -- name: find
 SELECT xid, spec, progress, created_at FROM transactions
 WHERE {conditions} ORDER BY {newest_first} LIMIT %(limit)s;
+
+-- name: find_in_groups
+-- `walked` has one row of each group, and is evaluated only as far as `groups` reads it. Open
+-- transactions are read back to the oldest closed one of a full page.
+WITH RECURSIVE walked AS (
+    (
+        SELECT name, closed_group, state, participants FROM transactions
+        WHERE closed_group IS NOT NULL AND {name_condition}
+        ORDER BY name DESC, closed_group DESC LIMIT 1
+    )
+    UNION ALL
+    SELECT next.* FROM walked AS last (last_name, last_group), LATERAL (
+        SELECT name, closed_group, state, participants FROM transactions
+        WHERE closed_group IS NOT NULL AND (name, closed_group) < (last_name, last_group)
+        ORDER BY name DESC, closed_group DESC LIMIT 1
+    ) AS next WHERE {name_condition}
+), groups AS (
+    SELECT * FROM walked LIMIT %(groups_max)s + 1
+), closed AS (
+    SELECT newest.* FROM groups g, LATERAL (
+        SELECT xid, created_at FROM transactions
+        WHERE name = g.name AND closed_group = g.closed_group AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
+    ) AS newest
+    WHERE (SELECT count(*) FROM groups) <= %(groups_max)s AND {group_conditions}
+    UNION ALL (
+        SELECT xid, created_at FROM transactions
+        WHERE (SELECT count(*) FROM groups) > %(groups_max)s AND due_at IS NULL AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
+    )
+), page AS (
+    SELECT xid, created_at FROM closed
+    UNION ALL (
+        SELECT xid, created_at FROM transactions
+        WHERE %(with_open)s AND due_at IS NOT NULL AND {conditions} AND created_at >= coalesce(
+            (SELECT created_at FROM closed ORDER BY 1 DESC LIMIT 1 OFFSET %(limit)s - 1), 0
+        )
+        ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
+    )
+    ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
+)
+SELECT xid, spec, progress, page.created_at FROM page JOIN transactions USING (xid)
+ORDER BY page.created_at DESC, xid DESC;
 
 -- name: count_open
 SELECT state, count(*), min(created_at) FROM transactions
@@ -296,11 +347,12 @@ SELECT concat_ws('/', system_identifier, d.oid, current_schema())
 FROM pg_control_system(), pg_database d WHERE d.datname = current_database();
 
 -- name: closed_before
-SELECT xid, spec, progress FROM (
+SELECT created_at, xid, spec, progress FROM (
     SELECT *, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
         SELECT xid, spec, progress, created_at, octet_length(spec) + octet_length(progress) AS bytes
         FROM transactions
-        WHERE created_at < %(before)s AND settled_at < %(before)s AND due_at IS NULL
+        WHERE due_at IS NULL AND created_at >= %(since)s AND created_at < %(before)s
+            AND mod(created_at / %(slice)s, %(parts)s) = %(part)s AND settled_at < %(before)s
         ORDER BY created_at, xid LIMIT %(limit)s
     ) AS old
 ) AS page WHERE bytes_before < %(bytes_max)s;
@@ -317,24 +369,29 @@ SELECT o.* FROM lease, unnest(
 ON CONFLICT (xid) DO NOTHING;
 
 -- name: prune
+-- With `due_at IS NULL`, the planner could scan the whole index of the closed transactions.
 WITH lease AS (
     SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 ), deleted AS (
     DELETE FROM transactions t USING lease
-    WHERE t.xid = ANY(%(xids)s::text[]) AND t.due_at IS NULL RETURNING 1
+    WHERE t.xid = ANY(%(xids)s::text[]) AND coalesce(t.due_at, -1) = -1
 )
-SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM deleted);
+SELECT count(*) FROM lease;
 
 -- name: outcomes_before
-SELECT xid FROM outcomes WHERE settled_at < %(before)s ORDER BY settled_at, xid LIMIT %(limit)s;
+SELECT settled_at, xid FROM outcomes
+WHERE settled_at >= %(since)s AND settled_at < %(before)s
+    AND mod(settled_at / %(slice)s, %(parts)s) = %(part)s
+ORDER BY settled_at, xid LIMIT %(limit)s;
 
 -- name: delete_outcomes
 WITH lease AS (
     SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 ), deleted AS (
-    DELETE FROM outcomes o USING lease WHERE o.xid = ANY(%(xids)s::text[]) RETURNING 1
+    DELETE FROM outcomes o USING lease
+    WHERE o.xid = ANY (ARRAY(SELECT json_array_elements_text(%(xids)s::json)))
 )
-SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM deleted);
+SELECT count(*) FROM lease;
 
 -- name: exchange_heartbeats
 -- SKIP LOCKED, because two coordinators may have received heartbeats of the same instances.

@@ -109,6 +109,55 @@ SELECT t.xid, t.spec, t.progress, t.created_at FROM (
 ) AS page CROSS JOIN transactions AS t ON t.xid = page.xid
 ORDER BY t.created_at DESC, t.xid DESC;
 
+-- name: find_in_groups
+-- `walked` has one row of each group. Open transactions are read back to the oldest closed one of a
+-- full page. A limit of 0 skips the branch that does not apply.
+WITH RECURSIVE walked (id) AS (
+    SELECT (
+        SELECT rowid FROM transactions INDEXED BY transactions_groups
+        WHERE closed_group IS NOT NULL AND {name_condition}
+        ORDER BY name DESC, closed_group DESC LIMIT 1
+    )
+    UNION ALL
+    SELECT coalesce((
+        SELECT rowid FROM transactions INDEXED BY transactions_groups
+        WHERE name = last.name AND closed_group < last.closed_group
+        ORDER BY closed_group DESC LIMIT 1
+    ), (
+        SELECT rowid FROM transactions INDEXED BY transactions_groups
+        WHERE closed_group IS NOT NULL AND name < last.name
+        ORDER BY name DESC, closed_group DESC LIMIT 1
+    )) FROM walked CROSS JOIN transactions AS last ON last.rowid = id WHERE {name_condition}
+    LIMIT :groups_max + 1
+), groups AS MATERIALIZED (
+    SELECT name, closed_group FROM walked CROSS JOIN transactions ON transactions.rowid = id
+    WHERE (SELECT count(id) FROM walked) <= :groups_max AND {group_conditions}
+), closed AS MATERIALIZED (
+    SELECT t.xid, t.created_at FROM groups AS g CROSS JOIN transactions AS t ON t.rowid IN (
+        SELECT rowid FROM transactions INDEXED BY transactions_groups
+        WHERE name = g.name AND closed_group = g.closed_group AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT :limit
+    )
+    UNION ALL SELECT * FROM (
+        SELECT xid, created_at FROM transactions INDEXED BY transactions_closed
+        WHERE due_at IS NULL AND {conditions} ORDER BY created_at DESC, xid DESC
+        LIMIT :limit * (SELECT count(id) > :groups_max FROM walked)
+    )
+), page AS (
+    SELECT xid, created_at FROM closed
+    UNION ALL SELECT * FROM (
+        SELECT xid, created_at FROM transactions INDEXED BY transactions_open
+        WHERE due_at IS NOT NULL AND {conditions} AND created_at >= coalesce(
+            (SELECT created_at FROM closed ORDER BY 1 DESC LIMIT 1 OFFSET :limit - 1), 0
+        )
+        ORDER BY created_at DESC, xid DESC LIMIT :limit * :with_open
+    )
+    ORDER BY created_at DESC, xid DESC LIMIT :limit
+)
+SELECT t.xid, t.spec, t.progress, t.created_at
+FROM page CROSS JOIN transactions AS t ON t.xid = page.xid
+ORDER BY t.created_at DESC, t.xid DESC;
+
 -- name: count_open
 SELECT state, count(*), min(created_at) FROM transactions INDEXED BY transactions_due
 WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
@@ -125,11 +174,12 @@ ON CONFLICT (id) DO UPDATE SET address = excluded.address, identity = excluded.i
 
 -- name: closed_before
 -- The inner queries read no blobs.
-SELECT t.xid, t.spec, t.progress FROM (
+SELECT t.created_at, t.xid, t.spec, t.progress FROM (
     SELECT xid, sum(bytes) OVER (ORDER BY created_at, xid) - bytes AS bytes_before FROM (
         SELECT xid, created_at, length(spec) + length(progress) AS bytes
-        FROM transactions INDEXED BY transactions_newest
-        WHERE created_at < :before AND settled_at < :before AND due_at IS NULL
+        FROM transactions INDEXED BY transactions_closed
+        WHERE due_at IS NULL AND created_at >= :since AND created_at < :before
+            AND created_at / :slice % :parts = :part AND settled_at < :before
         ORDER BY created_at, xid LIMIT :limit
     )
 ) AS page CROSS JOIN transactions AS t ON t.xid = page.xid
@@ -142,11 +192,13 @@ DELETE FROM transactions WHERE xid = ? AND due_at IS NULL;
 INSERT INTO outcomes (xid, state, settled_at, spec, progress) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT DO NOTHING;
 
+-- name: outcomes_before
+SELECT settled_at, xid FROM outcomes INDEXED BY outcomes_settled
+WHERE settled_at >= :since AND settled_at < :before AND settled_at / :slice % :parts = :part
+ORDER BY settled_at, xid LIMIT :limit;
+
 -- name: delete_outcomes
-DELETE FROM outcomes WHERE xid IN (
-    SELECT xid FROM outcomes INDEXED BY outcomes_settled
-    WHERE settled_at < :before ORDER BY settled_at, xid LIMIT :limit
-) RETURNING 1;
+DELETE FROM outcomes WHERE xid IN (SELECT value FROM json_each(:xids));
 
 -- name: count_tables
 -- The numbers of all tables, of the table of migrations, and of those of a development version.

@@ -1,7 +1,8 @@
 """The journal in one SQLite file: write-ahead log, every commit flushed to disk.
 
-One thread writes and another reads. So the event loop never waits for the disk, and a search never
-waits for a commit. A lock on `<path>.lock` ensures a single owner.
+One thread writes, one reads single rows and pages, and one runs searches. So the event loop never
+waits for the disk, and a read waits neither for a commit nor for a search. A lock on `<path>.lock`
+ensures a single owner.
 """
 
 import json
@@ -63,8 +64,9 @@ _DIALECT = Dialect(
     is_held="true",
 )
 _FIND_VARIANTS = {
-    IndexHint.NEWEST: {"source": "transactions INDEXED BY transactions_newest"},
-    IndexHint.OPEN: {"source": "transactions INDEXED BY transactions_due"},
+    IndexHint.OPEN: {"source": "transactions INDEXED BY transactions_open"},
+    IndexHint.DUE: {"source": "transactions INDEXED BY transactions_due"},
+    IndexHint.PAUSED: {"source": "transactions INDEXED BY transactions_paused"},
     IndexHint.STUCK: {"source": "transactions INDEXED BY transactions_stuck"},
     IndexHint.XID: {"source": "transactions INDEXED BY sqlite_autoindex_transactions_1"},
     IndexHint.LABEL: {"source": "labels CROSS JOIN transactions USING (xid, created_at)"},
@@ -97,13 +99,16 @@ class SqliteJournal(SqlJournal):
         self._lock: int | None = None
         self._write_thread: DatabaseThread | None = None
         self._read_thread: DatabaseThread | None = None
+        self._scan_thread: DatabaseThread | None = None
         self._writer: sqlite3.Connection | None = None
         self._reader: sqlite3.Connection | None = None
+        self._scanner: sqlite3.Connection | None = None
         self._epoch = 0
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
         self._write_thread = DatabaseThread("journal-write")
         self._read_thread = DatabaseThread("journal-read")
+        self._scan_thread = DatabaseThread("journal-scan")
         try:
             # Checked before the lock file is created beside it.
             await self._write_thread.run(require_empty_or_journal, self._path)
@@ -127,11 +132,13 @@ class SqliteJournal(SqlJournal):
                 connection.execute(SQL["take_term"], {"owner": owner})
             _, epoch, incarnation, batch, loss = connection.execute(SQL["read_term"]).fetchone()
             self._reader = connect_to_read(self._path)
+            self._scanner = connect_to_read(self._path)
             create_triggers(connection)
         return Term(owner, epoch, incarnation, wall_clock_us(), batch, (0,), loss)
 
     async def close(self) -> None:
         for thread, connection in (
+            (self._scan_thread, self._scanner),
             (self._read_thread, self._reader),
             (self._write_thread, self._writer),
         ):
@@ -140,8 +147,8 @@ class SqliteJournal(SqlJournal):
                     with suppress(sqlite3.Error):
                         await thread.run(connection.close)
                 thread.stop()
-        self._read_thread = self._write_thread = None
-        self._reader = self._writer = None
+        self._scan_thread = self._read_thread = self._write_thread = None
+        self._scanner = self._reader = self._writer = None
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -224,19 +231,14 @@ class SqliteJournal(SqlJournal):
     async def flush(self, xid: str) -> None:
         """Return at once, because every commit waits for the disk."""
 
-    async def prune(self, settled_before: int, limit: int) -> int:
-        old = await self._closed_before(settled_before, limit)
-        return await _require_open(self._write_thread).run(self._prune, old)
+    async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+        await _require_open(self._write_thread).run(self._prune, closed)
 
-    def _prune(self, old: Sequence[tuple[str, bytes, bytes]]) -> int:
-        outcomes = [astuple(row) for row in outcome_rows(old)]
+    def _prune(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
+        outcomes = [astuple(row) for row in outcome_rows(closed)]
         with self._commit_with_lease() as connection:
             connection.executemany(SQL["save_outcome"], outcomes)
-            return connection.executemany(SQL["prune"], [(row[0],) for row in old]).rowcount
-
-    async def delete_outcomes(self, settled_before: int, limit: int) -> int:
-        parameters = {"before": settled_before, "limit": limit}
-        return await self.commit([("delete_outcomes", parameters)])
+            connection.executemany(SQL["prune"], [(row[0],) for row in closed])
 
     async def last_batch(self) -> int:
         return int((await self.fetch("read_term", {}))[0][3])
@@ -276,13 +278,21 @@ class SqliteJournal(SqlJournal):
     # ------------------------------------------------------------ reading
 
     async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await _require_open(self._read_thread).run(self._fetch, sql, parameters)
+        return await _require_open(self._read_thread).run(
+            self._fetch, self._reader, sql, parameters
+        )
 
-    def _fetch(self, sql: str, parameters: dict[str, Any]) -> list[Any]:
-        if self._reader is None:
+    async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        thread = _require_open(self._scan_thread)
+        return await thread.run(self._fetch, self._scanner, sql, parameters)
+
+    def _fetch(
+        self, connection: sqlite3.Connection | None, sql: str, parameters: dict[str, Any]
+    ) -> list[Any]:
+        if connection is None:
             raise JournalUnavailable(_CLOSED)
         with mapped_errors(self._path):
-            return self._reader.execute(sql, parameters).fetchall()
+            return connection.execute(sql, parameters).fetchall()
 
 
 def _require_open(thread: DatabaseThread | None) -> DatabaseThread:

@@ -115,11 +115,10 @@ class Membership:
         own = next((each.address for each in self.members if each.epoch == epoch), "")
         return member.epoch != epoch and bool(own) and member.address == own
 
-    def is_oldest(self) -> bool:
-        """Return whether this coordinator has the lowest epoch."""
-        return self._lease.epoch == min(
-            (member.epoch for member in self.members if member.has_lease), default=0
-        )
+    def position(self) -> tuple[int, int]:
+        """Return the index of this coordinator among those with a lease, and their number."""
+        epochs = {self._lease.epoch, *(each.epoch for each in self.members if each.has_lease)}
+        return sorted(epochs).index(self._lease.epoch), len(epochs)
 
     def has_others(self) -> bool:
         """Return whether another coordinator can take over the shards of this one."""

@@ -78,6 +78,12 @@ METRICS = {
     ),
     "trypact_journal_commit_seconds": Metric(MetricType.HISTOGRAM, "Duration of a journal commit."),
     "trypact_journal_batch_size": Metric(MetricType.HISTOGRAM, "Records in a journal commit."),
+    "trypact_journal_pruning_lag_seconds": Metric(
+        MetricType.GAUGE,
+        "How long ago the retention of the oldest row may have ended, in this coordinator's part "
+        "of a table: transactions, outcomes or audit. Normally up to a minute.",
+        ("table",),
+    ),
     "trypact_participant_queue_length": Metric(
         MetricType.GAUGE, "Calls queued for a participant.", ("participant",)
     ),

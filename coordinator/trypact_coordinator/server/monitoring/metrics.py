@@ -81,6 +81,10 @@ class _RuntimeCollector(Collector):
         coordinator = self._coordinator
         yield _family("trypact_transactions_in_memory", {(): len(coordinator)})
         yield _family("trypact_journal_lost_history", {(): int(bool(coordinator.history.loss))})
+        yield _family(
+            "trypact_journal_pruning_lag_seconds",
+            {(table,): us / SECOND for table, us in coordinator.pruner.lag_us().items()},
+        )
         if self._certificate is not None:
             remaining_s = self._certificate.expires_at - coordinator.clock.now() / SECOND
             yield _family("trypact_tls_certificate_remaining_seconds", {(): remaining_s})

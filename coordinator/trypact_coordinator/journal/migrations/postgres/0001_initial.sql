@@ -24,7 +24,7 @@ CREATE TABLE term (
 -- and updates no index, and its old version is reused soon (measured: faster, and not larger).
 CREATE TABLE transactions (
     xid text COLLATE "C" PRIMARY KEY CHECK (octet_length(xid) BETWEEN 1 AND 128),
-    name text NOT NULL,
+    name text COLLATE "C" NOT NULL,
     state smallint NOT NULL CHECK (state BETWEEN 1 AND 5),
     version bigint NOT NULL CHECK (version >= 1),
     epoch bigint NOT NULL CHECK (epoch >= 1),
@@ -42,6 +42,11 @@ CREATE TABLE transactions (
     participants text[] NOT NULL,
     spec bytea NOT NULL,
     progress bytea NOT NULL,
+    -- The same for closed transactions with the same participants and state. An index that used
+    -- `state` itself would make each decision update all indexes.
+    closed_group bigint GENERATED ALWAYS AS (
+        CASE WHEN due_at IS NULL THEN hash_array_extended(participants COLLATE "C", state) END
+    ) STORED,
     -- A transaction that is not settled must be due at some time.
     CHECK (state >= 4 OR due_at IS NOT NULL),
     CHECK ((state >= 4) = (settled_at IS NOT NULL))
@@ -53,7 +58,13 @@ ALTER TABLE transactions ALTER COLUMN progress SET STORAGE EXTERNAL;
 
 CREATE INDEX transactions_due ON transactions (shard, due_at, xid) WHERE due_at IS NOT NULL;
 CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
-CREATE INDEX transactions_newest ON transactions (created_at, xid);
+CREATE INDEX transactions_paused ON transactions (created_at, xid) WHERE paused;
+-- Two indexes, so that pruning does not read old transactions that wait for a timer.
+CREATE INDEX transactions_open ON transactions (created_at, xid) WHERE due_at IS NOT NULL;
+CREATE INDEX transactions_closed ON transactions (created_at, xid) WHERE due_at IS NULL;
+-- For searches by name, participant and state.
+CREATE INDEX transactions_groups ON transactions (name, closed_group, created_at, xid)
+WHERE closed_group IS NOT NULL;
 -- For searches by business key. Transactions without labels have no entry.
 CREATE INDEX transactions_labels ON transactions USING gin (labels) WHERE labels <> '{}';
 

@@ -1,0 +1,133 @@
+"""Deletes transactions, outcomes and rows of the audit log after their retention.
+
+Every coordinator prunes an equal part of the journal. It uses a limited share of its time, but
+always advances through the rows faster than they were written, so it keeps up with any load.
+
+Each page begins at the time of the last deleted row. That skips transactions which were not closed
+or not old enough then, so the pruner starts from the oldest row again at a long interval.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from trypact_coordinator.core.policy import MILLISECOND, SECOND
+from trypact_coordinator.ports import Clock, Journal, Pruned, PruneScope
+from trypact_coordinator.runtime.settings import RuntimeSettings
+
+# The part of the time for pruning, unless that is too little to keep up.
+_TIME_SHARE = 0.25
+# The minimum speed: the rows of so many seconds are deleted in each second.
+_SPEED_MIN = 2
+# The size of a page, in pages of the sweeper. Under full load, each page waits for a few batches of
+# records, so it must contain more transactions than they do.
+_PAGE_FACTOR = 4
+# A short retention is checked this many times within its duration.
+_RESTARTS_IN_RETENTION = 10
+# A backlog in one table delays the other tables for this time at most.
+_ROUND_SECONDS_MAX = 10.0
+
+
+class _Table:
+    """The progress of pruning in one table."""
+
+    def __init__(
+        self, delete: Callable[[int, int, PruneScope], Awaitable[Pruned]], retention_ms: int
+    ) -> None:
+        self.delete = delete
+        self.retention_us = retention_ms * MILLISECOND
+        # Where the next page begins.
+        self.since = 0
+
+
+class Pruner:
+    """Prunes this coordinator's part of the journal.
+
+    Args:
+        journal: is pruned.
+        clock: the journal's time.
+        settings: the retentions, an interval and the page size.
+        position: returns the index of this coordinator among the running ones, and their number.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        clock: Clock,
+        settings: RuntimeSettings,
+        position: Callable[[], tuple[int, int]],
+    ) -> None:
+        self._journal = journal
+        self._clock = clock
+        self._settings = settings
+        self._position = position
+        outcome_ms = settings.retention_ms + settings.outcome_retention_ms
+        self._tables = {
+            "transactions": _Table(journal.prune, settings.retention_ms),
+            "outcomes": _Table(journal.delete_outcomes, outcome_ms),
+        }
+        self._restart_at = 0
+        # Whether the last round has deleted rows or has failed.
+        self._is_active = False
+        # Table -> the rows whose retention ended before this instant are deleted.
+        self._pruned_until: dict[str, int] = {}
+
+    def start(self) -> None:
+        """Begin to measure the lag, once the clock has the journal's time."""
+        self._pruned_until = dict.fromkeys((*self._tables, "audit"), self._clock.now())
+
+    def lag_us(self) -> dict[str, int]:
+        """Return for each table how long ago the retention of its oldest row may have ended."""
+        now = self._clock.now()
+        return {table: max(0, now - until) for table, until in self._pruned_until.items()}
+
+    async def prune(self) -> None:
+        """Run one round, unless the last one found nothing. Raises JournalError."""
+        now, settings = self._clock.now(), self._settings
+        restarts = now >= self._restart_at
+        if restarts:
+            short_ms = settings.retention_ms // _RESTARTS_IN_RETENTION
+            self._restart_at = now + min(settings.recovery_scan_interval_ms, short_ms) * MILLISECOND
+        elif not self._is_active:
+            return
+        self._is_active = True
+        self._is_active = await self._delete_pages(now, restarts=restarts)
+        if restarts:
+            # Its chains are deleted in order, so the audit log is not divided.
+            if self._position()[0] == 0:
+                await self._journal.audit.prune(now - settings.audit_retention_ms * MILLISECOND)
+            self._pruned_until["audit"] = now
+
+    async def _delete_pages(self, now: int, *, restarts: bool) -> bool:
+        """Delete the rows whose retention ended before an instant; return whether there were any.
+
+        A failed restart keeps the positions, because the oldest rows can be too slow to read while
+        a backup holds back vacuum.
+        """
+        loop = asyncio.get_running_loop()
+        stop_at = loop.time() + _ROUND_SECONDS_MAX
+        remaining = {name: 0 if restarts else each.since for name, each in self._tables.items()}
+        has_deleted = False
+        while True:
+            began_at, starts = loop.time(), remaining
+            remaining = {
+                name: self._tables[name].since
+                for name, since in starts.items()
+                if await self._delete_page(name, since, now)
+            }
+            has_deleted = has_deleted or bool(remaining)
+            if not remaining or loop.time() >= stop_at:
+                return has_deleted
+            duration_s = loop.time() - began_at
+            advanced_s = min(since - starts[name] for name, since in remaining.items()) / SECOND
+            period_s = min(duration_s / _TIME_SHARE, advanced_s / _SPEED_MIN)
+            await asyncio.sleep(max(0.0, period_s - duration_s))
+
+    async def _delete_page(self, name: str, since: int, now: int) -> bool:
+        """Delete one page of a table; return whether it had rows."""
+        table, limit = self._tables[name], _PAGE_FACTOR * self._settings.sweep_page_size
+        scope = PruneScope(since, *self._position())
+        page = await table.delete(now - table.retention_us, limit, scope)
+        if page.count:
+            table.since = page.last_at
+        self._pruned_until[name] = page.last_at + table.retention_us if page.count else now
+        return page.count > 0

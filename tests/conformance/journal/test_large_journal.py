@@ -1,0 +1,126 @@
+"""Searches and pruning read few rows of a large journal, and do not delay other reads."""
+
+import asyncio
+import sqlite3
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from psycopg import AsyncConnection
+from trypact_coordinator.core.transaction import State
+from trypact_coordinator.journal.postgres.journal import PostgresJournal
+from trypact_coordinator.journal.sqlite.journal import SqliteJournal
+from trypact_coordinator.ports import PruneScope, Query
+
+from tests.conformance.journal.sample_transactions import T0, closed, created, decided, write
+
+ROWS = 10_000
+# Copies of a closed transaction, of which the older half waits for a timer.
+FILL = f"""
+WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {2 * ROWS})
+INSERT INTO transactions (
+    xid, due_at, created_at, name, state, version, epoch, write_id, settled_at, stuck, paused,
+    labels, participants, spec, progress{{shard}}
+)
+SELECT
+    'x' || n, CASE WHEN n <= {ROWS} THEN {2 * T0} END, {T0 - 3 * ROWS} + n, name, state, version,
+    epoch, write_id, settled_at, stuck, paused, labels, participants, spec, progress{{shard}}
+FROM transactions, numbers
+"""
+# Searches that read no open transactions, with a full page, a single result or none.
+SEARCHES = (
+    Query(),
+    Query(name="order.submit"),
+    Query(name="refund", open=False),
+    Query(participant="inventory"),
+    Query(participant="gone", open=False),
+    Query(state=State.CONFIRMED),
+    Query(state=State.CANCELLED, open=False),
+    Query(name="order.submit", participant="inventory", state=State.CANCELLED, open=False),
+    Query(paused=True),
+    Query(open=True),
+)
+
+Journal = PostgresJournal | SqliteJournal
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+async def large(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Journal]:
+    url = request.getfixturevalue("postgres_url") if request.param == "postgres" else ""
+    journal = PostgresJournal(url) if url else SqliteJournal(tmp_path / "journal.db")
+    await journal.open("me")
+    first = created("x")
+    for record in (first, decided(first), closed(decided(first))):
+        await journal.append([write(record)])
+    if url:
+        async with await AsyncConnection.connect(url) as connection:
+            await connection.execute(FILL.format(shard=", shard").encode() + b"; ANALYZE")
+    else:
+        with closing(sqlite3.connect(tmp_path / "journal.db", isolation_level=None)) as file:
+            file.execute(FILL.format(shard=""))
+    yield journal
+    await journal.close()
+
+
+async def work_of(journal: Journal, call: Callable[[], Awaitable[object]]) -> int:
+    """Return the rows that PostgreSQL reads for a call, or a fifth of the steps of SQLite."""
+    scan, work = journal._scan, 0
+
+    def count_steps() -> None:
+        nonlocal work
+        work += 1
+
+    async def explain(sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        nonlocal work
+        [([explained],)] = await scan(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", parameters)
+        work += rows_read(explained["Plan"])
+        return []
+
+    with pytest.MonkeyPatch.context() as patch:
+        if isinstance(journal, SqliteJournal):
+            assert journal._scanner is not None
+            journal._scanner.set_progress_handler(count_steps, 5)
+        else:
+            patch.setattr(journal, "_scan", explain)
+        await call()
+    return work
+
+
+def rows_read(plan: dict[str, Any]) -> int:
+    rows = plan["Actual Rows"] + plan.get("Rows Removed by Filter", 0)
+    own: int = rows * plan["Actual Loops"] if "Relation Name" in plan else 0
+    return own + sum(map(rows_read, plan.get("Plans", ())))
+
+
+async def test_searches_and_pruning_read_few_rows_of_a_large_journal(large: Journal) -> None:
+    for query in SEARCHES:
+        assert await work_of(large, partial(large.find, query, "", 5)) < ROWS / 10, query
+    scope = PruneScope(T0 - 3 * ROWS)
+    assert 0 < await work_of(large, partial(large.prune, 2 * T0, 5, scope)) < ROWS / 10
+
+
+async def test_load_and_sweeper_queries_do_not_wait_for_searches(
+    large: Journal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = threading.Event()
+    if isinstance(large, SqliteJournal):
+        assert large._scanner is not None
+        large._scanner.set_progress_handler(lambda: not released.wait(60), 1)
+    else:
+        monkeypatch.setitem(large._sql, "find", "SELECT pg_sleep(60)")
+    searches = [asyncio.create_task(large.find(Query(open=True), "", 5)) for _ in range(4)]
+    await asyncio.sleep(0)
+    try:
+        async with asyncio.timeout(30):
+            assert await large.load("x") is not None
+            assert await large.due(T0, (0, ""), 5) == []
+        assert not any(search.done() for search in searches)
+    finally:
+        released.set()
+        for search in searches:
+            search.cancel()
+        await asyncio.wait(searches)

@@ -1,0 +1,130 @@
+"""Pruner: parts of the journal, speed, skipped transactions and lag; on virtual time."""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Coroutine
+
+from trypact.testing.virtual_loop import VirtualLoop
+from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
+from trypact_coordinator.ports import ALL_ROWS, Pruned, PruneScope
+from trypact_coordinator.runtime.periodic_task import repeat
+from trypact_coordinator.runtime.pruner import Pruner
+from trypact_coordinator.runtime.settings import RuntimeSettings
+
+from tests.conformance.journal.sample_transactions import (
+    SECOND,
+    T0,
+    closed,
+    created,
+    decided,
+    next_version,
+    write,
+)
+
+# Pages of four rows.
+SETTINGS = RuntimeSettings(retention_ms=2_000, outcome_retention_ms=2_000, sweep_page_size=1)
+
+
+class Clock:
+    def now(self) -> int:
+        return T0 + round(asyncio.get_running_loop().time() * SECOND)
+
+
+class SlowJournal(MemoryJournal):
+    """Needs 0.1 s for a page, and counts the transactions that it has pruned."""
+
+    pruned = 0
+    is_down = False
+
+    async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
+        if self.is_down:
+            raise JournalUnavailable("the disk is full")
+        page = await super().prune(settled_before, limit, scope)
+        self.pruned += page.count
+        await asyncio.sleep(0.1 if page.count else 0)
+        return page
+
+    async def add(self, xid: str, at: int) -> None:
+        first = created(xid, at=at)
+        last = closed(decided(first, at), at)
+        await self.append([write(next_version(last, version=1))])
+
+
+@contextlib.asynccontextmanager
+async def pruning(journal: SlowJournal, part: int = 0, parts: int = 1) -> AsyncIterator[Pruner]:
+    pruner = Pruner(journal, Clock(), SETTINGS, lambda: (part, parts))
+    pruner.start()
+    task = asyncio.create_task(repeat(pruner.prune, 0.25, print))
+    yield pruner
+    assert not task.done()
+    task.cancel()
+
+
+def run_virtual(test: Coroutine[None, None, None]) -> None:
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(random.Random(1))) as runner:
+        runner.run(test)
+
+
+async def opened(store: MemoryStore, name: str = "a") -> SlowJournal:
+    journal = SlowJournal(store)
+    await journal.open(name)
+    return journal
+
+
+def test_pruners_share_a_load_that_needs_more_than_their_share_of_the_time() -> None:
+    async def run() -> None:
+        store = MemoryStore(shared=True)
+        a, b = await opened(store, "a"), await opened(store, "b")
+        async with pruning(a, 0, 2) as pruner, pruning(b, 1, 2):
+            # 50 a second. Each can delete 40 a second, or 10 in a quarter of its time.
+            for number in range(1_000):
+                await a.add(f"x{number}", Clock().now())
+                await asyncio.sleep(0.02)
+            assert len(store.transactions) < 200
+            assert len(store.outcomes) < 200
+            assert pruner.lag_us()["transactions"] < 2 * SECOND
+        assert min(a.pruned, b.pruned) > 350
+
+    run_virtual(run())
+
+
+def test_pruner_deletes_an_old_backlog_in_a_quarter_of_the_time_and_reports_its_lag() -> None:
+    async def run() -> None:
+        journal = await opened(MemoryStore())
+        for number in range(100):
+            await journal.add(f"x{number}", T0 - (1_000 - number) * SECOND)
+        async with pruning(journal) as pruner:
+            await asyncio.sleep(3.9)
+            assert journal.pruned == 40
+            assert pruner.lag_us()["transactions"] > 900 * SECOND
+            await asyncio.sleep(7)
+            assert journal.pruned == 100
+            assert pruner.lag_us()["transactions"] < SECOND
+
+    run_virtual(run())
+
+
+def test_pruner_returns_to_a_transaction_that_was_closed_late() -> None:
+    async def run() -> None:
+        journal = await opened(MemoryStore())
+        await journal.add("later", T0 - 10 * SECOND)
+        async with pruning(journal):
+            await asyncio.sleep(1)
+            await journal.add("earlier", T0 - 20 * SECOND)
+            await asyncio.sleep(1)
+        assert journal.pruned == 2
+
+    run_virtual(run())
+
+
+def test_pruner_lag_grows_while_the_journal_fails() -> None:
+    async def run() -> None:
+        journal = await opened(MemoryStore())
+        journal.is_down = True
+        async with pruning(journal) as pruner:
+            await asyncio.sleep(60)
+            assert min(pruner.lag_us().values()) == 60 * SECOND
+
+    run_virtual(run())
