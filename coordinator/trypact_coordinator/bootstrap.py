@@ -5,6 +5,7 @@ import contextlib
 import gc
 import logging
 import resource
+import secrets
 import signal
 import socket
 import sys
@@ -13,14 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
-from trypact.protocol.certificate import ServerCertificate
-from trypact.protocol.channels import has_authority
+from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
 
 from trypact_coordinator.core.errors import BadSetting, CannotListen, CoordinatorError
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
-from trypact_coordinator.ports import Journal
+from trypact_coordinator.journal.memory import MemoryJournal
+from trypact_coordinator.ports import Installation, Journal
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.failpoints import Failpoints
@@ -114,7 +115,7 @@ async def running(settings: Settings) -> AsyncIterator[RunningServer]:
         if settings.insecure and certificate is None and not coordinator.tokens.are_required:
             log.warning("callers need no token", remedy="see `trypact token create --help`")
         _warn_without_authority(journal, certificate)
-        await server.open()
+        await server.open(await _installation_of(journal))
         if http is not None:
             http.open()
         if console is not None:
@@ -136,6 +137,18 @@ async def running(settings: Settings) -> AsyncIterator[RunningServer]:
         await server.stop(_RESPONSES_GRACE_MS)
         if http is not None:
             await http.stop()
+
+
+async def _installation_of(journal: Journal) -> str:
+    """Return the id of the journal's installation, which its first coordinator creates.
+
+    A journal in memory has none, because its clients must keep working after each restart.
+    """
+    if isinstance(journal, MemoryJournal):
+        return ""
+    while not (stored := await journal.objects.all(Installation)):
+        await journal.objects.compare_and_set(None, Installation(secrets.token_hex(8)))
+    return stored[0].id
 
 
 def _warn_without_authority(journal: Journal, certificate: ServerCertificate | None) -> None:
@@ -173,13 +186,13 @@ def _certificate(settings: Settings) -> ServerCertificate | None:
         raise BadSetting("tls-cert", "with tls-key", str(error)) from error
 
 
-def _participants_authority(settings: Settings) -> bytes | None:
-    if not settings.participants_ca:
-        return None
+def _participants_authority(settings: Settings) -> ClientTls:
+    authority = ClientTls(settings.participants_ca)
     try:
-        return Path(settings.participants_ca).read_bytes()
+        authority.credentials(log.warning)
     except OSError as error:
         raise BadSetting("participants-ca", "a file", str(error)) from error
+    return authority
 
 
 def _http_server(settings: Settings, certificate: ServerCertificate | None) -> "HttpServer | None":

@@ -284,7 +284,18 @@ class Alert(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return self.cause
 
 
-StoredObject = Instance | Token | Alert
+class Installation(msgspec.Struct, frozen=True, gc=False):
+    """The identity of a journal, with its backups and copies. A journal has at most one."""
+
+    id: str
+
+    @property
+    def key(self) -> str:
+        """The key in the ObjectStore."""
+        return "id"
+
+
+StoredObject = Instance | Token | Alert | Installation
 ObjectT = TypeVar("ObjectT", bound=StoredObject)
 
 

@@ -9,6 +9,7 @@
     ├── CoordinatorUnavailable          no coordinator answers; retry later
     │   ├── Starting
     │   ├── ShuttingDown
+    │   ├── OtherInstallation
     │   └── JournalUnavailable
     │       ├── HeldElsewhere
     │       └── OwnershipLost
@@ -244,6 +245,12 @@ class ShuttingDown(CoordinatorUnavailable):
     """The coordinator is shutting down and accepts no new transactions; retry later."""
 
     code = "SHUTTING_DOWN"
+
+
+class OtherInstallation(CoordinatorUnavailable):
+    """The address now leads to a coordinator of another journal, which rejected the request."""
+
+    code = "OTHER_INSTALLATION"
 
 
 class JournalUnavailable(CoordinatorUnavailable):

@@ -7,12 +7,12 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 from unittest import mock
 
-import grpc.aio
 import httpx
 import trypact
 from sqlalchemy.util import await_only
 from trypact.client._rpc import RpcClient, SendRequest
 from trypact.testing import Environment
+from trypact_shop.runtime import rpc
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
 from tests.shop_sim.process import Crashed, ShopProcess
@@ -36,11 +36,7 @@ class Network:
         """Make services open their connections in this network."""
         with ExitStack() as stack:
             for target, name, replacement in (
-                (
-                    grpc.aio,
-                    "insecure_channel",
-                    lambda address, *_, **__: self.channel(self._names[address]),
-                ),
+                (rpc, "AsyncChannel", lambda _, address, *__: self.channel(self._names[address])),
                 (trypact, "Client", self.client),
             ):
                 stack.enter_context(mock.patch.object(target, name, replacement))

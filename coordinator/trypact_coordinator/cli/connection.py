@@ -1,19 +1,20 @@
 """Client side of the commands: shared options, and unary calls to a coordinator."""
 
 import contextlib
+import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
-from trypact.protocol.channels import open_channel
+from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import token_metadata
 
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error
 from trypact_coordinator.durations import parse_ms
 
 if TYPE_CHECKING:
-    import grpc
+    from trypact.protocol.channels import Channel
 
 DEFAULT_SERVER = "127.0.0.1:7000"
 SERVER_HELP = (
@@ -25,12 +26,11 @@ _RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 _CHANNEL_OPTIONS = (
     # The audit log shows which client was used.
     ("grpc.primary_user_agent", "trypact-cli"),
-    ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX),
 )
 # For each of several coordinators except the last.
 _HEALTH_TIMEOUT_S = 2.0
+_TRANSIENT = NO_RESPONSE | {"DEADLINE_EXCEEDED"}
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
 
@@ -49,31 +49,46 @@ class Remote:
     Args:
         server: HOST:PORT or unix:PATH; several with commas.
         timeout_ms: for each call.
+        log: receives the faults of the connection.
     """
 
-    def __init__(self, server: str, timeout_ms: int) -> None:
+    def __init__(self, server: str, timeout_ms: int, log: logging.Logger | None = None) -> None:
+        from trypact.protocol.channels import Connector, connect_timeout
+
         self._addresses = [address.strip() for address in server.split(",")]
         for address in self._addresses:
             _check_address(address)
         self.server = server
         self._timeout = timeout_ms / 1_000
-        self._channel: grpc.Channel | None = None
+        # Calls are not retried, so a busy coordinator gets most of their timeout.
+        options = (*_CHANNEL_OPTIONS, connect_timeout(min(timeout_ms * 4 // 5 + 100, 4_000)))
+        self._connector = Connector(log, options)
+        self._channel: Channel | None = None
 
     @property
-    def channel(self) -> "grpc.Channel":
+    def channel(self) -> Any:
         """The connection, opened at first use."""
         if self._channel is None:
             self._channel = self._connect()
         return self._channel
 
-    def _connect(self) -> "grpc.Channel":
+    def _connect(self) -> "Channel":
         """Connect to the first of several coordinators that serves requests."""
         for address in self._addresses[:-1]:
-            channel = open_channel(address, _CHANNEL_OPTIONS)
+            channel = self._open(address)
             if _is_serving(channel, min(self._timeout, _HEALTH_TIMEOUT_S)):
                 return channel
             channel.close()
-        return open_channel(self._addresses[-1], _CHANNEL_OPTIONS)
+        return self._open(self._addresses[-1])
+
+    def _open(self, address: str) -> "Channel":
+        from trypact.protocol.channels import Channel
+
+        try:
+            return Channel(self._connector, address)
+        except OSError as error:
+            fix = "Set TRYPACT_CA, TRYPACT_CLIENT_CERT and TRYPACT_CLIENT_KEY to valid PEM files."
+            raise CommandError("the TLS files cannot be used", str(error), fix, USAGE) from error
 
     def admin(self) -> Any:
         """Return a stub of AdminService."""
@@ -96,16 +111,29 @@ class Remote:
         except grpc.RpcError as error:
             raise from_rpc_error(error, error_message, self.server) from error
 
+    def poll(self, method: str, request: Any, error_message: str) -> Any:
+        """Call a method of AdminService; return None if it may succeed later. See `call`."""
+        try:
+            return self.call(getattr(self.admin(), method), request, error_message)
+        except CommandError as error:
+            cause: Any = error.__cause__
+            if not hasattr(cause, "code") or cause.code().name not in _TRANSIENT:
+                raise
+        if len(self._addresses) > 1:
+            self.close()
+        return None
+
     def close(self) -> None:
         """Close the connection, if one was opened."""
         if self._channel is not None:
             self._channel.close()
+            self._channel = None
 
 
 @contextlib.contextmanager
-def connected(server: str, timeout: int) -> Iterator[Remote]:
+def connected(server: str, timeout: int, log: logging.Logger | None = None) -> Iterator[Remote]:
     """Connect to a coordinator for the duration of a command."""
-    remote = Remote(server, timeout)
+    remote = Remote(server, timeout, log)
     try:
         yield remote
     finally:
@@ -142,14 +170,15 @@ def read_xids(xids: Iterable[str]) -> list[str]:
     return list(unique)
 
 
-def _is_serving(channel: "grpc.Channel", timeout_s: float) -> bool:
+def _is_serving(channel: Any, timeout_s: float) -> bool:
     import grpc
-    from grpc_health.v1 import health_pb2, health_pb2_grpc
+    from grpc_health.v1 import health_pb2
 
+    check = channel.unary_unary(
+        "/grpc.health.v1.Health/Check", None, health_pb2.HealthCheckResponse.FromString
+    )
     try:
-        reply = health_pb2_grpc.HealthStub(channel).Check(
-            health_pb2.HealthCheckRequest(), timeout=timeout_s
-        )
+        reply = check(b"", timeout=timeout_s)
     except grpc.RpcError:
         return False
     return bool(reply.status == health_pb2.HealthCheckResponse.SERVING)

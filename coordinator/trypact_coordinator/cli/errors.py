@@ -6,7 +6,8 @@
 
 from typing import TYPE_CHECKING, Any
 
-from trypact.protocol.channels import NO_RESPONSE
+from trypact.protocol.connection_faults import Fault
+from trypact.protocol.metadata import reason_of
 
 from trypact_coordinator.cli.error_help.coordinator_errors import fix_for
 from trypact_coordinator.text import one_line
@@ -58,6 +59,7 @@ _BY_STATUS = {
     "ABORTED": CONFLICT,
 }
 
+_START = "Start one with `trypact dev` or `trypact serve`, or set its address with --server."
 _EXIT_CODES = {"UNKNOWN_PARTICIPANT": NOT_FOUND, "NOT_LOOPBACK": NOT_ALLOWED}
 
 
@@ -80,24 +82,25 @@ def from_rpc_error(error: "grpc.RpcError", message: str, server: str) -> Command
         message: what could not be done, such as "transaction X could not be shown".
         server: the address that was called.
     """
+    from trypact.protocol.channels import ConnectionFailed
+
     call: Any = error
     status, details = call.code().name, call.details() or "no details"
-    reason = _reason_of(call)
-    if reason:
+    if isinstance(error, ConnectionFailed) and error.fault is not Fault.OTHER_SERVICE:
+        fix = f"{error.remedy[0].upper()}{error.remedy[1:]}."
+        if error.fault is Fault.UNREACHABLE:
+            fix = _START
+        return CommandError(message, f"no coordinator responds at {server} ({error.cause})", fix)
+    if reason := reason_of(call.trailing_metadata()):
         return from_error_code(message, details, status, reason)
-    if status in NO_RESPONSE:
-        return CommandError(
-            message,
-            f"no coordinator responds at {server} ({details})",
-            "Start one with `trypact dev` or `trypact serve`, or set its address with --server.",
-        )
     if status == "DEADLINE_EXCEEDED":
         return CommandError(
             message,
             f"the coordinator at {server} did not respond in time",
             "Check whether it is overloaded, or raise --timeout.",
         )
-    if status in ("UNIMPLEMENTED", "UNKNOWN", "INTERNAL"):
+    if isinstance(error, ConnectionFailed) or status in ("UNKNOWN", "INTERNAL"):
+        details = error.cause if isinstance(error, ConnectionFailed) else details
         return CommandError(
             message,
             f"the server at {server} is not a trypact coordinator ({details})",
@@ -105,16 +108,3 @@ def from_rpc_error(error: "grpc.RpcError", message: str, server: str) -> Command
         )
     exit_code = _BY_STATUS.get(status, FAILED)
     return CommandError(message, f"{status}: {details}", "See the coordinator's log.", exit_code)
-
-
-def _reason_of(call: Any) -> str:
-    """Return the ErrorInfo reason of a call, if the coordinator sent one."""
-    from google.rpc import error_details_pb2, status_pb2
-
-    for key, value in call.trailing_metadata() or ():
-        if key == "grpc-status-details-bin":
-            for detail in status_pb2.Status.FromString(value).details:
-                info = error_details_pb2.ErrorInfo()
-                if detail.Unpack(info) and info.domain == "trypact":
-                    return str(info.reason)
-    return ""

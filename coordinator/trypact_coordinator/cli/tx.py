@@ -303,7 +303,11 @@ def _show_each(
 )
 @remote_options
 def watch(xid: str, every: int, server: str, timeout: int) -> None:
-    """Print new timeline entries of a transaction until it is closed."""
+    """Print new timeline entries of a transaction until it is closed.
+
+    After the first response, it waits for a coordinator that cannot be reached.
+    """
+    import logging
     from threading import Event
 
     from trypact.v1 import admin_pb2
@@ -312,13 +316,16 @@ def watch(xid: str, every: int, server: str, timeout: int) -> None:
 
     request = admin_pb2.ShowTransactionRequest(xid=xid)
     never, printed = Event(), 0
-    with connected(server, timeout) as remote:
-        admin = remote.admin()
+    failed = f"transaction {xid} could not be watched"
+    log = logging.getLogger("trypact.cli")
+    # A fault of the first call is an error of the command.
+    log.disabled = True
+    with connected(server, timeout, log) as remote:
+        response = remote.call(remote.admin().ShowTransaction, request, failed)
+        log.disabled = False
         while True:
-            response = remote.call(
-                admin.ShowTransaction, request, f"transaction {xid} could not be watched"
-            )
             printed = print_new_entries(response.transaction, printed)
             if is_closed(response.transaction):
                 return
             never.wait(every / 1_000)
+            response = remote.poll("ShowTransaction", request, failed) or response

@@ -2,10 +2,12 @@
 
 import asyncio
 import copy
+import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 import grpc
+from trypact.protocol.channels import Connector, connect_timeout
 from trypact.protocol.metadata import AUTHORIZATION, BEARER
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2, transaction_pb2
 from trypact.v1.access_pb2_grpc import AccessServiceStub
@@ -203,12 +205,11 @@ class AdminApi:
 
 
 def _connect(server: str) -> Any:
-    return FailoverChannel(
-        server,
-        (
-            # The audit log shows which client was used.
-            ("grpc.primary_user_agent", "trypact-console"),
-            ("grpc.enable_http_proxy", 0),
-            ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX),
-        ),
+    options = (
+        # The audit log shows which client was used.
+        ("grpc.primary_user_agent", "trypact-console"),
+        ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX),
+        # Calls are not retried, so a busy coordinator gets most of their timeout.
+        connect_timeout(4_000),
     )
+    return FailoverChannel(Connector(logging.getLogger("trypact.console"), options), server)

@@ -4,21 +4,20 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
-from trypact.protocol.channels import NO_RESPONSE, Options, open_async_channel
+from trypact.protocol.channels import AsyncChannel, Connector
+from trypact.protocol.connection_faults import NO_RESPONSE
 
 
 class FailoverChannel:
     """Sends unary calls to one coordinator, and to the next one without a response.
 
     Args:
+        connector: of the channels.
         server: HOST:PORT or another gRPC target; several with commas.
-        options: of the gRPC channels.
     """
 
-    def __init__(self, server: str, options: Options) -> None:
-        self._channels = [
-            open_async_channel(address.strip(), options) for address in server.split(",")
-        ]
+    def __init__(self, connector: Connector, server: str) -> None:
+        self._channels = [AsyncChannel(connector, each.strip()) for each in server.split(",")]
 
     def unary_unary(self, *arguments: Any, **named: Any) -> Callable[..., Awaitable[Any]]:
         """Return a method, like `grpc.aio.Channel.unary_unary`."""
@@ -40,4 +39,4 @@ class FailoverChannel:
     async def close(self) -> None:
         """Close all connections."""
         for channel in self._channels:
-            await channel.close(None)
+            await channel.close()

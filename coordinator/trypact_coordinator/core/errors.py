@@ -28,6 +28,7 @@
     ├── Overloaded                      the caller must retry later
     ├── Starting
     ├── ShuttingDown
+    ├── OtherInstallation               the caller must correct the address
     ├── JournalError                    an operator must fix the journal
     │   ├── HeldElsewhere               another coordinator must process the request
     │   ├── JournalUnavailable
@@ -246,6 +247,13 @@ class ShuttingDown(CoordinatorError):
 
     status = "UNAVAILABLE"
     reason = "SHUTTING_DOWN"
+
+
+class OtherInstallation(CoordinatorError):
+    """This coordinator belongs to another installation than the caller expects."""
+
+    status = "UNAVAILABLE"
+    reason = "OTHER_INSTALLATION"
 
 
 class JournalError(CoordinatorError):

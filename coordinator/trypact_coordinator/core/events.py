@@ -6,10 +6,23 @@ The runtime converts every answer, timeout, request and operator command into on
 import msgspec
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Operation
+from trypact_coordinator.core.transaction import (
+    CONNECTION_FAULTS,
+    BranchSpec,
+    Decision,
+    Failure,
+    Operation,
+)
 
-_UNAVAILABLE = frozenset({Failure.UNREACHABLE, Failure.DATABASE_UNAVAILABLE})
-_NOT_PROCESSED = _UNAVAILABLE | {Failure.TIMED_OUT, Failure.NO_ANSWER, Failure.CALL_KEY_REJECTED}
+_UNAVAILABLE = frozenset(
+    {
+        Failure.UNREACHABLE,
+        Failure.DATABASE_UNAVAILABLE,
+        Failure.CALL_KEY_REJECTED,
+        *CONNECTION_FAULTS,
+    }
+)
+_NOT_PROCESSED = _UNAVAILABLE | {Failure.TIMED_OUT, Failure.NO_ANSWER}
 
 
 class Ok(msgspec.Struct, frozen=True, gc=False):

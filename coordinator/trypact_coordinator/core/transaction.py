@@ -9,6 +9,7 @@ The structs have `gc=False`: immutable values cannot form a reference cycle.
 from enum import IntEnum
 
 import msgspec
+from trypact.protocol.connection_faults import Fault
 
 
 class Kind(IntEnum):
@@ -133,6 +134,23 @@ class Failure(IntEnum):
     OVERLOADED = 11
     NO_INSTANCE = 12
     QUEUE_FULL = 13
+    NAME_NOT_RESOLVED = 14
+    TLS_REQUIRED = 15
+    TLS_NOT_SERVED = 16
+    UNKNOWN_AUTHORITY = 17
+    WRONG_HOST_NAME = 18
+    CERTIFICATE_EXPIRED = 19
+
+
+# The failures of a call without a connection, with the faults that have their remedies.
+CONNECTION_FAULTS = {
+    Failure.NAME_NOT_RESOLVED: Fault.NAME_NOT_RESOLVED,
+    Failure.TLS_REQUIRED: Fault.TLS_REQUIRED,
+    Failure.TLS_NOT_SERVED: Fault.TLS_NOT_SERVED,
+    Failure.UNKNOWN_AUTHORITY: Fault.UNKNOWN_AUTHORITY,
+    Failure.WRONG_HOST_NAME: Fault.WRONG_HOST_NAME,
+    Failure.CERTIFICATE_EXPIRED: Fault.CERTIFICATE_EXPIRED,
+}
 
 
 class BranchSpec(

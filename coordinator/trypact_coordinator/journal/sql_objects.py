@@ -7,10 +7,15 @@ from msgspec import msgpack
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.journal.named_queries import NamedQueries
-from trypact_coordinator.ports import Alert, Instance, ObjectT, StoredObject, Token
+from trypact_coordinator.ports import Alert, Installation, Instance, ObjectT, StoredObject, Token
 
 # The column `kind`.
-_KINDS: dict[type, str] = {Instance: "instance", Token: "token", Alert: "alert"}
+_KINDS: dict[type, str] = {
+    Instance: "instance",
+    Token: "token",
+    Alert: "alert",
+    Installation: "installation",
+}
 
 
 class SqlObjects:

@@ -12,6 +12,7 @@ from typing import TypeVar
 import msgspec
 import structlog
 from msgspec.structs import replace
+from trypact.protocol.connection_faults import PARTICIPANT, Fault
 from trypact.protocol.limits import (
     ACTOR_BYTES_MAX,
     PAGE_SIZE_MAX,
@@ -51,6 +52,7 @@ from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.topics import not_yet_admitted
 from trypact_coordinator.core.transaction import (
+    CONNECTION_FAULTS,
     Branch,
     BranchSpec,
     Decision,
@@ -573,17 +575,18 @@ class Coordinator:
         # The health service is optional.
         if failed is None or failed.failure is Failure.NO_HANDLER:
             return warning
+        remedy = PARTICIPANT.remedy(CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE))
         log.warning(
             "registered instance cannot be called",
             participant=instance.participant,
             instance=instance.instance,
             endpoint=instance.endpoint,
             why=failed.error,
+            remedy=remedy,
         )
         unreachable = (
             f"the coordinator cannot call {instance.participant!r} at {instance.endpoint}: "
-            f"{failed.error}. Transactions that call it will fail. Register an address that the "
-            "coordinator can reach (`advertise`)"
+            f"{failed.error}. Transactions that call it will fail; {remedy}"
         )
         return "; ".join(filter(None, (unreachable, warning)))
 

@@ -7,8 +7,15 @@ request can arrive at the wrong one, for example after the initiator has changed
 from typing import Any
 
 import grpc
+import structlog
 from google.rpc import status_pb2
-from trypact.protocol.channels import NO_RESPONSE, open_async_channel, ping_options
+from trypact.protocol.channels import (
+    AsyncChannel,
+    ConnectionFailed,
+    Connector,
+    connect_timeout,
+    ping_options,
+)
 from trypact.protocol.metadata import AUTHORIZATION
 
 from trypact_coordinator.core.errors import HeldElsewhere
@@ -17,16 +24,15 @@ from trypact_coordinator.server.errors import DETAILS_KEY, RelayedError
 
 _OPTIONS = (
     ("grpc.primary_user_agent", "trypact-coordinator"),
-    ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", -1),
     # Detects within seconds that the other coordinator is stopped or cut off.
     *ping_options(interval_ms=2_000, timeout_ms=2_000),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
-    ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Ends the attempts to reach a coordinator that is not used any more.
-    ("grpc.client_idle_timeout_ms", 60_000),
+    connect_timeout(1_000),
 )
+# Above this number, the oldest channel is closed. Coordinators may change their addresses.
+_CHANNELS_MAX = 256
+
+log = structlog.get_logger(__name__)
 
 
 class Forwarder:
@@ -36,7 +42,12 @@ class Forwarder:
     """
 
     def __init__(self) -> None:
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._connector = Connector(log, _OPTIONS)
+        self._channels: dict[str, AsyncChannel] = {}
+
+    def open(self, installation: str) -> None:
+        """Let only the coordinators of this installation process the calls."""
+        self._connector.installation = installation
 
     async def forward(self, method: str, request: Any, held: HeldElsewhere, context: Any) -> bytes:
         """Return the response of the coordinator that drives the transaction.
@@ -54,11 +65,10 @@ class Forwarder:
             raise held
         try:
             return await self.call(held.address, method, request, context, context.time_remaining())
+        except ConnectionFailed:
+            raise held from None
         except grpc.aio.AioRpcError as error:
-            status = _status_of(error)
-            if status is None:
-                raise held from None
-            raise RelayedError(status) from None
+            raise RelayedError(_status_of(error)) from None
 
     async def call(
         self, address: str, method: str, request: Any, context: Any, timeout_s: float | None
@@ -68,6 +78,8 @@ class Forwarder:
         metadata = [(FORWARDED, context.peer() if context else "-")]
         if AUTHORIZATION in received:
             metadata.append((AUTHORIZATION, received[AUTHORIZATION]))
+        if len(self._channels) > _CHANNELS_MAX:
+            await self._channels.pop(next(iter(self._channels))).close()
         call: Any = self._channel(address).unary_unary(method, None, None)
         response: bytes = await call(
             request.SerializeToString(), timeout=timeout_s, metadata=metadata
@@ -77,21 +89,19 @@ class Forwarder:
     async def close(self) -> None:
         """Close all connections."""
         for channel in self._channels.values():
-            await channel.close(None)
+            await channel.close()
 
-    def _channel(self, address: str) -> grpc.aio.Channel:
+    def _channel(self, address: str) -> AsyncChannel:
         channel = self._channels.get(address)
         if channel is None:
-            channel = self._channels[address] = open_async_channel(address, _OPTIONS)
+            channel = self._channels[address] = AsyncChannel(self._connector, address)
         return channel
 
 
-def _status_of(error: grpc.aio.AioRpcError) -> status_pb2.Status | None:
-    """Return the google.rpc.Status of an error; None if the other coordinator sent no reply."""
+def _status_of(error: grpc.aio.AioRpcError) -> status_pb2.Status:
+    """Return the google.rpc.Status of an error."""
     trailer: Any = error.trailing_metadata()
     for key, value in trailer or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
             return status_pb2.Status.FromString(value)
-    if error.code().name in NO_RESPONSE:
-        return None
     return status_pb2.Status(code=error.code().value[0], message=error.details() or "")

@@ -13,7 +13,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS, ping_options
-from trypact.protocol.metadata import AUTHORIZATION
+from trypact.protocol.metadata import AUTHORIZATION, INSTALLATION
 from trypact.v1 import (
     access_pb2,
     access_pb2_grpc,
@@ -29,6 +29,7 @@ from trypact_coordinator.core.errors import (
     CannotListen,
     CoordinatorError,
     HeldElsewhere,
+    OtherInstallation,
     Starting,
     Unauthenticated,
 )
@@ -112,6 +113,7 @@ class Server:
         # gRPC reports no reason if it cannot bind, so bind a plain socket first.
         bind_socket(host, port).close()
         self._ready = False
+        self._installation = ""
         self._secret_keys = secret_keys
         self._transactions: TransactionService | None = None
         self._admin: AdminService | None = None
@@ -157,8 +159,10 @@ class Server:
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
         await server.start()
 
-    async def open(self) -> None:
-        """Serve requests; the coordinator is ready."""
+    async def open(self, installation: str = "") -> None:
+        """Serve requests, except those for another installation; the coordinator is ready."""
+        self._installation = installation
+        self._forwarder.open(installation)
         self._ready = True
         await self._set_health(health_pb2.HealthCheckResponse.SERVING)
 
@@ -176,6 +180,18 @@ class Server:
         await self._forwarder.close()
 
     async def _admit(self, method: str, context: Any) -> Caller:
+        expected = dict(context.invocation_metadata() or ()).get(INSTALLATION)
+        if expected and self._ready and expected != self._installation:
+            own = self._installation or "of a journal in memory"
+            raise OtherInstallation(
+                f"the coordinator belongs to the installation {own}, not to {expected}"
+            )
+        caller = await self._authorize(method, context)
+        if expected == "" and self._installation:
+            await context.send_initial_metadata(((INSTALLATION, self._installation),))
+        return caller
+
+    async def _authorize(self, method: str, context: Any) -> Caller:
         if method.startswith(_HEALTH):
             return Caller()
         if not self._ready or self._access is None:

@@ -85,14 +85,16 @@ class CallStream:
                     return grpc.StatusCode.DATA_LOSS, wire.invalid_answer(why)
                 for item in response.items:
                     self._on_answer(item)
-            code, details = await stream.code(), await stream.details()
         except grpc.aio.AioRpcError as error:
-            code, details = error.code(), error.details()
+            return error.code(), wire.from_exception(error)
         finally:
             writing.cancel()
-        if code is grpc.StatusCode.OK:
-            return code, _ENDED
-        return code, wire.from_status(code, details)
+        return grpc.StatusCode.OK, _ENDED
+
+    @property
+    def last_timeout_at(self) -> float:
+        """When all pending calls have timed out, on the event loop's clock."""
+        return max((at for _, _, at in self._pending.values()), default=self._loop.time())
 
     def fail_pending(self, answer: Unknown) -> None:
         """Give all pending calls the same answer."""
@@ -114,7 +116,7 @@ class CallStream:
                 now = self._loop.time()
                 calls = [call for call, _, times_out_at in batch if times_out_at > now]
                 if calls:
-                    await stream.write(wire.call_stream_request(calls))
+                    await stream.write(wire.call_stream_request(calls).SerializeToString())
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             pass  # the stream has ended; `run` gets the reason
 

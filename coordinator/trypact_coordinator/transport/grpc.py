@@ -6,13 +6,15 @@ retries. Every call has a timeout and gets exactly one answer; an invalid answer
 """
 
 import asyncio
-from typing import Any
+import time
 
 import grpc
 import structlog
-from grpc_health.v1 import health_pb2, health_pb2_grpc
-from trypact.protocol.channels import TLS_PREFIX, ping_options
-from trypact.v1 import participant_pb2
+from grpc_health.v1 import health_pb2
+from trypact.protocol.certificate import ClientTls
+from trypact.protocol.channels import AsyncChannel, Connector, Options, ping_options
+from trypact.protocol.connection_faults import PARTICIPANT
+from trypact.protocol.metadata import TLS_PREFIX
 
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
@@ -25,28 +27,24 @@ from trypact_coordinator.transport.unary import Unary
 # Above this number, the idle connection that was unused for longest is closed. Connections with
 # pending calls stay open; the participants' queues limit those.
 CONNECTIONS_MAX = 1024
-# Idle connections are closed after this time.
-IDLE_MS = 5 * 60_000
 # Far above the size of a batch, so that a result above its limit gets an error of its own.
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
 # CallStream is tried again after this time, because the participant may have been updated.
 STREAM_RETRY_SECONDS = 60.0
-CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
-    ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.use_local_subchannel_pool", 1),
+CHANNEL_OPTIONS: Options = (
     ("grpc.max_receive_message_length", ANSWER_BYTES_MAX),
-    # By default, gRPC servers disconnect clients that ping more often than every five minutes. A
-    # broken connection is detected sooner, because gRPC sets TCP_USER_TIMEOUT to the keepalive
-    # timeout, and every call has a timeout.
+    # By default, gRPC servers disconnect clients that ping more often than every five minutes.
     *ping_options(interval_ms=330_000, timeout_ms=10_000),
-    ("grpc.client_idle_timeout_ms", IDLE_MS),
-    # The core has its own back-off, so the connection is retried quickly.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Despite its name, the timeout of an attempt to connect. A busy participant needs some time.
-    ("grpc.min_reconnect_backoff_ms", 2_000),
 )
+# Instead of pings, a connection is probed with a health check if calls wait and nothing has arrived
+# for this time. So a silent connection is replaced within 4 s, before the default call timeout.
+PROBE_INTERVAL_S = 1.0
+PROBE_TIMEOUT_S = 2.0
+# A replaced stream stays open for this time after its last timeout, for late answers.
+LATE_ANSWERS_S = 60.0
+_CALL_STREAM = f"/{wire.SERVICE}/CallStream"
+# The resolution of the event loop's clock, with a margin.
+_TICK_S = 0.01
 
 log = structlog.get_logger(__name__)
 
@@ -56,15 +54,21 @@ class GrpcTransport:
 
     Args:
         connections_max: the maximum number of idle connections.
-        authority: the PEM certificates that verify participants with TLS; None for those that gRPC
-            knows.
+        authority: verifies participants with TLS; None for the authorities that gRPC knows.
     """
 
     def __init__(
-        self, connections_max: int = CONNECTIONS_MAX, authority: bytes | None = None
+        self, connections_max: int = CONNECTIONS_MAX, authority: ClientTls | None = None
     ) -> None:
         self._connections_max = connections_max
-        self._credentials = grpc.ssl_channel_credentials(authority)
+        verifying = authority or ClientTls("")
+
+        def tls(address: str) -> ClientTls | None:
+            return verifying if address.startswith(TLS_PREFIX) else None
+
+        self._connector = Connector(log, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
+        # The callers of `ping` report its errors.
+        self._ping_connector = Connector(None, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
         self._connections: dict[Endpoint, ParticipantConnection] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -80,12 +84,13 @@ class GrpcTransport:
         """Call the health service at an address; return the error, or None if it serves."""
         if self._closed:
             return wire.CLOSED
-        request = health_pb2.HealthCheckRequest()
         try:
             # The connection for calls may be in back-off, and would then return its last error.
-            async with self._open_channel(address) as channel:
-                check = health_pb2_grpc.HealthStub(channel).Check
-                response = await check(request, timeout=timeout_ms / 1_000)
+            async with AsyncChannel(self._ping_connector, address) as channel:
+                check = channel.unary_unary(
+                    "/grpc.health.v1.Health/Check", None, health_pb2.HealthCheckResponse.FromString
+                )
+                response = await check(b"", timeout=timeout_ms / 1_000)
         except Exception as error:  # a gRPC status, or any error of a malformed endpoint
             return wire.from_exception(error)
         if response.status == health_pb2.HealthCheckResponse.SERVING:
@@ -108,15 +113,10 @@ class GrpcTransport:
         if connection is None:
             if len(self._connections) >= self._connections_max:
                 self._close_idle()
-            connection = ParticipantConnection(self._open_channel(endpoint.address), endpoint)
+            channel = AsyncChannel(self._connector, endpoint.address)
+            connection = ParticipantConnection(channel, endpoint)
             self._connections[endpoint] = connection
         return connection
-
-    def _open_channel(self, address: str) -> grpc.aio.Channel:
-        if address.startswith(TLS_PREFIX):
-            target = address.removeprefix(TLS_PREFIX)
-            return grpc.aio.secure_channel(target, self._credentials, CHANNEL_OPTIONS)
-        return grpc.aio.insecure_channel(address, CHANNEL_OPTIONS)
 
     def _close_idle(self) -> None:
         """Close the idle connection that was unused for longest, if there is one."""
@@ -135,60 +135,90 @@ class GrpcTransport:
 class ParticipantConnection:
     """The channel to one endpoint."""
 
-    def __init__(self, channel: grpc.aio.Channel, endpoint: Endpoint) -> None:
+    def __init__(self, channel: AsyncChannel, endpoint: Endpoint) -> None:
         self._loop = asyncio.get_running_loop()
         # The time of the last call on the event loop's clock.
         self.used_at = self._loop.time()
         self._channel = channel
         self._metadata = wire.metadata_for(endpoint)
         self._unary = Unary(self._channel, self._metadata)
-        self._open_stream: Any = self._channel.stream_stream(
-            f"/{wire.SERVICE}/CallStream",
-            request_serializer=participant_pb2.CallStreamRequest.SerializeToString,
-            response_deserializer=None,
-        )
+        # The stream for new calls.
         self._stream: CallStream | None = None
+        # All open streams, including those of replaced connections.
+        self._streams: dict[CallStream, asyncio.Task[None]] = {}
+        self._probing: asyncio.Task[None] | None = None
         # Set when the participant does not serve CallStream.
         self._unary_until = 0.0
-        self._stream_task: asyncio.Task[None] | None = None
         self._unary_calls: set[asyncio.Task[Answer]] = set()
 
     def __len__(self) -> int:
         """Return the number of pending calls."""
-        streamed = len(self._stream) if self._stream is not None else 0
-        return streamed + len(self._unary_calls)
+        return sum(map(len, self._streams)) + len(self._unary_calls)
 
     def send(self, call: Call, done: AnswerCallback) -> None:
         """Send a call, over the stream if the participant serves it."""
         now = self.used_at = self._loop.time()
+        if self._probing is None:
+            self._probing = self._loop.create_task(self._probe_while_waiting())
         if self._stream is None:
             if now < self._unary_until:
                 self._send_unary(call, done)
                 return
             self._stream = CallStream()
-            self._stream_task = self._loop.create_task(self._run_stream(self._stream))
+            self._streams[self._stream] = self._loop.create_task(self._run_stream(self._stream))
         self._stream.send(call, done, now)
 
     async def close(self) -> None:
         """Close the channel; pending calls are answered with Unknown."""
-        tasks = [*self._unary_calls, *([self._stream_task] if self._stream_task else ())]
+        tasks = [*self._unary_calls, *self._streams.values()]
+        if self._probing is not None:
+            tasks.append(self._probing)
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        if self._stream is not None:
-            self._stream.fail_pending(wire.CLOSED)
-        await self._channel.close(None)
+        for stream in list(self._streams):
+            stream.fail_pending(wire.CLOSED)
+        await self._channel.close()
+
+    async def _probe_while_waiting(self) -> None:
+        """Probe the connection while calls wait, and once after calls that have timed out."""
+        try:
+            while True:
+                await asyncio.sleep(PROBE_INTERVAL_S)
+                silent_s = time.monotonic() - self._channel.responded_at
+                is_waiting = len(self) or silent_s > self._loop.time() - self.used_at + _TICK_S
+                is_probed = is_waiting and silent_s >= PROBE_INTERVAL_S
+                if is_probed and not await self._channel.probe(PROBE_TIMEOUT_S):
+                    self._retire_stream()
+                if not len(self):
+                    return
+        finally:
+            self._probing = None
+
+    def _retire_stream(self) -> None:
+        """Send new calls over a new stream. A busy participant may still answer the others."""
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            self._loop.call_at(stream.last_timeout_at + LATE_ANSWERS_S, self._end_stream, stream)
+
+    def _end_stream(self, stream: CallStream) -> None:
+        if task := self._streams.pop(stream, None):
+            task.cancel()
+            stream.fail_pending(wire.CLOSED)
 
     async def _run_stream(self, stream: CallStream) -> None:
         """Run a stream until it ends, then answer or repeat its pending calls."""
         try:
-            code, answer = await stream.run(self._open_stream(metadata=self._metadata))
+            opened = self._channel.open_stream(_CALL_STREAM, self._metadata, is_optional=True)
+            code, answer = await stream.run(opened)
         except Exception as error:  # a bug, which must not leave calls without an answer
             log.critical("call stream failed", exc_info=error)
             code, answer = grpc.StatusCode.UNKNOWN, wire.from_exception(error)
+        del self._streams[stream]
         # The next call opens a new stream, even if an answer below causes it.
-        self._stream = None
+        if stream is self._stream:
+            self._stream = None
         if code is grpc.StatusCode.UNIMPLEMENTED:
             self._unary_until = self._loop.time() + STREAM_RETRY_SECONDS
         elif code is not grpc.StatusCode.INTERNAL or stream.has_received:

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-import grpc
 from google.protobuf.message import DecodeError
+from trypact.protocol.channels import AsyncChannel
 from trypact.protocol.metadata import Metadata
 from trypact.v1 import participant_pb2
 
@@ -28,7 +28,7 @@ class Unary:
         metadata: sent with each call.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata) -> None:
+    def __init__(self, channel: AsyncChannel, metadata: Metadata) -> None:
         self._metadata = metadata
         # `call` deserializes, because gRPC would log a traceback for each invalid response.
         self._methods = {

@@ -1,17 +1,17 @@
 """Converts calls and answers between the core's types and protobuf messages."""
 
-import re
 from typing import Any
 
 import grpc
 from trypact.protocol import limits
+from trypact.protocol.channels import ConnectionFailed
 from trypact.protocol.metadata import CALL_KEY, Metadata
 from trypact.protocol.text import shorten
 from trypact.v1 import participant_pb2, transaction_pb2
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Failure, Operation
+from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, Operation
 from trypact_coordinator.ports import Endpoint
 
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
@@ -25,6 +25,7 @@ _STATUS_FAILURES = {
     grpc.StatusCode.UNAUTHENTICATED: Failure.CALL_KEY_REJECTED,
     grpc.StatusCode.UNIMPLEMENTED: Failure.NO_HANDLER,
 }
+_FAULT_FAILURES = {fault: failure for failure, fault in CONNECTION_FAULTS.items()}
 # These are causes of RETRY. As errors they would pass for backpressure, which needs no operator.
 _NO_ERRORS = (Failure.OVERLOADED, Failure.NO_INSTANCE, Failure.QUEUE_FULL)
 _FAILURES = {failure.value: failure for failure in Failure if failure not in _NO_ERRORS}
@@ -110,24 +111,12 @@ def _unknown(code: str, message: str, failure: Failure) -> Unknown:
     return Unknown(shorten(f"{code}: {message or 'no details'}", limits.REASON_BYTES_MAX), failure)
 
 
-# gRPC's messages for a refused connection. The classic poller's ends with the error number.
-_CONNECTING = re.compile(
-    r"failed to connect to all addresses; last error: (?:[A-Z_]+: )?(?:ipv[46]:)?(?P<where>\S+): "
-    r"(?:Failed to connect to remote host: )?(?:connect: )?(?P<why>[^()]+?)(?: \(\d+\))?$"
-)
-# gRPC's message for a process that accepts connections and sends nothing.
-_NO_SETTINGS = "connection attempt timed out before receiving SETTINGS frame"
-
-
-def from_status(code: grpc.StatusCode, details: str | None) -> Unknown:
-    """Return the answer for a call that ended with a gRPC status."""
-    message = _CONNECTING.sub(r"\g<where>: \g<why>", details or "")
-    message = message.replace(_NO_SETTINGS, "accepts connections but does not respond")
-    return _unknown(code.name, message, _STATUS_FAILURES.get(code, Failure.PARTICIPANT_ERROR))
-
-
 def from_exception(error: BaseException) -> Unknown:
     """Return the answer for a call that failed with an exception."""
-    if isinstance(error, grpc.aio.AioRpcError):
-        return from_status(error.code(), error.details())
-    return _unknown(type(error).__name__, str(error), Failure.NO_ANSWER)
+    if not isinstance(error, grpc.aio.AioRpcError):
+        return _unknown(type(error).__name__, str(error), Failure.NO_ANSWER)
+    code = error.code()
+    failure = _STATUS_FAILURES.get(code, Failure.PARTICIPANT_ERROR)
+    if isinstance(error, ConnectionFailed):
+        return _unknown(code.name, error.cause, _FAULT_FAILURES.get(error.fault, failure))
+    return _unknown(code.name, error.details() or "", failure)

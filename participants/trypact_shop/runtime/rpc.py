@@ -5,15 +5,17 @@ Database access is synchronous, so each call of a query service runs in a thread
 
 import asyncio
 import functools
+import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import grpc.aio
+from trypact.protocol.channels import AsyncChannel, Connector
+from trypact.protocol.connection_faults import Fault, Peer
 
-from trypact_shop.runtime.endpoints import endpoint_of
+from trypact_shop.runtime.endpoints import endpoint_of, environment_variable
 
-# By default, gRPC waits up to two minutes between attempts to connect. Meanwhile, all calls fail.
-_CHANNEL_OPTIONS = (("grpc.max_reconnect_backoff_ms", 1_000),)
+logger = logging.getLogger("trypact_shop")
 
 ServiceT = TypeVar("ServiceT")
 RequestT = TypeVar("RequestT")
@@ -21,10 +23,12 @@ ResponseT = TypeVar("ResponseT")
 
 
 def channel_to(participant: str, *interceptors: Any) -> grpc.aio.Channel:
-    """Return a channel to a participant, which reconnects within a second of its restart."""
-    return grpc.aio.insecure_channel(
-        endpoint_of(participant), _CHANNEL_OPTIONS, interceptors=interceptors
-    )
+    """Return a channel for unary calls to a participant, which recovers from faults by itself."""
+    remedy = f"check that it is running, and its address ({environment_variable(participant)})"
+    peer = Peer(participant, {Fault.UNREACHABLE: remedy})
+    connector = Connector(logger, peer=peer, tls=lambda address: None)
+    channel = AsyncChannel(connector, endpoint_of(participant), interceptors)
+    return cast("grpc.aio.Channel", channel)
 
 
 def threaded(

@@ -1,9 +1,9 @@
 """The asynchronous gRPC connections of one event loop to coordinators."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -14,16 +14,15 @@ from trypact.client._routes import Route
 from trypact.client._rpc import (
     CLOSED_IN_FLIGHT,
     REQUEST_TIMEOUT_S_MAX,
-    Rpc,
     RpcFailure,
     SendRequest,
     connect,
-    failure_of,
+    failure_from_error,
     token_file_failure,
     unexpected_failure,
 )
 from trypact.errors import HeldElsewhere
-from trypact.protocol.channels import open_async_channel
+from trypact.protocol.channels import AsyncChannel, Connector
 from trypact.protocol.metadata import TokenFileUnreadable, token_metadata
 
 
@@ -31,10 +30,12 @@ class Connections:
     """Sends requests from the running event loop. gRPC channels work only on their own loop.
 
     Args:
+        connector: of the client.
         leave: called for the route of a coordinator that is shutting down.
     """
 
-    def __init__(self, leave: Callable[[Route], None]) -> None:
+    def __init__(self, connector: Connector, leave: Callable[[Route], None]) -> None:
+        self._connector = connector
         self._leave = leave
         self._connections: dict[Route, Connection] = {}
         # Retired connections that wait for their last replies.
@@ -60,9 +61,9 @@ class Connections:
 
     def _open(self, route: Route) -> "Connection":
         self._retire()
-        connection = self._connections[route] = Connection(
-            route.address, on_draining=partial(self._on_draining, route)
-        )
+        channel = connect(AsyncChannel, self._connector, route.address)
+        connection = Connection(channel, on_draining=partial(self._on_draining, route))
+        self._connections[route] = connection
         return connection
 
     def _on_draining(self, route: Route) -> None:
@@ -78,24 +79,23 @@ class Connections:
 
 
 class Connection:
-    """One gRPC channel, with a stream for most requests.
+    """One channel, with a stream for most requests.
 
     Args:
-        address: a gRPC target.
+        channel: to a coordinator.
         on_draining: called when the coordinator is shutting down.
     """
 
-    def __init__(self, address: str, on_draining: Callable[[], None]) -> None:
+    def __init__(self, channel: AsyncChannel, on_draining: Callable[[], None]) -> None:
         self._on_draining = on_draining
-        self._channel = connect(open_async_channel, address)
-        self._calls: dict[Rpc[Any], Any] = {}
+        self._channel = channel
         self._stream: ExecuteStream | None = None
 
     async def close(self) -> None:
         """Disconnect."""
         if self._stream is not None:
             await self._stream.close()
-        await self._channel.close(None)
+        await self._channel.close()
 
     async def retire(self) -> None:
         """Disconnect after the replies to the requests in flight."""
@@ -132,40 +132,23 @@ class Connection:
             if not isinstance(reply, RpcFailure) or reply.code != HeldElsewhere.code:
                 return reply
             # Coordinators forward unary calls only.
-        call = self._calls.get(send.rpc) or self._add_call(send.rpc)
+        call = self._channel.unary_unary(
+            send.rpc.path, type(request).SerializeToString, send.rpc.response.FromString
+        )
         reply = await call(request, timeout=send.timeout, metadata=token_metadata())
         # gRPC returns None if the response cannot be decoded.
         return _UNREADABLE if reply is None else reply
 
     def _execute_stream(self) -> ExecuteStream:
         if self._stream is None:
-            method = self._channel.stream_stream(EXECUTE_STREAM_PATH, None, None)
-            open_stream = partial(cast("Callable[..., Any]", method), metadata=token_metadata())
+            open_stream = partial(self._channel.open_stream, EXECUTE_STREAM_PATH, token_metadata())
             self._stream = ExecuteStream(
-                open_stream, self._on_stream_end, self._process_events, self._on_draining
+                open_stream, self._on_stream_end, self._channel.process_events, self._on_draining
             )
         return self._stream
-
-    async def _process_events(self) -> None:
-        """Return after the events that gRPC has queued: a known state change is queued last."""
-        await self._channel.wait_for_state_change(grpc.ChannelConnectivity.SHUTDOWN)
 
     def _on_stream_end(self, failure: RpcFailure) -> None:
         self._stream = None
 
-    def _add_call(self, rpc: Rpc[Any]) -> Any:
-        call = self._calls[rpc] = self._channel.unary_unary(
-            rpc.path,
-            request_serializer=lambda request: request.SerializeToString(),
-            response_deserializer=rpc.response.FromString,
-        )
-        return call
-
 
 _UNREADABLE = RpcFailure("INTERNAL", "the coordinator sent an unreadable response")
-
-
-def failure_from_error(error: grpc.aio.AioRpcError) -> RpcFailure:
-    """Return the failure for the error of an asynchronous call."""
-    metadata = cast("Iterable[tuple[str, str | bytes]]", error.trailing_metadata() or ())
-    return failure_of(error.code().name, error.details(), metadata)

@@ -6,9 +6,9 @@ Requests that the coordinator does not read yet are bounded in size, and dropped
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2
 from grpc.aio import EOF  # type: ignore[attr-defined]
 
-from trypact.client._rpc import CLOSED_IN_FLIGHT, RpcFailure, failure_of
+from trypact.client._rpc import CLOSED_IN_FLIGHT, RpcFailure, failure_from_error, failure_of
 from trypact.protocol.send_buffer import BATCH_BYTES_MAX, SendBuffer
 from trypact.v1 import initiator_pb2
 
@@ -124,14 +124,8 @@ class ExecuteStream:
                     self._resolve(item.id, _parse_reply(item))
                 if response.draining:
                     self._on_draining()
-            code = await stream.code()
-            if code is not grpc.StatusCode.OK:
-                metadata = await stream.trailing_metadata()
-                self._failure = _stream_failure(code, await stream.details(), metadata)
         except grpc.aio.AioRpcError as error:
-            self._failure = _stream_failure(
-                error.code(), error.details(), error.trailing_metadata()
-            )
+            self._failure = _stream_failure(error)
         except DecodeError:
             self._failure = RpcFailure("DATA_LOSS", "the coordinator sent an unreadable batch")
             stream.cancel()
@@ -220,14 +214,13 @@ def _parse_reply(item: initiator_pb2.ExecuteStreamResponse.Item) -> Reply:
     return failure_of(_STATUS_NAMES.get(status.code, "UNKNOWN"), status.message, details)
 
 
-def _stream_failure(code: grpc.StatusCode, details: str | None, metadata: Any) -> RpcFailure:
+def _stream_failure(error: grpc.aio.AioRpcError) -> RpcFailure:
     """Return the failure of the pending requests when the stream ends with an error.
 
     It is UNAVAILABLE, so that they are retried, unless the error applies to each of them.
     """
-    if code.name not in _STATUSES_FOR_EACH_REQUEST:
-        return RpcFailure(
-            "UNAVAILABLE", f"the stream broke: {code.name}: {details or 'no details'}"
-        )
-    pairs = cast("Iterable[tuple[str, str | bytes]]", metadata or ())
-    return failure_of(code.name, details, pairs)
+    status = error.code().name
+    if status in _STATUSES_FOR_EACH_REQUEST:
+        return failure_from_error(error)
+    details = error.details() or "no details"
+    return RpcFailure("UNAVAILABLE", f"the stream broke: {status}: {details}")

@@ -24,7 +24,8 @@ from trypact.client._routes import Route, Routes
 from trypact.client.outcome import Outcome, describe_progress, outcome_of
 from trypact.clock import now_us
 from trypact.enums import Decision
-from trypact.protocol.channels import NO_RESPONSE, Options, ping_options
+from trypact.protocol.channels import ConnectionFailed, Connector, Options
+from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import TokenFileUnreadable
 from trypact.v1 import initiator_pb2
 
@@ -48,31 +49,29 @@ REQUEST_TIMEOUT_S_MAX = 365 * 24 * 3600.0
 # For the one GetRequest that follows a request timeout.
 FINAL_STATUS_TIMEOUT_S = 1.0
 
-# gRPC's own retries would ignore `request_timeout`.
-# Pings detect within 6 s that a coordinator is stopped or cut off. Of a name with several
-# addresses, each connection uses a random one that can be reached.
-CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
-    ("grpc.enable_retries", 0),
-    (
-        "grpc.service_config",
-        '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
-    ),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.use_local_subchannel_pool", 1),
-    # Despite its name, the timeout of an attempt to connect.
-    ("grpc.min_reconnect_backoff_ms", 1_000),
-    *ping_options(interval_ms=3_000, timeout_ms=3_000),
-    ("grpc.max_receive_message_length", 32 * 1024 * 1024),
-)
-
+_RESPONSE_BYTES_MAX = 32 * 1024 * 1024
+# Of a name with several addresses, each connection uses a random one that can be reached.
+_SHUFFLE = '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'
 
 ChannelT = TypeVar("ChannelT")
 
 
-def connect(open_channel: Callable[[str, Options], ChannelT], target: str) -> ChannelT:
-    """Open a channel to a coordinator. Raises InvalidRequest if a TLS file cannot be read."""
+def channel_options(endpoint: str) -> Options:
+    """Return gRPC's options for the channels to the coordinators of an endpoint."""
+    size = ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX)
+    # gRPC reports the error of the last address only. For localhost, that must not be the refusal
+    # of ::1, because it would hide an error of TLS.
+    if endpoint.startswith("localhost:"):
+        return (size,)
+    return size, ("grpc.service_config", _SHUFFLE)
+
+
+def connect(
+    channel_class: Callable[[Connector, str], ChannelT], connector: Connector, address: str
+) -> ChannelT:
+    """Open a channel to a coordinator. Raises InvalidRequest if the TLS files are invalid."""
     try:
-        return open_channel(target, CHANNEL_OPTIONS)
+        return channel_class(connector, address)
     except OSError as error:
         raise errors.InvalidRequest(
             f"TRYPACT_CA, TRYPACT_CLIENT_CERT and TRYPACT_CLIENT_KEY: {error}; allowed: PEM files"
@@ -138,13 +137,8 @@ class RpcFailure:
     violations: tuple[errors.FieldViolation, ...] = ()
     # The failure of an earlier attempt that may have reached the coordinator.
     ambiguous: "RpcFailure | None" = None
-
-    @property
-    def unsent(self) -> bool:
-        """Whether the request certainly never left this process."""
-        if self.status == "UNAVAILABLE":
-            return not self.code and self.message.startswith(_NO_CONNECTION)
-        return self.status == CLOSED.status
+    # Whether the request has certainly reached no coordinator of this client's installation.
+    unsent: bool = False
 
     @property
     def is_rejection(self) -> bool:
@@ -169,10 +163,8 @@ _AFTER_ACCEPTANCE = (
     errors.UnknownTopic,
     errors.ParticipantUnavailable,
 )
-# How gRPC's messages begin if there was no connection to send the request on.
-_NO_CONNECTION = ("failed to connect to all addresses", "errors resolving ", "DNS resolution")
 # For requests after `close()`. CLOSED is not a gRPC status.
-CLOSED = RpcFailure("CLOSED", "this client is closed")
+CLOSED = RpcFailure("CLOSED", "this client is closed", unsent=True)
 # For requests in flight during `close()`.
 CLOSED_IN_FLIGHT = RpcFailure("CANCELLED", "this client was closed before the response arrived")
 
@@ -198,8 +190,6 @@ class RpcClient:
     clock: Callable[[], float] = time.monotonic
     random: Callable[[], float] = random.random
     routes: Routes = field(init=False)
-    # Set by the warning that the coordinator is unreachable, cleared by the next response.
-    _unreachable_logged: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
         self.routes = Routes(self.endpoint, self.clock(), self.random)
@@ -237,16 +227,15 @@ class RpcClient:
         connect_by = deadline if rpc.waits_for_connection else now + CONNECT_TIMEOUT_S
         route = self.routes.current(now)
         failures = 0
-        # Consecutive attempts without a connection.
-        unreachable = 0
         ambiguous: RpcFailure | None = None
+        # The longest attempt to connect, in seconds.
+        connecting_s = 0.0
         while True:
             if isinstance(request, initiator_pb2.ReportBranchRequest):
                 request.now_us = now_us()
-            time_left = max(deadline - self.clock(), 0.001)
-            reply = yield SendRequest(rpc, request, time_left, route)
+            sent_at = self.clock()
+            reply = yield SendRequest(rpc, request, max(deadline - sent_at, 0.001), route)
             if not isinstance(reply, RpcFailure):
-                self._unreachable_logged = False
                 response: ResponseT = reply
                 return response
             failures += 1
@@ -254,13 +243,12 @@ class RpcClient:
             if wait is None:
                 return replace(reply, ambiguous=ambiguous)
             route = self._route_after(reply, route)
-            unreachable = unreachable + 1 if reply.unsent else 0
             if reply.unsent:
-                retry_until = deadline if ambiguous else min(deadline, connect_by)
+                # An attempt that times out while it connects would leave the outcome unknown.
+                connecting_s = max(connecting_s, self.clock() - sent_at)
+                retry_until = min(deadline - connecting_s, connect_by)
                 if ambiguous is None and self.clock() + wait >= retry_until:
                     return reply
-                if unreachable >= len(self.routes):
-                    self._warn_unreachable(reply, max(0.0, retry_until - self.clock()))
             elif reply.code != errors.Overloaded.code:
                 # The coordinator may have received this attempt, so a later rejection does not
                 # prove that the transaction was not started.
@@ -281,18 +269,6 @@ class RpcClient:
         now = self.clock()
         self.routes.leave(route, now, reconnect=bool(failure.code))
         return self.routes.current(now)
-
-    def _warn_unreachable(self, failure: RpcFailure, seconds_left: float) -> None:
-        """Log that there is no connection, once until the next response."""
-        if not self._unreachable_logged:
-            self._unreachable_logged = True
-            logger.warning(
-                "the coordinator at %s cannot be reached (%s); retrying for %.3g s. Check that it "
-                "is running and that the address is correct.",
-                self.endpoint,
-                failure.message,
-                seconds_left,
-            )
 
     def call_for_outcome(
         self,
@@ -400,6 +376,8 @@ class RpcClient:
             return errors.Overloaded(failure.message, failure.retry_after or BACKOFF_BASE_S)
         if error_class is not None and issubclass(error_class, errors.InvalidRequest):
             return error_class(failure.message, failure.violations)
+        if error_class is not None and issubclass(error_class, errors.CoordinatorUnavailable):
+            return _unavailable_error(failure.message, failure, error_class)
         if error_class is not None:
             return error_class(failure.message)
         return self._error_of_status(failure)
@@ -428,8 +406,12 @@ def _require_timeout(seconds: float) -> None:
     require_number("request_timeout", seconds, 0.001, REQUEST_TIMEOUT_S_MAX, "seconds")
 
 
-def _unavailable_error(message: str, failure: RpcFailure) -> errors.CoordinatorUnavailable:
-    error = errors.CoordinatorUnavailable(message)
+def _unavailable_error(
+    message: str,
+    failure: RpcFailure,
+    error_class: type[errors.CoordinatorUnavailable] = errors.CoordinatorUnavailable,
+) -> errors.CoordinatorUnavailable:
+    error = error_class(message)
     error.sent = failure.ambiguous is not None or not failure.unsent
     return error
 
@@ -490,6 +472,14 @@ def failure_of(
         # Not cancelled by this client, which has `CLOSED_IN_FLIGHT` for that.
         status = "UNAVAILABLE"
     return RpcFailure(status, message or "", code, retry_after, tuple(violations))
+
+
+def failure_from_error(error: Any) -> RpcFailure:
+    """Return the failure for a `grpc.RpcError` of a synchronous or an asynchronous call."""
+    failure = failure_of(error.code().name, error.details(), error.trailing_metadata())
+    if isinstance(error, ConnectionFailed) and error.is_unsent:
+        return replace(failure, unsent=True)
+    return failure
 
 
 def token_file_failure(error: TokenFileUnreadable) -> RpcFailure:

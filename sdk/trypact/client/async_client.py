@@ -14,12 +14,15 @@ from trypact.client._rpc import (
     RpcSteps,
     SendRequest,
     Sleep,
+    channel_options,
+    logger,
 )
 from trypact.client.branches import Branch
 from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
 from trypact.client.transaction import JoinedTransaction, Transaction
 from trypact.enums import Operation, WaitUntil
 from trypact.instrumentation import TransactionObserver, transaction_span
+from trypact.protocol.channels import Connector
 
 ResultT = TypeVar("ResultT")
 
@@ -40,6 +43,9 @@ class Client:
             is the transaction's `timeout` plus 10 s, or 90 s if no `timeout` is given. A request
             that starts a transaction fails within 10 s if there is no connection.
         observer: wraps each transaction, for example `trypact.otel.ClientSpans()`.
+        installation: the id of the only installation whose coordinators may process the requests.
+            The default is that of the first coordinator that responds. Other coordinators reject
+            them with OtherInstallation.
 
     Any number of tasks can share a client, even in different event loops, because it connects once
     for each loop. A client can therefore be a global variable that every `asyncio.run` uses. All
@@ -58,8 +64,10 @@ class Client:
         *,
         request_timeout: float | None = None,
         observer: TransactionObserver | None = None,
+        installation: str = "",
     ) -> None:
         self._rpc_client = RpcClient(endpoint, request_timeout)
+        self._connector = Connector(logger, channel_options(endpoint), installation=installation)
         self._observer = observer
         self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
         self._closed = False
@@ -68,6 +76,11 @@ class Client:
     def endpoint(self) -> str:
         """The coordinators' addresses, as given."""
         return self._rpc_client.endpoint
+
+    @property
+    def installation(self) -> str:
+        """The id of the installation; "" before the first response, and for a journal in memory."""
+        return self._connector.installation
 
     async def __aenter__(self) -> Self:
         return self
@@ -297,7 +310,7 @@ class Client:
         loop = asyncio.get_running_loop()
         connections = self._connections.get(loop)
         if connections is None:
-            connections = Connections(self._rpc_client.leave)
+            connections = Connections(self._connector, self._rpc_client.leave)
             self._connections = {
                 loop: connections,
                 **{each: old for each, old in self._connections.items() if not each.is_closed()},

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 
@@ -15,14 +15,14 @@ from trypact.client._routes import Route
 from trypact.client._rpc import (
     CLOSED,
     CLOSED_IN_FLIGHT,
-    Rpc,
     RpcClient,
-    RpcFailure,
     RpcSteps,
     SendRequest,
     Sleep,
+    channel_options,
     connect,
-    failure_of,
+    failure_from_error,
+    logger,
     token_file_failure,
     unexpected_failure,
 )
@@ -32,7 +32,7 @@ from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransacti
 from trypact.enums import Operation, WaitUntil
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver, transaction_span
-from trypact.protocol.channels import open_channel
+from trypact.protocol.channels import Channel, Connector
 from trypact.protocol.metadata import TokenFileUnreadable, token_metadata
 
 ResultT = TypeVar("ResultT")
@@ -60,8 +60,10 @@ class SyncClient:
         *,
         request_timeout: float | None = None,
         observer: TransactionObserver | None = None,
+        installation: str = "",
     ) -> None:
         self._rpc_client = RpcClient(endpoint, request_timeout)
+        self._connector = Connector(logger, channel_options(endpoint), installation=installation)
         self._observer = observer
         self._lock = threading.Lock()
         self._connections: dict[Route, _Connection] = {}
@@ -71,6 +73,11 @@ class SyncClient:
     def endpoint(self) -> str:
         """The coordinators' addresses, as given."""
         return self._rpc_client.endpoint
+
+    @property
+    def installation(self) -> str:
+        """The id of the installation; "" before the first response, and for a journal in memory."""
+        return self._connector.installation
 
     def __enter__(self) -> Self:
         return self
@@ -199,7 +206,9 @@ class SyncClient:
         if connection is None:
             return CLOSED
         try:
-            call = connection.method(send.rpc)
+            call = connection.channel.unary_unary(
+                send.rpc.path, type(send.request).SerializeToString, send.rpc.response.FromString
+            )
             return call(send.request, timeout=send.timeout, metadata=token_metadata())
         except grpc.RpcError as error:
             if self._closed.is_set() and error.code() is grpc.StatusCode.CANCELLED:
@@ -225,7 +234,7 @@ class SyncClient:
             if connection is None:
                 _require_gevent_support()
                 self._close_retired()
-                connection = _Connection(connect(open_channel, route.address))
+                connection = _Connection(connect(Channel, self._connector, route.address))
                 self._connections[route] = connection
             connection.calls_in_flight += 1
             return connection
@@ -238,23 +247,11 @@ class SyncClient:
 
 
 class _Connection:
-    """One gRPC channel."""
+    """The channel of one route."""
 
-    def __init__(self, channel: grpc.Channel) -> None:
+    def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.calls_in_flight = 0
-        self._methods: dict[Rpc[Any], Any] = {}
-
-    def method(self, rpc: Rpc[Any]) -> Any:
-        """Return a method of the coordinator."""
-        method = self._methods.get(rpc)
-        if method is None:
-            method = self._methods[rpc] = self.channel.unary_unary(
-                rpc.path,
-                request_serializer=lambda request: request.SerializeToString(),
-                response_deserializer=rpc.response.FromString,
-            )
-        return method
 
 
 def _require_no_loop() -> None:
@@ -283,10 +280,3 @@ def _require_gevent_support() -> None:
             "gevent has patched this process, so a call would block all greenlets; call "
             "grpc.experimental.gevent.init_gevent() after gevent.monkey.patch_all()"
         )
-
-
-def failure_from_error(error: grpc.RpcError) -> RpcFailure:
-    """Return the failure for the error of a synchronous call, which is the call itself."""
-    call = cast("grpc.Call", error)
-    metadata = cast("Iterable[tuple[str, str | bytes]]", call.trailing_metadata() or ())
-    return failure_of(call.code().name, call.details(), metadata)

@@ -44,6 +44,7 @@ class FenceCleanupTask:
         clock: the difference to the coordinator's clock. If this machine's clock is ahead, rows of
             other instances look older than they are.
         sleep: waits for the given number of seconds.
+        installation: returns the id of the participant's installation; see `Client`.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class FenceCleanupTask:
         report: Callable[[float, Sequence[str]], None],
         clock: CoordinatorClock,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        installation: Callable[[], str] = str,
     ) -> None:
         self._name = name
         self._fence = fence
@@ -63,6 +65,7 @@ class FenceCleanupTask:
         self._report = report
         self._clock = clock
         self._sleep = sleep
+        self._installation = installation
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -100,12 +103,12 @@ class FenceCleanupTask:
             return await self._clean_up_in_thread(older_than)
         from trypact.fence.asynchronous import AsyncFenceCleaner
 
-        async with Client(self._coordinator) as client:
+        async with Client(self._coordinator, installation=self._installation()) as client:
             cleaner = AsyncFenceCleaner(client, self._fence, older_than=older_than)
             return await cleaner.run()
 
     async def _clean_up_in_thread(self, older_than: float) -> CleanupResult:
-        with SyncClient(self._coordinator) as client:
+        with SyncClient(self._coordinator, installation=self._installation()) as client:
             cleaner = FenceCleaner(client, self._fence, older_than=older_than)
             running = asyncio.create_task(asyncio.to_thread(cleaner.run))
             try:

@@ -8,19 +8,19 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import grpc.aio
 
 from trypact.client._routes import Routes
-from trypact.client._rpc import connect
+from trypact.client._rpc import channel_options, connect
 from trypact.clock import now_us
 from trypact.enums import Kind
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.protocol.channels import TLS_PREFIX, open_async_channel
+from trypact.protocol.channels import AsyncChannel, ConnectionFailed, Connector
 from trypact.protocol.limits import CLOCK_DIFFERENCE_MS_MAX
-from trypact.protocol.metadata import token_metadata
+from trypact.protocol.metadata import TLS_PREFIX, token_metadata
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
 logger = logging.getLogger("trypact.participant")
@@ -31,14 +31,16 @@ FAILOVER_TIMEOUT_S = 2.0
 DEREGISTER_TIMEOUT_S = 1.0
 BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 3.0
+# Pings between the heartbeats find a silent connection before a heartbeat waits for it.
+_IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
 
 
 class Registration:
     """Registers one instance and sends its heartbeats.
 
     The coordinator sets the heartbeat interval. The instance registers again if the coordinator
-    has no registration of it, for example after it was started with an empty journal. It uses one
-    coordinator, and another after a failure.
+    has no registration of it, for example after a restart with a journal in memory. It uses one
+    coordinator, and another of the same installation after a failure.
 
     Args:
         coordinator: the coordinators' addresses, as for `Client`.
@@ -71,7 +73,8 @@ class Registration:
         self._clocks_differ = False
         self._orphaned_xids: Sequence[str] = ()
         self._cleanup_began_at: float | None = None
-        self._channel: grpc.aio.Channel | None = None
+        self._connector = Connector(logger, (*channel_options(coordinator), _IDLE_PINGS))
+        self._channel: AsyncChannel | None = None
         self._stub: Any = None
         self._task: asyncio.Task[None] | None = None
         # Set after a successful registration or heartbeat.
@@ -83,6 +86,11 @@ class Registration:
     def endpoint(self) -> str:
         """The gRPC target of the instance; with `local_family` final once registered."""
         return str(self._request.endpoint).removeprefix(TLS_PREFIX)
+
+    @property
+    def installation(self) -> str:
+        """The id of the installation with which the instance has registered; see `Client`."""
+        return self._connector.installation
 
     def report_cleanup(self, began_at: float, orphaned_xids: Sequence[str]) -> None:
         """Report a run of fence cleanup from the next heartbeat on, by the event loop's time."""
@@ -109,7 +117,7 @@ class Registration:
                     request, timeout=DEREGISTER_TIMEOUT_S, metadata=token_metadata()
                 )
         self.registered.clear()
-        await self._channel.close(None)
+        await self._channel.close()
 
     async def _keep_registered(self) -> None:
         failures = 0
@@ -137,17 +145,17 @@ class Registration:
                     await self._sleep(ceiling * random.uniform(0.5, 1.0))  # noqa: S311
 
     async def _use_next_route(self) -> None:
-        """Connect to the next address. gRPC reconnects to a single one itself."""
+        """Connect to the next address. The channel to a single one recovers by itself."""
         self._routes.leave(self._route, 0.0, reconnect=False)
         route = self._routes.current(0.0)
         if route is not self._route and self._channel is not None:
-            await self._channel.close(None)
+            await self._channel.close()
             self._route = route
             self._connect()
 
     def _connect(self) -> None:
-        self._channel = connect(open_async_channel, self._route.address)
-        self._stub = registry_pb2_grpc.RegistryServiceStub(self._channel)
+        self._channel = connect(AsyncChannel, self._connector, self._route.address)
+        self._stub = registry_pb2_grpc.RegistryServiceStub(cast("Any", self._channel))
 
     async def _register(self) -> float:
         if self._local_family is not None:
@@ -228,7 +236,8 @@ class Registration:
         kind, message = type(error).__name__, str(error)
         if isinstance(error, grpc.aio.AioRpcError):
             kind, message = error.code().name, error.details() or ""
-        if kind != self._last_error:
+        # The channel logs the faults of its connection.
+        if kind != self._last_error and not isinstance(error, ConnectionFailed):
             logger.warning(
                 "registering %s with the coordinator at %s failed and is retried: %s: %s",
                 self._request.participant,

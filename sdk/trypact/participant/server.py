@@ -43,7 +43,8 @@ from trypact.participant._fence_cleanup import FenceCleanupTask
 from trypact.participant._handlers import HandlerNotFound
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
-from trypact.protocol.channels import ACCEPTED_PINGS, TLS_PREFIX
+from trypact.protocol.channels import ACCEPTED_PINGS
+from trypact.protocol.metadata import TLS_PREFIX
 from trypact.protocol.text import shorten
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
@@ -220,6 +221,7 @@ class ParticipantServer:
             older_than,
             registration.report_cleanup,
             clock,
+            installation=lambda: registration.installation,
         )
         cleanup.start()
         return cleanup

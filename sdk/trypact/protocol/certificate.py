@@ -1,8 +1,18 @@
-"""The TLS certificate of a server. It is read again when its files change."""
+"""The TLS files of servers and clients. They are read again when they change.
+
+Clients of the coordinator name theirs in the environment:
+
+* `TRYPACT_CA`: the PEM file of the authority that signed the coordinator's certificate, or `system`
+  for the authorities that gRPC knows. Without it, connections are not encrypted.
+* `TRYPACT_CLIENT_CERT`, `TRYPACT_CLIENT_KEY`: PEM files of this client's certificate, if the
+  coordinator requires one.
+"""
 
 import contextlib
+import os
 import ssl
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +42,7 @@ class ServerCertificate:
         self._certificate = certificate
         self._key = key
         self._log = log
+        self._last_error = ""
         self._client_authority = client_authority
         # In seconds since the epoch; 0 if clients reject the certificate.
         self.expires_at = 0.0
@@ -63,6 +74,12 @@ class ServerCertificate:
                 context.load_cert_chain(self._certificate, self._key)
                 self._http_version = version
         except OSError as error:
+            self._log_error(error)
+
+    def _log_error(self, error: Exception) -> None:
+        """Log that the files are invalid, once and not for each connection."""
+        if str(error) != self._last_error:
+            self._last_error = str(error)
             self._log(f"the new certificate cannot be used: {error}")
 
     def _new_context(self) -> ssl.SSLContext:
@@ -74,6 +91,8 @@ class ServerCertificate:
     def _load(self) -> grpc.ServerCertificateConfiguration:
         self.expires_at = _expiry_of(self._certificate, self._new_context())
         authority = self._client_authority
+        if authority:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(authority)
         return grpc.ssl_server_certificate_configuration(
             [(self._key.read_bytes(), self._certificate.read_bytes())],
             authority.read_bytes() if authority else None,
@@ -91,9 +110,9 @@ class ServerCertificate:
                 return None
             loaded = self._load()
         except (OSError, ValueError) as error:
-            self._log(f"the new certificate cannot be used: {error}")
+            self._log_error(error)
             return None
-        self._version = version
+        self._version, self._last_error = version, ""
         self._log(f"the certificate {self._certificate} was replaced")
         return loaded
 
@@ -101,6 +120,85 @@ class ServerCertificate:
         files = (self._certificate, self._key, self._client_authority)
         status = [file.stat() for file in files if file is not None]
         return tuple((each.st_mtime_ns, each.st_ino) for each in status)
+
+
+class ClientTls:
+    """The PEM files with which a client verifies servers and identifies itself.
+
+    Args:
+        authority: the file of the trusted authorities; "" for those that gRPC knows.
+        certificate: the file of the client's certificate; "" if it has none.
+        key: the file of its private key.
+    """
+
+    def __init__(self, authority: str, certificate: str = "", key: str = "") -> None:
+        self._files = (authority, key, certificate)
+        self.has_certificate = bool(certificate)
+        # The last valid contents, in the order of the files.
+        self._contents: list[bytes | None] = []
+        self._last_error = ""
+
+    def credentials(self, log: Callable[[str], object]) -> grpc.ChannelCredentials:
+        """Return the credentials for a new channel.
+
+        While the files are invalid, for example half written, the previous ones stay in use.
+        Raises OSError if they have never been valid.
+        """
+        try:
+            contents = self._read()
+            if contents != self._contents:
+                self._verify()
+                if contents != self._read():
+                    raise OSError("the files are being written")
+            self._contents, self._last_error = contents, ""
+        except OSError as error:
+            if not self._contents:
+                raise
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                log(f"the new TLS files cannot be used: {error}")
+        return grpc.ssl_channel_credentials(*self._contents)
+
+    def _read(self) -> list[bytes | None]:
+        return [Path(file).read_bytes() if file else None for file in self._files]
+
+    def _verify(self) -> None:
+        """Raise OSError for invalid files, with which gRPC would fail without naming them."""
+        authority, key, certificate = self._files
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        try:
+            if authority:
+                context.load_verify_locations(authority)
+        except ssl.SSLError as error:
+            raise OSError(f"{authority!r} contains no valid certificates") from error
+        try:
+            if bool(certificate) != bool(key):
+                raise ssl.SSLError
+            if certificate:
+                context.load_cert_chain(certificate, key, password="")
+        except ssl.SSLError as error:
+            raise OSError(f"{key!r} is not the key of a certificate in {certificate!r}") from error
+
+
+def has_authority() -> bool:
+    """Return whether channels to the coordinator use TLS."""
+    return bool(os.environ.get("TRYPACT_CA"))
+
+
+def tls_of_environment(address: str) -> ClientTls | None:
+    """Return the files for a connection to a coordinator; None if it has no TLS."""
+    if not has_authority() or address.startswith("unix:"):
+        return None
+    authority = os.environ["TRYPACT_CA"]
+    return _shared_tls(
+        "" if authority == "system" else authority,
+        os.environ.get("TRYPACT_CLIENT_CERT", ""),
+        os.environ.get("TRYPACT_CLIENT_KEY", ""),
+    )
+
+
+# A new client uses the last valid files too.
+_shared_tls = lru_cache(maxsize=1)(ClientTls)
 
 
 def _expiry_of(certificate: Path, server_context: ssl.SSLContext) -> float:

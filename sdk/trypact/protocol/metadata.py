@@ -2,14 +2,21 @@
 
 import os
 import time
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 # Authenticates the coordinator in its calls to a participant; see RegisterResponse.call_key.
 CALL_KEY = "trypact-call-key"
 # Authenticates callers of the coordinator: `authorization: Bearer TOKEN`.
 AUTHORIZATION = "authorization"
 BEARER = "Bearer "
+# The id of the only installation that may process a call. If it is empty, the coordinator returns
+# its own id in the headers of the response.
+INSTALLATION = "trypact-installation"
+# The endpoint of a participant that serves TLS starts with this.
+TLS_PREFIX = "tls:"
 # A replaced token file is read again within this time.
 TOKEN_FILE_SECONDS = 5.0
 
@@ -44,3 +51,23 @@ def _read(path: str, period: int) -> str:
         return Path(path).read_text("utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise TokenFileUnreadable(str(error)) from error
+
+
+def reason_of(trailer: Any) -> str | None:
+    """Return the ErrorInfo reason in the trailing metadata of a failed call.
+
+    It is None without a google.rpc.Status, and "" for a status without a reason of trypact.
+    """
+    # Imported here, so that the command line starts faster.
+    from google.protobuf.message import DecodeError
+    from google.rpc import error_details_pb2, status_pb2
+
+    for key, value in trailer or ():
+        if key == "grpc-status-details-bin":
+            info = error_details_pb2.ErrorInfo()
+            with suppress(DecodeError):
+                for detail in status_pb2.Status.FromString(value).details:
+                    if detail.Unpack(info) and info.domain == "trypact":
+                        return str(info.reason)
+            return ""
+    return None

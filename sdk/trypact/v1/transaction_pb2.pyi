@@ -220,6 +220,18 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     """The call was not sent, because no instance of the participant is registered."""
     FAILURE_QUEUE_FULL: _Failure.ValueType  # 13
     """The call was not sent, because the coordinator's queue for the participant is too long."""
+    FAILURE_NAME_NOT_RESOLVED: _Failure.ValueType  # 14
+    """The host name of the instance's endpoint cannot be resolved."""
+    FAILURE_TLS_REQUIRED: _Failure.ValueType  # 15
+    """The instance closes connections without TLS, and its endpoint lacks the prefix "tls:"."""
+    FAILURE_TLS_NOT_SERVED: _Failure.ValueType  # 16
+    """The instance does not serve TLS, and its endpoint has the prefix "tls:"."""
+    FAILURE_UNKNOWN_AUTHORITY: _Failure.ValueType  # 17
+    """The instance's certificate is signed by an authority that the coordinator does not trust."""
+    FAILURE_WRONG_HOST_NAME: _Failure.ValueType  # 18
+    """The instance's certificate is not valid for the host of its endpoint."""
+    FAILURE_CERTIFICATE_EXPIRED: _Failure.ValueType  # 19
+    """The instance's certificate has expired, or is not valid yet."""
 
 class Failure(_Failure, metaclass=_FailureEnumTypeWrapper):
     """Why a call has no result. The coordinator retries the call whatever the cause, and derives its
@@ -253,6 +265,18 @@ FAILURE_NO_INSTANCE: Failure.ValueType  # 12
 """The call was not sent, because no instance of the participant is registered."""
 FAILURE_QUEUE_FULL: Failure.ValueType  # 13
 """The call was not sent, because the coordinator's queue for the participant is too long."""
+FAILURE_NAME_NOT_RESOLVED: Failure.ValueType  # 14
+"""The host name of the instance's endpoint cannot be resolved."""
+FAILURE_TLS_REQUIRED: Failure.ValueType  # 15
+"""The instance closes connections without TLS, and its endpoint lacks the prefix "tls:"."""
+FAILURE_TLS_NOT_SERVED: Failure.ValueType  # 16
+"""The instance does not serve TLS, and its endpoint has the prefix "tls:"."""
+FAILURE_UNKNOWN_AUTHORITY: Failure.ValueType  # 17
+"""The instance's certificate is signed by an authority that the coordinator does not trust."""
+FAILURE_WRONG_HOST_NAME: Failure.ValueType  # 18
+"""The instance's certificate is not valid for the host of its endpoint."""
+FAILURE_CERTIFICATE_EXPIRED: Failure.ValueType  # 19
+"""The instance's certificate has expired, or is not valid yet."""
 Global___Failure: _TypeAlias = Failure  # noqa: Y015
 
 @_typing.final

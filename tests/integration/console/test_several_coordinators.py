@@ -20,7 +20,7 @@ async def test_console_uses_the_next_coordinator_after_unavailable() -> None:
         with pytest.raises(AdminApiError, match="unknown does not exist"):
             await api.show("unknown")
         await second.server.stop(0)
-        with pytest.raises(AdminApiError, match="failed to connect"):
+        with pytest.raises(AdminApiError, match="Connection refused; check that it is running"):
             await api.search((), 10)
         await api.close()
 

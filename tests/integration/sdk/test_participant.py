@@ -604,7 +604,7 @@ async def test_registration_logs_recovery_after_coordinator_outage(
         return [
             record.levelname
             for record in caplog.records
-            if record.name == "trypact.participant" and "inventory" in record.getMessage()
+            if re.search("inventory one is registered|cannot be reached", record.getMessage())
         ]
 
     async def beat_until_logged(level: str) -> None:

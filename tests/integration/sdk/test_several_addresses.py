@@ -10,6 +10,7 @@ from trypact import tcc
 from trypact.client import _routes, _rpc
 from trypact.enums import Kind
 from trypact.participant.registration import Registration, registration_request
+from trypact.protocol import channels
 
 from tests.integration.sdk.conftest import World
 from tests.integration.sdk.test_client import freeze
@@ -112,8 +113,7 @@ async def test_client_repeats_a_request_if_its_coordinator_does_not_respond(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fast = {"grpc.keepalive_time_ms": 100, "grpc.http2.ping_timeout_ms": 100}
-    options = tuple((dict(_rpc.CHANNEL_OPTIONS) | fast).items())
-    monkeypatch.setattr(_rpc, "CHANNEL_OPTIONS", options)
+    monkeypatch.setattr(channels, "DEFAULT_OPTIONS", (*channels.DEFAULT_OPTIONS, *fast.items()))
     async with Proxy(int(world.endpoint.rpartition(":")[2])) as proxy:
         addresses = f"127.0.0.1:{proxy.port},{world.endpoint}"
         async with trypact.Client(addresses) as client:

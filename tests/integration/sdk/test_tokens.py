@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 import trypact
-from trypact.client import sync_client
 from trypact.errors import InvalidRequest, NotAllowed, Unauthenticated
 from trypact.protocol import metadata
+from trypact.protocol.channels import Channel
 
 from tests.integration.sdk.conftest import World
 
@@ -80,7 +80,7 @@ async def test_client_reports_a_late_timeout_as_an_unknown_outcome(
 
     def execute() -> None:
         with trypact.SyncClient(world.endpoint) as client:
-            monkeypatch.setattr(sync_client._Connection, "method", lambda _, rpc: time_out)
+            monkeypatch.setattr(Channel, "unary_unary", lambda *_: time_out)
             client.execute("order", [FREEZE])
 
     with pytest.raises(trypact.OutcomeUnknown):

@@ -63,7 +63,9 @@ class Script:
 
 
 DOWN = RpcFailure("UNAVAILABLE", "connection refused")
-NO_CONNECTION = RpcFailure("UNAVAILABLE", "failed to connect to all addresses; last error: refused")
+NO_CONNECTION = RpcFailure(
+    "UNAVAILABLE", "failed to connect to all addresses; last error: refused", unsent=True
+)
 OVERLOADED = RpcFailure("RESOURCE_EXHAUSTED", "too many", "OVERLOADED", retry_after=0.5)
 
 

@@ -46,6 +46,16 @@ def test_client_accepts_grpc_targets(address: str) -> None:
     assert trypact.Client(address).endpoint == address
 
 
+def test_execute_starts_no_attempt_that_would_time_out_while_it_connects() -> None:
+    script = Script([NO_CONNECTION], latency=2.0)
+    request = initiator_pb2.ExecuteRequest(xid_is_new=True)
+
+    with pytest.raises(errors.CoordinatorUnavailable, match="was not started"):
+        script.run(script.rpc_client(5.0).call_for_outcome(_rpc.EXECUTE, request, "17"))
+
+    assert [send.timeout for send in script.sent] == pytest.approx([5.0, 2.95])
+
+
 def execute_error(*replies: RpcFailure, xid_is_new: bool) -> errors.TrypactError:
     script = Script(list(replies))
     request = initiator_pb2.ExecuteRequest(xid_is_new=xid_is_new)
@@ -63,30 +73,3 @@ def test_execute_is_not_started_only_if_new_xid_was_never_sent() -> None:
     assert isinstance(execute_error(NO_CONNECTION, xid_is_new=False), errors.OutcomeUnknown)
     assert isinstance(execute_error(DOWN, NO_CONNECTION, xid_is_new=True), errors.OutcomeUnknown)
     assert isinstance(execute_error(DOWN, _rpc.CLOSED, xid_is_new=True), errors.OutcomeUnknown)
-
-
-def test_unreachable_coordinator_is_logged_once_until_it_answers(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    reply = initiator_pb2.GetResponse()
-    script = Script([NO_CONNECTION, NO_CONNECTION, reply, NO_CONNECTION, reply])
-    rpc_client = script.rpc_client()
-    script.run(rpc_client.call(_rpc.GET, initiator_pb2.GetRequest()))
-    script.run(rpc_client.call(_rpc.GET, initiator_pb2.GetRequest()))
-
-    messages = [record.getMessage() for record in caplog.records]
-    assert len(messages) == 2
-    assert messages[0].startswith(
-        "the coordinator at coordinator:7000 cannot be reached (failed to"
-    )
-
-
-def test_unreachable_warning_has_the_remaining_time_when_an_earlier_attempt_was_sent(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    # The coordinator stops 15 s after the first attempt, when the time to connect has passed.
-    script = Script([DOWN, NO_CONNECTION, initiator_pb2.ExecuteResponse()], latency=15.0)
-
-    script.run(script.rpc_client(60.0).call(_rpc.EXECUTE, initiator_pb2.ExecuteRequest()))
-
-    assert "retrying for 29.9 s" in caplog.text

@@ -89,24 +89,6 @@ def test_connections_to_one_name_are_not_replaced_more_often_than_the_interval()
     assert len({send.route for send in script.sent}) == 2
 
 
-def test_unreachable_coordinator_is_logged_only_if_no_address_is_reachable(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    get(Script([NO_CONNECTION, NO_CONNECTION, REPLY]))
-    assert caplog.messages == []
-
-    get(Script([NO_CONNECTION, NO_CONNECTION, NO_CONNECTION, REPLY]))
-    assert caplog.messages[0].startswith("the coordinator at a:1,b:2,c:3 cannot be reached")
-
-
-def test_unreachable_coordinator_of_one_transaction_is_not_logged(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    get(Script([NO_CONNECTION, TAKEOVER, TAKEOVER, NO_CONNECTION, REPLY]))
-
-    assert caplog.messages == []
-
-
 @pytest.mark.parametrize("endpoint", ["a:1,", ",a:1", "a:1;b:2", "a:1,b"])
 def test_client_rejects_an_invalid_address_among_several(endpoint: str) -> None:
     with pytest.raises(errors.InvalidRequest, match="allowed: HOST:PORT"):

@@ -252,6 +252,16 @@ COORDINATOR_ERRORS = {
         "The coordinator is shutting down and rejects new requests. Retry later.",
         "ShuttingDown",
     ),
+    "OTHER_INSTALLATION": ErrorHelp(
+        "operator",
+        "Correct the address or its DNS record. Restart the caller if the journal was replaced.",
+        "Each journal has an id, which its backups and copies keep. Clients, participants and the "
+        "console send the id of the first coordinator that responded, and a coordinator of another "
+        "journal rejects their requests without processing them. They continue by themselves when "
+        "the address leads to their own installation again.",
+        "the coordinator belongs to the installation 5b1e0c9a7d3f2e48, not to 90c4d2f1a6b87e35",
+        "OtherInstallation",
+    ),
     "JOURNAL_UNAVAILABLE": ErrorHelp(
         "operator",
         "Check that the journal's database or directory is available and writable.",

@@ -6,10 +6,13 @@ happens next and when, and which commands are safe. `trypact tx explain` and `tx
 
 from collections.abc import Iterator
 
+from trypact.protocol.connection_faults import PARTICIPANT
+
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
+    CONNECTION_FAULTS,
     SETTLED,
     VOTING,
     AnswerKind,
@@ -56,6 +59,10 @@ _REPAIRS: dict[Failure | None, str] = {
     Failure.CALL_KEY_REJECTED: "check that {participant} is registered with this coordinator",
     Failure.INVALID_ANSWER: "correct the answers of {participant}",
     Failure.NO_INSTANCE: "start {participant}",
+    **{
+        failure: f"for {{participant}}, {PARTICIPANT.remedy(fault)}"
+        for failure, fault in CONNECTION_FAULTS.items()
+    },
 }
 
 
