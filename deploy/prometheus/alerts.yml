@@ -162,6 +162,17 @@ groups:
           summary: "Fence cleanup of {{ $labels.participant }} has not completed for a day."
           description: "Its fence table grows. The participant's log has the errors."
 
+      - alert: TrypactPurgeLags
+        # Services export this metric with `trypact.otel.observe_purge_lag`.
+        expr: trypact_purge_lag_seconds > 3600
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The {{ $labels.trypact_cleaner }} of {{ $labels.instance }} keeps old messages."
+          description: >-
+            For an outbox or an inbox, the service's log has the errors. For a Redis stream, XINFO
+            GROUPS shows the consumer group that has not acknowledged them.
+
       - alert: TrypactOverloaded
         expr: rate(trypact_transactions_rejected_total{reason="OVERLOADED"}[5m]) > 0
         for: 2m

@@ -9,9 +9,9 @@ the W3C traceparent and sends it with every call, even after a restart.
     >>> observed = Client("127.0.0.1:7000", observer=ClientSpans())
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 from trypact._optional_imports import requires_extra
 from trypact.call import Call
@@ -26,7 +26,7 @@ from trypact.errors import (
 
 with requires_extra("trypact.otel"):
     from opentelemetry import metrics, trace
-    from opentelemetry.metrics import MeterProvider
+    from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
     from opentelemetry.trace import SpanKind, Status, StatusCode, TracerProvider
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -174,3 +174,35 @@ class ClientSpans:
                 span.record_exception(error)
                 span.set_status(Status(StatusCode.ERROR, type(error).__name__))
                 raise
+
+
+class _Purging(Protocol):
+    @property
+    def purge_lag(self) -> float: ...
+
+
+def observe_purge_lag(
+    cleaners: Mapping[str, _Purging], meter_provider: MeterProvider | None = None
+) -> None:
+    """Export the `purge_lag` of relays, consumers and Redis publishers. Call it once.
+
+    The gauge `trypact.purge.lag` is in seconds, and has the attribute `trypact.cleaner`.
+
+    Args:
+        cleaners: each `Relay`, `Consumer` and `RedisPublisher`, by a name for the attribute.
+        meter_provider: the meter provider; by default, the global provider.
+
+        >>> from trypact.outbox import BranchPublisher, Outbox, Relay
+        >>> observe_purge_lag({"outbox": Relay(engine, Outbox(), BranchPublisher(client))})
+    """
+
+    def observe(options: CallbackOptions) -> Iterator[Observation]:
+        for name, cleaner in cleaners.items():
+            yield Observation(cleaner.purge_lag, {"trypact.cleaner": name})
+
+    metrics.get_meter("trypact", meter_provider=meter_provider).create_observable_gauge(
+        "trypact.purge.lag",
+        [observe],
+        unit="s",
+        description="How long messages may have been kept after their retention.",
+    )

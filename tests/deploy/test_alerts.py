@@ -35,6 +35,7 @@ HEALTHY: Series = {
     "trypact_participant_orphaned_transactions{participant=inventory}": "0+0x90",
     "trypact_fence_cleanup_lag_seconds{participant=inventory}": "21600+10x90",
     "trypact_journal_pruning_lag_seconds{table=outcomes}": "60+0x90",
+    "trypact_purge_lag_seconds{trypact_cleaner=inbox}": "60+0x90",
     "trypact_transactions_in_memory": "3 5 2 4 3 5 2 4 3 5 2 4 3+0x78",
     # An undecided transaction may stay open for long; a decided one must settle.
     "trypact_oldest_open_transaction_age_seconds{state=trying}": "40+10x90",
@@ -126,6 +127,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
         {"trypact_journal_pruning_lag_seconds{table=outcomes}": "3600+10x90"},
         "c:7080 prunes 1h 10m 0s too late.",
     ),
+    "TrypactPurgeLags": (
+        {"trypact_purge_lag_seconds{trypact_cleaner=inbox}": "3600+10x90"},
+        "The inbox of c:7080 keeps old messages.",
+    ),
     "TrypactFenceCleanupLags": (
         {"trypact_fence_cleanup_lag_seconds{participant=inventory}": "86400+10x90"},
         "Fence cleanup of inventory has not completed for a day.",
@@ -155,6 +160,7 @@ ALERT_LABELS = {
     "TrypactBreakerOpen": {"participant": "inventory"},
     "TrypactOrphanedReservations": {"participant": "inventory"},
     "TrypactFenceCleanupLags": {"participant": "inventory"},
+    "TrypactPurgeLags": {"trypact_cleaner": "inbox"},
     "TrypactOverloaded": {"reason": "OVERLOADED"},
     "TrypactParticipantUnavailable": {"reason": "PARTICIPANT_UNAVAILABLE"},
 }

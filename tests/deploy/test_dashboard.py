@@ -18,6 +18,8 @@ DASHBOARD = ROOT / "deploy/grafana/trypact.json"
 VARIABLES = {"$__rate_interval": "5m", "$job": "trypact", "$instance": ".*"}
 # Metrics of Prometheus and its client library.
 STANDARD_METRICS = {"up", "process_cpu_seconds_total", "process_resident_memory_bytes"}
+# The gauge of `trypact.otel.observe_purge_lag`, as Prometheus names it.
+SDK_METRICS = {"trypact_purge_lag_seconds"}
 
 
 def exported_series() -> set[str]:
@@ -55,7 +57,7 @@ def test_expressions_use_exported_metrics_and_labels(expression: str) -> None:
     names = series_in(expression)
 
     assert names
-    assert set(names) - exported_series() - STANDARD_METRICS == set()
+    assert set(names) - exported_series() - STANDARD_METRICS - SDK_METRICS == set()
     for name, labels in names.items():
         metric = METRICS.get(re.sub(r"_(bucket|count|sum)$", "", name), METRICS.get(name))
         own = set(metric.labels) if metric else set()

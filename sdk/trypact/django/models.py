@@ -104,3 +104,6 @@ class InboxMessage(models.Model):
                 condition=models.Q(state__in=[state.value for state in InboxState]),
             ),
         )
+        indexes = (
+            models.Index(name="trypact_inbox_age", fields=["group_name", "state", "updated_at"]),
+        )

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import logging
+import time
 from collections.abc import AsyncIterable, Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -12,7 +13,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from trypact._database.transactions import LocalDatabase
 from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
-from trypact.inbox.inbox import Inbox
+from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import State
 from trypact.outbox.message import Message
 
@@ -20,6 +21,11 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 logger = logging.getLogger("trypact.inbox")
+
+_PURGE_INTERVAL_S = 60.0
+# Rows are kept this part of the retention longer, because the clocks of publishers and consumers
+# differ, and because a row must not disappear between the check of a message's age and its commit.
+_PURGE_MARGIN = 0.1
 
 Handler = Callable[[Message, Connection], object]
 AsyncHandler = Callable[[Message, "AsyncConnection"], Awaitable[object]]
@@ -64,6 +70,8 @@ class Consumer:
 
         await Consumer(engine, inbox, add_points).run(subscription)
 
+    Between two messages, it deletes rows of the inbox after their retention.
+
     Args:
         engine: the engine of the inbox's database. With a sync engine, the handler runs on a
             thread.
@@ -103,6 +111,13 @@ class Consumer:
         )
         self._inbox = inbox
         self._handler = handler
+        self._purge_at = self._purged_at = time.monotonic()
+        self._purge_lag = 0.0
+
+    @property
+    def purge_lag(self) -> float:
+        """Seconds from the last deletion of all rows past their retention to the last message."""
+        return self._purge_lag
 
     async def run(self, deliveries: AsyncIterable[Delivery]) -> None:
         """Handle deliveries one after another, until the iterator ends or raises."""
@@ -117,10 +132,12 @@ class Consumer:
         """Handle a delivery; return whether it is done and acknowledged. Raises errors of `ack`."""
         message = delivery.message
         try:
-            state = await self._begin(message) if delivery.redelivered else State.PROCESSING
+            may_be_duplicate = delivery.redelivered or self._inbox.is_expired(message)
+            state = await self._begin(message) if may_be_duplicate else State.PROCESSING
             if state is State.DEAD:
                 logger.error(
-                    "message %s (%s) is dead after too many failures; retry or skip it",
+                    "message %s (%s) is dead after too many failures, or because it is older than "
+                    "the retention of the inbox; retry or skip it",
                     message.id,
                     message.topic,
                 )
@@ -134,7 +151,24 @@ class Consumer:
             await self._fail(message, f"{type(error).__name__}: {error}")
             return False
         await delivery.ack()
+        await self._purge()
         return True
+
+    async def _purge(self) -> None:
+        """Delete a page of old rows if that is due. A page for each message exceeds any load."""
+        retention, now = self._inbox.retention, time.monotonic()
+        if retention is None or now < self._purge_at:
+            return
+        self._purge_at = now + min(_PURGE_INTERVAL_S, retention * _PURGE_MARGIN)
+        purge = partial(self._inbox.purge, older_than=retention * (1 + _PURGE_MARGIN))
+        try:
+            if await self._database.run(purge) == PAGE_MAX:
+                self._purge_at = now
+            else:
+                self._purged_at = now
+        except Exception as error:
+            logger.warning("purging the inbox failed: %s: %s", type(error).__name__, error)
+        self._purge_lag = now - self._purged_at
 
     async def _begin(self, message: Message) -> State:
         return await self._database.run(lambda connection: self._inbox.begin(connection, message))

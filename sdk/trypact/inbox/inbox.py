@@ -2,6 +2,9 @@
 
 The row is written in the local transaction of the message's effects. A duplicate delivery finds
 the row, or waits for the transaction that is writing it. So effects happen once.
+
+Rows are deleted after a retention. A message that is older than the retention and has no row may
+therefore be a duplicate, so it becomes DEAD instead of being handled.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,6 +21,11 @@ from trypact.outbox.message import GROUP_BYTES_MAX, Message, validate_text
 from trypact.protocol.text import shorten
 
 PAGE_MAX = 1_000
+_DAY_S = 86_400.0
+_EXPIRED = (
+    "it is older than the retention of the inbox, so it may have been handled before; retry it if "
+    "it was not, otherwise skip it"
+)
 
 
 class Count(NamedTuple):
@@ -83,6 +91,8 @@ class Inbox:
         group: the consumer group. Each group handles every message once.
         attempts_max: the number of failed or crashed attempts after which a message is DEAD: it is
             neither handled nor acknowledged until `retry` or `skip`.
+        retention: seconds for which a `Consumer` recognises duplicates; None for ever. An older
+            message without a row is DEAD.
         table: the result of `inbox_table`, if the service's migrations create the table.
         now: returns microseconds since 1970-01-01T00:00Z.
 
@@ -103,11 +113,15 @@ class Inbox:
         group: str,
         *,
         attempts_max: int = 20,
+        retention: float | None = 30 * _DAY_S,
         table: Table | None = None,
         now: Callable[[], int] = now_us,
     ) -> None:
         require_number("attempts_max", attempts_max, 1, 1_000_000)
+        if retention is not None:
+            require_number("retention", retention, 1, 3_660 * _DAY_S, "seconds")
         self._attempts_max = attempts_max
+        self.retention = retention
         self.group = validate_text("group", group, GROUP_BYTES_MAX, required=True)
         self.table = inbox_table(MetaData()) if table is None else table
         self._sql = Statements(self.table)
@@ -131,6 +145,15 @@ class Inbox:
     async def take_async(self, connection: Any, message: Message) -> bool:
         """Like `take`, for an AsyncConnection, an AsyncSession or an async psycopg connection."""
         return (await run_queries_async(connection, self._record(message, State.DONE))).changed
+
+    def is_expired(self, message: Message) -> bool:
+        """Return whether a message is so old that the row of an earlier delivery may be deleted.
+
+        Call `begin` for such a message before `take`, which does not check its age.
+        """
+        if self.retention is None or not message.created_at:
+            return False
+        return message.created_at < self._now() - self.retention * 1_000_000
 
     def begin(self, connection: Any, message: Message) -> State:
         """Count an attempt before handling a redelivered message; commit before the handler runs.
@@ -191,27 +214,31 @@ class Inbox:
         return connection.execute(self._sql.skip, values).rowcount
 
     def purge(self, connection: Connection, older_than: float) -> int:
-        """Delete messages that were DONE at least `older_than` seconds ago; return their number.
+        """Delete messages that were DONE at least `older_than` seconds ago.
 
-        A later duplicate would be handled again, so keep messages for longer than a broker or a
-        stopped relay may delay a delivery, for example a week.
+        Returns their number, at most 1 000; call it again until it returns less. `Consumer` calls
+        it by itself. With `older_than` below the retention, a later duplicate is handled again.
         """
         before = self._now() - round(older_than * 1_000_000)
         values = {"key_group": self.group, "before": before}
-        return connection.execute(self._sql.purge, values).rowcount
+        expired = connection.execute(self._sql.expired, {**values, "limit": PAGE_MAX})
+        ids = list(expired.scalars())
+        return connection.execute(self._sql.delete, {**values, "ids": ids}).rowcount if ids else 0
 
     def _record(
         self, message: Message, state: State, last_error: str = ""
     ) -> QueryPlan[_RecordedState]:
         """Write the new state of a message unless it is DONE; return the resulting state."""
         now, first = self._now(), self._limit(state, 0, 1)
+        is_expired = state is not State.DONE and self.is_expired(message)
+        first = State.DEAD if is_expired else first
         values = {
             "group_name": self.group,
             "message_id": message.id,
             "topic": message.topic,
             "state": first.value,
             "attempts": 1,
-            "last_error": last_error,
+            "last_error": _EXPIRED if is_expired else last_error,
             "created_at": now,
             "updated_at": now,
         }
@@ -222,6 +249,9 @@ class Inbox:
             if inserted.changed == 1:
                 return _RecordedState(first, changed=True)
             found = yield Query(self._sql.state, key)
+            if not found.rows:
+                # The row was DONE, and has just been purged.
+                return _RecordedState(State.DONE, changed=False)
             before, attempts = State(found.rows[0][0]), found.rows[0][1]
             # `begin` has already counted the attempt of a message in PROCESSING.
             more = 0 if before is State.PROCESSING and state is not State.PROCESSING else 1

@@ -7,6 +7,7 @@ from sqlalchemy import (
     BigInteger,
     CheckConstraint,
     Column,
+    Index,
     Integer,
     MetaData,
     String,
@@ -46,7 +47,8 @@ class State(StrEnum):
     DONE = "DONE"
     # Its handler raised and was rolled back; the next delivery is a new attempt.
     FAILED = "FAILED"
-    # Out of attempts: neither handled nor acknowledged until an operator retries or skips it.
+    # Out of attempts, or older than the retention: neither handled nor acknowledged until an
+    # operator retries or skips it.
     DEAD = "DEAD"
 
 
@@ -82,6 +84,7 @@ def inbox_table(metadata: MetaData, name: str = "trypact_inbox") -> Table:
         CheckConstraint(f"state IN ({states})", name=f"{name}_state"),
         **MYSQL_OPTIONS,
     )
+    Index(f"{name}_age", table.c.group_name, table.c.state, table.c.updated_at)
     return table
 
 
@@ -112,11 +115,20 @@ class Statements:
             .where(columns.group_name == bindparam("key_group"))
             .group_by(columns.state)
         )
-        # Scans the group by primary key: an index on `updated_at` would slow down every message.
-        self.purge = delete(table).where(
+        expired = (
             columns.group_name == bindparam("key_group"),
             columns.state == State.DONE.value,
             columns.updated_at <= bindparam("before", type_=BigInteger),
+        )
+        self.expired = (
+            select(columns.message_id)
+            .where(*expired)
+            .order_by(columns.updated_at)
+            .limit(bindparam("limit", type_=Integer))
+        )
+        self.delete = delete(table).where(
+            *expired,
+            columns.message_id.in_(bindparam("ids", expanding=True)),
         )
         self._build_operator_statements(table)
         self._inserts = {dialect: self._build_insert(dialect) for dialect in INSERTS}

@@ -8,7 +8,7 @@ from nats.errors import BadHeaderError, BadSubjectError, MaxPayloadError
 from nats.errors import Error as NatsError
 from nats.js.errors import APIError, NoStreamResponseError, ServerError, ServiceUnavailableError
 
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, received_message
+from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
 if TYPE_CHECKING:
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from nats.js import JetStreamContext
 
 _ID = "Nats-Msg-Id"
+_CREATED_AT = "Trypact-Created-At"
 _HEADERS = {"key": "Trypact-Key", "tag": "Trypact-Tag", "group": "Trypact-Group"}
 
 
@@ -50,6 +51,7 @@ class JetStreamPublisher:
             return NOT_FOR_BROKERS
         values = {header: getattr(message, name) for name, header in _HEADERS.items()}
         headers = {header: value for header, value in values.items() if value}
+        headers[_CREATED_AT] = created_at_header(message)
         subject = self._prefix + message.topic
         try:
             await self._jetstream.publish(
@@ -100,6 +102,7 @@ class JetStreamDelivery:
             delivered.subject.removeprefix(prefix),
             delivered.data,
             id=headers.get(_ID, ""),
+            created_at=headers.get(_CREATED_AT, ""),
             **{name: headers.get(header, "") for name, header in _HEADERS.items()},
         )
 

@@ -15,7 +15,7 @@ from aiormq.abc import DeliveredMessage
 
 from trypact._validation import require_number
 from trypact.errors import TrypactError
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, received_message
+from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("trypact.outbox")
 
+_CREATED_AT = "trypact-created-at"
 _HEADERS = {"key": "trypact-key", "tag": "trypact-tag", "group": "trypact-group"}
 _DAY_S = 86_400
 
@@ -84,6 +85,7 @@ class RabbitPublisher:
 
 def _outgoing(message: Message) -> aio_pika.Message:
     values = {header: getattr(message, name) for name, header in _HEADERS.items()}
+    values[_CREATED_AT] = created_at_header(message)
     return aio_pika.Message(
         message.payload,
         headers={header: value for header, value in values.items() if value},
@@ -124,6 +126,7 @@ class RabbitDelivery:
             received.routing_key or "",
             received.body,
             id=received.message_id or "",
+            created_at=str(received.headers.get(_CREATED_AT, "")),
             **{name: str(received.headers.get(header, "")) for name, header in _HEADERS.items()},
         )
 

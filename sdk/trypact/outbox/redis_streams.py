@@ -24,7 +24,7 @@ from redis.exceptions import TimeoutError as TimedOut
 
 from trypact._validation import require_number
 from trypact.errors import InvalidRequest, TrypactError
-from trypact.outbox.message import TRANSACTION_TOPIC, Message, received_message
+from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
 logger = logging.getLogger("trypact.outbox")
@@ -42,6 +42,33 @@ for at = 3, #ARGV do table.insert(command, ARGV[at]) end
 local entry = redis.call(unpack(command))
 redis.call('SET', KEYS[2], entry, 'EX', ARGV[1])
 return entry
+"""
+# Deletes up to 10,000 entries that are older than ARGV[1] ms, and that every group has
+# acknowledged. Returns for how many ms the oldest unacknowledged entry is past that retention.
+_TRIM = """
+local time = redis.call('TIME')
+local expired = time[1] * 1000 + math.floor(time[2] / 1000) - ARGV[1]
+local before = string.format('%d', math.max(expired, 0))
+if #redis.call('XRANGE', KEYS[1], '-', before, 'COUNT', 1) == 0 then return 0 end
+local kept = expired
+local function keep(id) kept = math.min(kept, tonumber(string.match(id, '%d+'))) end
+local function keep_after(id)
+    local unread = redis.call('XRANGE', KEYS[1], '(' .. id, '+', 'COUNT', 1)[1]
+    if unread then keep(unread[1]) end
+end
+local groups = redis.call('XINFO', 'GROUPS', KEYS[1])
+if #groups == 0 then keep_after('0-0') end
+for _, fields in ipairs(groups) do
+    local group = {}
+    for at = 1, #fields, 2 do group[fields[at]] = fields[at + 1] end
+    keep_after(group['last-delivered-id'])
+    if group['pending'] > 0 then keep(redis.call('XPENDING', KEYS[1], group['name'])[2]) end
+end
+local id = string.format('%d', kept)
+if redis.call('XTRIM', KEYS[1], 'MINID', '~', id, 'LIMIT', 10000) == 0 then
+    redis.call('XTRIM', KEYS[1], 'MINID', id)
+end
+return expired - kept
 """
 # Errors of the server, whatever the message.
 _SERVER_ERRORS = (
@@ -76,8 +103,10 @@ class RedisPublisher:
         prefix: the prefix of all keys in Redis.
         duplicate_window: seconds during which a message id is not added again. Make it longer than
             the longest outage of a relay; the maximum is a year.
-        length_max: approximate number of entries a stream keeps, at most 100 000 000; 0 keeps all
-            entries. Unread entries are trimmed too.
+        retention: seconds after which an entry is deleted, once the stream has a consumer group and
+            all its groups have acknowledged the entry; None keeps entries for ever.
+        length_max: approximate number of entries a stream keeps, at most 100 000 000; 0 for no
+            limit. Unread entries are trimmed too.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -91,15 +120,27 @@ class RedisPublisher:
         *,
         prefix: str = "trypact:",
         duplicate_window: int = DAY_S,
+        retention: float | None = 7 * DAY_S,
         length_max: int = 0,
     ) -> None:
         _require_async_client(redis)
         require_number("duplicate_window", duplicate_window, 1, 366 * DAY_S, "seconds")
         require_number("length_max", length_max, 0, 100_000_000)
+        if retention is not None:
+            require_number("retention", retention, 0, 3_660 * DAY_S, "seconds")
         self._redis = redis
         self._prefix = prefix
+        self._retention = retention
         self._limits = (duplicate_window, length_max)
         self._add = redis.register_script(_ADD)
+        self._trim = redis.register_script(_TRIM)
+        # By stream, as of its last message.
+        self._lags_ms: dict[str, int] = {}
+
+    @property
+    def purge_lag(self) -> float:
+        """Seconds for which an entry is past its retention, because a group has not handled it."""
+        return max(list(self._lags_ms.values()), default=0) / 1000
 
     async def publish(self, messages: Sequence[Message], /) -> list[PublishResult]:
         """Add the messages in one round trip; see `Publisher.publish`."""
@@ -108,14 +149,30 @@ class RedisPublisher:
             for message in added:
                 stream = stream_of(message.topic, self._prefix)
                 fields = [part for name in _FIELDS for part in (name, getattr(message, name))]
+                fields += ["created_at", created_at_header(message)]
                 keys = [stream, f"{stream}:{message.id}"]
                 await self._add(keys=keys, args=[*self._limits, *fields], client=pipeline)
+            trimmed = await self._queue_trimming(added, pipeline)
             replies = await _cancellable(pipeline.execute(raise_on_error=False))
+        for stream, lag_ms in zip(trimmed, replies[len(added) :], strict=True):
+            if not isinstance(lag_ms, Exception):
+                self._lags_ms[stream] = lag_ms
+            elif not any(isinstance(reply, Exception) for reply in replies[: len(added)]):
+                logger.warning("%s cannot be trimmed: %s", stream, lag_ms)
         results = map(_publish_result, replies)
         return [
             NOT_FOR_BROKERS if message.topic == TRANSACTION_TOPIC else next(results)
             for message in messages
         ]
+
+    async def _queue_trimming(self, added: Sequence[Message], pipeline: Any) -> list[str]:
+        """Trim the streams of messages in the same round trip; return these streams."""
+        if self._retention is None:
+            return []
+        streams = sorted({stream_of(message.topic, self._prefix) for message in added})
+        for stream in streams:
+            await self._trim(keys=[stream], args=[round(self._retention * 1000)], client=pipeline)
+        return streams
 
 
 def _require_async_client(redis: Any) -> None:
@@ -323,7 +380,7 @@ def _flat(entries: Any) -> Any:
 
 
 def _message(fields: Mapping[bytes, bytes]) -> Message:
-    values = {name: fields.get(name.encode(), b"") for name in _FIELDS}
+    values = {name: fields.get(name.encode(), b"") for name in (*_FIELDS, "created_at")}
     payload = values.pop("payload")
     texts = {name: value.decode() for name, value in values.items()}
     return received_message(texts.pop("topic"), payload, **texts)

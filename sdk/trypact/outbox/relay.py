@@ -8,6 +8,7 @@ message again. So delivery is at least once, and two relays never publish a mess
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from trypact._database.transactions import LocalDatabase
 from trypact._validation import require_number
 from trypact.ids import new_xid
 from trypact.outbox.message import Message, State
-from trypact.outbox.outbox import Outbox
+from trypact.outbox.outbox import PAGE_MAX, Outbox
 from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult, Sent, Unknown
 from trypact.protocol.text import shorten
 
@@ -133,6 +134,12 @@ class Relay:
         self._notified = asyncio.Event()
         self._stopping = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
+        self._purged_at = time.monotonic()
+
+    @property
+    def purge_lag(self) -> float:
+        """Seconds since the relay last deleted all messages past their retention."""
+        return 0.0 if self._config.retention is None else time.monotonic() - self._purged_at
 
     async def __aenter__(self) -> Self:
         self._stopping.clear()
@@ -286,9 +293,11 @@ class Relay:
         retention = self._config.retention
         if retention is None:
             return
-        while await self._database.run(lambda one: self._outbox.purge(one, retention)):
+        # Not until a page is empty, because further messages expire all the time under load.
+        while await self._database.run(lambda one: self._outbox.purge(one, retention)) == PAGE_MAX:
             if self._stopping.is_set():
                 return
+        self._purged_at = time.monotonic()
 
 
 def _claimed_message(row: Any) -> ClaimedMessage:
@@ -299,6 +308,7 @@ def _claimed_message(row: Any) -> ClaimedMessage:
         tag=row.tag,
         group=row.group_name,
         id=row.id,
+        created_at=row.created_at,
     )
     return ClaimedMessage(row.seq, message, row.attempts, row.failures)
 

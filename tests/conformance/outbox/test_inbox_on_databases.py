@@ -223,6 +223,55 @@ def test_inbox_purge_removes_only_old_done_messages(shop: Shop, inbox: Inbox) ->
     assert counts == {State.DONE: 1, State.FAILED: 1, State.PROCESSING: 1}
 
 
+DAY_S = 86_400
+
+
+async def test_consumer_purges_a_page_after_each_message_until_no_old_row_remains(
+    shop: Shop, inbox: Inbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("inbox", "consumer"):
+        monkeypatch.setattr(f"trypact.inbox.{module}.PAGE_MAX", 2)
+    with shop.engine.begin() as connection:
+        for number in range(3):
+            inbox.take(connection, Message("t", id=f"old{number}"))
+        shop.pass_time(2 * DAY_S)
+        # Past its retention, but within the margin.
+        inbox.take(connection, Message("t", id="kept"))
+    shop.pass_time(32 * DAY_S)
+    consumer = Consumer(shop.engine, inbox, ship)
+
+    assert await consumer.handle(Delivery(Message("t", id="new1")))
+    assert consumer.purge_lag > 0
+    assert await consumer.handle(Delivery(Message("t", id="new2")))
+    assert consumer.purge_lag == 0
+
+    with shop.engine.connect() as connection:
+        kept = {row.message_id for row in connection.execute(inbox.table.select())}
+    assert kept == {"kept", "new1", "new2"}
+
+
+async def test_consumer_does_not_handle_a_duplicate_whose_row_was_purged(
+    shop: Shop, inbox: Inbox
+) -> None:
+    message = Message("t", id="m1", created_at=shop.clock_us)
+    assert await Consumer(shop.engine, inbox, ship).handle(Delivery(message))
+    shop.pass_time(34 * DAY_S)
+    # This duplicate still finds its row, and then purges it.
+    consumer = Consumer(shop.engine, inbox, ship)
+    assert await consumer.handle(Delivery(message))
+
+    replayed = Delivery(message)
+    assert not await consumer.handle(replayed)
+    assert (shop.orders, replayed.acked) == (1, 0)
+    state, _, error = row_of(shop, inbox)
+    assert (state, "older than the retention" in error) == (State.DEAD, True)
+
+    with shop.engine.begin() as connection:
+        assert inbox.retry(connection) == 1
+    assert await consumer.handle(Delivery(message))
+    assert shop.orders == 2
+
+
 def test_consumer_rejects_a_handler_that_does_not_match_its_engine(
     shop: Shop, inbox: Inbox
 ) -> None:

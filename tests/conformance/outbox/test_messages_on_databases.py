@@ -412,6 +412,14 @@ async def test_relay_purges_messages_past_their_retention(shop: Shop) -> None:
     assert shop.messages == 1
 
 
+async def test_relay_publishes_the_time_at_which_a_message_was_written(shop: Shop) -> None:
+    shop.order("old")
+    written_at = shop.clock_us
+    shop.pass_time(100)
+    await shop.relay().drain()
+    assert [message.created_at for message in shop.publisher.batches[0]] == [written_at]
+
+
 async def test_outbox_uses_the_database_clock_by_default(shop: Shop) -> None:
     outbox = Outbox()
     with shop.engine.begin() as connection:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trypact
+from trypact.clock import now_us
 from trypact.fence import sqlite_engine
 from trypact.outbox import (
     Delivered,
@@ -39,14 +40,21 @@ async def publish(destination: Destination, messages: Sequence[Message]) -> list
 
 
 async def test_publisher_preserves_every_field_of_a_message(destination: Destination) -> None:
-    message = Message(TOPIC, {"order": 17, "note": "süß"}, key="17 ü", tag="books", group="orders")
+    message = Message(
+        TOPIC,
+        {"order": 17, "note": "süß"},
+        key="17 ü",
+        tag="books",
+        group="orders",
+        created_at=now_us() - 17,
+    )
     await publish_until_delivered(destination, [message])
     (received,) = await destination.received(1)
     assert (received.topic, received.payload) == (message.topic, message.payload)
     assert received.id == message.id
     if not isinstance(destination, Branches):
         # A participant receives only the payload; the other fields are labels of the transaction.
-        assert received == message
+        assert (received, received.created_at) == (message, message.created_at)
 
 
 async def test_publisher_accepts_any_payload_bytes(destination: Destination) -> None:

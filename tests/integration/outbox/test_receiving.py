@@ -241,6 +241,33 @@ async def test_redis_publisher_trims_its_stream_to_length_max(client: Redis, pre
     assert 100 <= await client.xlen(f"{prefix}{{{TOPIC}}}") < 300
 
 
+async def test_redis_publisher_trims_old_entries_that_every_group_has_acknowledged(
+    client: Redis, prefix: str
+) -> None:
+    stream, publisher = f"{prefix}{{{TOPIC}}}", RedisPublisher(client, prefix=prefix)
+    for ms in range(1, 301):
+        await client.xadd(stream, {"id": ms}, id=f"{ms}-0")
+
+    async def oldest_after_publishing() -> bytes:
+        assert await publisher.publish([Message(TOPIC)]) == [Delivered()]
+        entries: Any = await client.xrange(stream, count=1)
+        return bytes(entries[0][0])
+
+    assert await oldest_after_publishing() == b"1-0"
+    await client.xgroup_create(stream, "fast", id="$")
+    await client.xgroup_create(stream, "slow", id="2-0")
+    assert await oldest_after_publishing() == b"3-0"
+    await client.xreadgroup("slow", "slow-1", {stream: ">"})
+    await client.xack(stream, "slow", "3-0", *(f"{ms}-0" for ms in range(5, 301)))
+    assert await oldest_after_publishing() == b"4-0"
+    assert publisher.purge_lag > 3600
+
+    await client.xack(stream, "slow", "4-0")
+    for _ in range(2):
+        await oldest_after_publishing()
+    assert (await client.xlen(stream), publisher.purge_lag) == (5, 0)
+
+
 async def test_redis_publisher_returns_unknown_for_temporary_server_errors(
     client: Redis, prefix: str
 ) -> None:

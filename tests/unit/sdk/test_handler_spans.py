@@ -24,7 +24,8 @@ from trypact.fence import (
     sqlite_engine,
 )
 from trypact.instrumentation import OverdueObserver
-from trypact.otel import HandlerSpans
+from trypact.otel import HandlerSpans, observe_purge_lag
+from trypact.outbox import BranchPublisher, Outbox, Relay
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 PARENT = f"00-{TRACE}-{SPAN}-01"
@@ -156,6 +157,20 @@ async def test_async_handler_has_its_span_in_its_task(
     (span,) = exporter.get_finished_spans()
     assert inside == [span.get_span_context()]
     assert not trace.get_current_span().get_span_context().is_valid
+
+
+async def test_purge_lag_of_a_relay_is_exported_as_a_gauge(tmp_path: Path) -> None:
+    reader = InMemoryMetricReader()
+    async with trypact.Client("127.0.0.1:1") as client:
+        relay = Relay(sqlite_engine(tmp_path / "f.db"), Outbox(), BranchPublisher(client))
+    observe_purge_lag({"outbox": relay}, MeterProvider([reader]))
+
+    metrics = json.loads(reader.get_metrics_data().to_json())
+    (metric,) = metrics["resource_metrics"][0]["scope_metrics"][0]["metrics"]
+    (point,) = metric["data"]["data_points"]
+    assert (metric["name"], metric["unit"]) == ("trypact.purge.lag", "s")
+    assert point["attributes"] == {"trypact.cleaner": "outbox"}
+    assert 0 < point["value"] < relay.purge_lag
 
 
 def test_handler_spans_count_overdue_handlers() -> None:

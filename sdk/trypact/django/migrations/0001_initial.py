@@ -86,6 +86,11 @@ class Migration(migrations.Migration):
             options={
                 "db_table": "trypact_inbox",
                 "default_permissions": (),
+                "indexes": [
+                    models.Index(
+                        fields=["group_name", "state", "updated_at"], name="trypact_inbox_age"
+                    )
+                ],
                 "constraints": [
                     models.CheckConstraint(
                         condition=models.Q(("state__in", ["PROCESSING", "DONE", "FAILED", "DEAD"])),
