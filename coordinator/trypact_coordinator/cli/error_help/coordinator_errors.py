@@ -313,12 +313,13 @@ COORDINATOR_ERRORS = {
     ),
     "OWNERSHIP_LOST": ErrorHelp(
         "operator",
-        "If another coordinator has the same name, change it with `--owner`. Start the coordinator "
-        "again, if its supervisor does not. Others continue its work.",
+        "If the message names a remedy, apply it. Then start the coordinator again, if its "
+        "supervisor does not. Other coordinators continue its work.",
         "Each coordinator has a lease on its journal, and writes without a lease are rejected. "
         "Another coordinator has ended this lease, because the heartbeats had stopped or because "
         "it has the same name. Or the journal was restored from a backup or failed over to an "
-        "older copy. This coordinator stops, because its state is outdated.",
+        "older copy, or its SQLite file was deleted or replaced. This coordinator stops, because "
+        "its state is outdated.",
         "This coordinator's lease on the journal has ended. It must stop, and can be restarted.",
         "OwnershipLost",
     ),

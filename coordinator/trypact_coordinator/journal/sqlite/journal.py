@@ -8,15 +8,15 @@ ensures a single owner.
 import json
 import os
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import asdict, astuple
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.location import Location, require_location
 from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import outcome_rows
@@ -46,6 +46,7 @@ from trypact_coordinator.journal.sqlite.connection import (
     run_steps,
     take_lock,
 )
+from trypact_coordinator.journal.sqlite.file_check import FileCheck, require_not_rescued
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import (
@@ -81,6 +82,8 @@ _INVALID_RECORD = (
 
 _CLOSED = "the journal is closed"
 
+_ResultT = TypeVar("_ResultT")
+
 
 class SqliteJournal(SqlJournal):
     """A Journal in an SQLite file. It permits one coordinator, which drives all transactions.
@@ -103,6 +106,7 @@ class SqliteJournal(SqlJournal):
         self._writer: sqlite3.Connection | None = None
         self._reader: sqlite3.Connection | None = None
         self._scanner: sqlite3.Connection | None = None
+        self._files: FileCheck | None = None
         self._epoch = 0
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
@@ -111,6 +115,7 @@ class SqliteJournal(SqlJournal):
         self._scan_thread = DatabaseThread("journal-scan")
         try:
             # Checked before the lock file is created beside it.
+            require_not_rescued(self._path)
             await self._write_thread.run(require_empty_or_journal, self._path)
             self._lock = take_lock(self._path, owner)
             term = await self._write_thread.run(self._open, owner)
@@ -134,24 +139,46 @@ class SqliteJournal(SqlJournal):
             self._reader = connect_to_read(self._path)
             self._scanner = connect_to_read(self._path)
             create_triggers(connection)
+            self._files = FileCheck(self._path, connection)
         return Term(owner, epoch, incarnation, wall_clock_us(), batch, (0,), loss)
 
     async def close(self) -> None:
+        files, self._files = self._files, None
         for thread, connection in (
             (self._scan_thread, self._scanner),
             (self._read_thread, self._reader),
             (self._write_thread, self._writer),
+            (self._write_thread, files),
         ):
-            if thread is not None:
-                if connection is not None:
-                    with suppress(sqlite3.Error):
-                        await thread.run(connection.close)
-                thread.stop()
+            if thread is not None and connection is not None:
+                with suppress(sqlite3.Error):
+                    await thread.run(connection.close)
+        for thread in filter(None, (self._scan_thread, self._read_thread, self._write_thread)):
+            thread.stop()
         self._scan_thread = self._read_thread = self._write_thread = None
         self._scanner = self._reader = self._writer = None
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
+
+    async def _run(
+        self, thread: DatabaseThread | None, function: Callable[..., _ResultT], *arguments: Any
+    ) -> _ResultT:
+        """Return the result of a function. Raises OwnershipLost if the files have changed."""
+        try:
+            result = await _require_open(thread).run(function, *arguments)
+        except JournalUnavailable:
+            await self._require_own_files()
+            raise
+        await self._require_own_files()
+        return result
+
+    async def _require_own_files(self) -> None:
+        # The usual case avoids the thread, where each system call waits for the interpreter's lock.
+        if self._files is None or self._files.is_unchanged():
+            return
+        if loss := await _require_open(self._write_thread).run(self._files.find_loss):
+            raise OwnershipLost(loss)
 
     # ------------------------------------------------------------ writing
 
@@ -159,7 +186,7 @@ class SqliteJournal(SqlJournal):
         check_batch(batch)
         # The rows are encoded here: the thread would have to wait for the interpreter's lock.
         rows = rows_of(batch)
-        statuses, time = await _require_open(self._write_thread).run(self._append, rows)
+        statuses, time = await self._run(self._write_thread, self._append, rows)
         return append_result(batch, statuses, time)
 
     def _append(self, rows: Sequence[Row]) -> tuple[dict[str, WriteStatus], int]:
@@ -232,7 +259,7 @@ class SqliteJournal(SqlJournal):
         """Return at once, because every commit waits for the disk."""
 
     async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
-        await _require_open(self._write_thread).run(self._prune, closed)
+        await self._run(self._write_thread, self._prune, closed)
 
     def _prune(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
         outcomes = [astuple(row) for row in outcome_rows(closed)]
@@ -252,7 +279,7 @@ class SqliteJournal(SqlJournal):
         await self.commit([("new_incarnation", {})])
 
     async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
-        return await _require_open(self._write_thread).run(self._commit, statements, audit)
+        return await self._run(self._write_thread, self._commit, statements, audit)
 
     def _commit(self, statements: Sequence[Statement], audit: AuditEntry | None) -> int:
         returned = 0
@@ -278,13 +305,10 @@ class SqliteJournal(SqlJournal):
     # ------------------------------------------------------------ reading
 
     async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await _require_open(self._read_thread).run(
-            self._fetch, self._reader, sql, parameters
-        )
+        return await self._run(self._read_thread, self._fetch, self._reader, sql, parameters)
 
     async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        thread = _require_open(self._scan_thread)
-        return await thread.run(self._fetch, self._scanner, sql, parameters)
+        return await self._run(self._scan_thread, self._fetch, self._scanner, sql, parameters)
 
     def _fetch(
         self, connection: sqlite3.Connection | None, sql: str, parameters: dict[str, Any]
