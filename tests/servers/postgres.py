@@ -146,6 +146,11 @@ class PostgresServer:
                 break
         raise RuntimeError("PostgreSQL did not start:\n" + "".join(self._log))
 
+    def start_as_standby(self) -> None:
+        """Start a stopped primary as a standby that replicates no server."""
+        (self._data / "standby.signal").touch()
+        self.start()
+
     def stop(self) -> None:
         """Stop the server normally. The data stays."""
         self._end(signal.SIGINT)

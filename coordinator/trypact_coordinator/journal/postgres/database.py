@@ -179,7 +179,8 @@ class Database:
         self._server = _UNKNOWN
         self._connections: WeakSet[Connection] = WeakSet()
         self._checking: asyncio.Task[None] | None = None
-        self._logged = ""
+        # The causes that were logged since the last successful connection.
+        self._logged: set[str] = set()
 
     async def connect(self, application_name: str) -> Connection:
         """Connect in autocommit mode. Raises JournalUnavailable."""
@@ -192,7 +193,7 @@ class Database:
             raise JournalUnavailable(
                 f"the journal {redact_password(self.url)} cannot be reached: {error}"
             ) from error
-        self._logged = ""
+        self._logged.clear()
         connection.prepare_threshold = 1
         try:
             await run(connection, _SETTINGS)
@@ -223,8 +224,8 @@ class Database:
                     other.lost = connection.lost
 
     def _log_once(self, why: str) -> None:
-        if why != self._logged:
-            self._logged = why
+        if why not in self._logged:
+            self._logged.add(why)
             log.warning("journal connection failed", why=why)
 
     async def _check_activity(self) -> None:
@@ -353,8 +354,11 @@ class Database:
                     other.silent_s = 0.0
             if self._writable and is_read_only:
                 raise JournalUnavailable(f"{_name_of(address)} is read-only, not the primary")
-        except BaseException:
+        except BaseException as error:
             await connection.close()
+            if connection.lost and isinstance(error, JournalUnavailable):
+                # A proxy accepts connections to a hung server. The cause is logged only once.
+                raise JournalUnavailable(connection.lost) from error
             raise
         return connection
 
