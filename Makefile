@@ -84,7 +84,7 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 
 .PHONY: soak
 soak: .venv/.dev ## Run the model, 4,000 seeds, and load and faults for ten minutes each
-	@tools/servers.sh
+	@tools/servers.sh --soak
 	@$(PYTEST) -m soak
 	@$(PYTHON_IN_VENV) -m tests.model --branches 4
 	@$(PYTHON_IN_VENV) -m tests.sim --count 4000

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs of tests/servers/programs.py, as root on Debian or Ubuntu, and the packages
 # of the Node participant. It starts no servers; the tests run temporary instances on free ports.
+# With --soak, it also installs the programs that only `make soak` needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -27,7 +28,7 @@ fetch_promtool() {
     rm -r "$scratch"
 }
 
-missing="$(.venv/bin/python -m tests.servers.programs)"
+missing="$(.venv/bin/python -m tests.servers.programs "$@")"
 if [ -n "$missing" ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
     apt-get update -qq
     [[ $missing != *prometheus* ]] || fetch_promtool

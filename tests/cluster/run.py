@@ -51,11 +51,11 @@ async def running_orders(
         await stack.enter_async_context(orders.running())
         async with orders.sending():
             yield Faults(coordinators, database, orders, rng)
-        await to_thread(_wait_until_closed, database.url)
+        await to_thread(wait_until_closed, database.url)
         await orders.check()
 
 
-def _wait_until_closed(journal: str) -> None:
+def wait_until_closed(journal: str) -> None:
     """Wait until no transaction is open."""
     rest, deadline = threading.Event(), time.monotonic() + _CLOSED_SECONDS_MAX
     with psycopg.connect(journal, autocommit=True) as connection:

@@ -1,6 +1,7 @@
 """Finds the servers and other programs that some tests need beside Python.
 
-`python -m tests.servers.programs` prints the Debian packages of the missing programs.
+`python -m tests.servers.programs` prints the Debian packages of the missing programs, and with
+`--soak` also of those that only `make soak` needs.
 """
 
 import os
@@ -20,12 +21,14 @@ class Program(NamedTuple):
     files: tuple[str, ...]
     packages: str
     path: str = _PATH
+    is_for_soak: bool = False
 
 
 # The key is also the marker of the tests that need the program.
 PROGRAMS = {
     "postgres": Program(("initdb",), "postgresql", ":".join([_PATH, *_POSTGRES_VERSIONS])),
     "pgbouncer": Program(("pgbouncer",), "pgbouncer"),
+    "patroni": Program(("patroni", "etcd"), "patroni python3-etcd etcd-server", is_for_soak=True),
     "mariadb": Program(("mariadbd", "mariadb-install-db"), "mariadb-server"),
     "galera": Program(("libgalera_smm.so",), "galera-4", "/usr/lib/galera:/usr/lib64/galera"),
     "redis": Program(("redis-server",), "redis-server"),
@@ -76,4 +79,5 @@ def install_command(names: list[str]) -> str:
 
 
 if __name__ == "__main__":
-    print(*(program.packages for name, program in PROGRAMS.items() if not find(name)))
+    needed = [name for name in PROGRAMS if "--soak" in sys.argv or not PROGRAMS[name].is_for_soak]
+    print(*(PROGRAMS[name].packages for name in needed if not find(name)))
