@@ -221,7 +221,7 @@ class BranchRegistrar:
 
     @property
     def _rollback_timeout(self) -> float:
-        return min(self._rpc_client.request_timeout or ROLLBACK_TIMEOUT_S, ROLLBACK_TIMEOUT_S)
+        return min(self._rpc_client.request_timeout, ROLLBACK_TIMEOUT_S)
 
 
 class InitiatedTransaction(BranchRegistrar):
@@ -239,7 +239,6 @@ class InitiatedTransaction(BranchRegistrar):
         self._begin = begin
         self._xid_is_new = xid_is_new
         self._observer = observer
-        self._request_timeout = rpc_client.timeout_for(begin)
         self._wait_until = parse_wait_until(wait_until)
         # The coordinator has accepted a Begin or Try of this block.
         self._begun = False
@@ -361,7 +360,7 @@ class InitiatedTransaction(BranchRegistrar):
         self._ambiguous_begins += 1
         try:
             reply = yield from self._rpc_client.call_for_branch(
-                rpc, request, self.xid, self._request_timeout, is_new=is_first
+                rpc, request, self.xid, is_new=is_first
             )
         except errors.OutcomeUnknown:
             raise
@@ -399,9 +398,7 @@ class InitiatedTransaction(BranchRegistrar):
         )
         try:
             yield from self._ensure_begun()
-            outcome = yield from self._rpc_client.call_for_outcome(
-                _rpc.COMMIT, request, self.xid, self._request_timeout
-            )
+            outcome = yield from self._rpc_client.call_for_outcome(_rpc.COMMIT, request, self.xid)
         except errors.AlreadyCancelled as error:
             raise (yield from self._cancellation_error(error)) from error
         except errors.RequestRefused as error:

@@ -96,8 +96,7 @@ def execute(
     )
     for branch in with_ids(branches):
         write_branch(branch, request.branches.add())
-    timeout = rpc_client.timeout_for(begin)
-    outcome = yield from rpc_client.call_for_outcome(_rpc.EXECUTE, request, begin.xid, timeout)
+    outcome = yield from rpc_client.call_for_outcome(_rpc.EXECUTE, request, begin.xid)
     return raise_if_cancelled(outcome)
 
 

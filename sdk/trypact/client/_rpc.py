@@ -38,11 +38,9 @@ BACKOFF_BASE_S = 0.05
 BACKOFF_CAP_S = 2.0
 # The longest RetryInfo delay that is honoured.
 RETRY_AFTER_CAP_S = 30.0
-# Without a `request_timeout`, a request for a transaction with a `timeout` ends this much later,
-# so that a transaction cancelled by its deadline still returns its outcome.
-AFTER_DEADLINE_S = 10.0
-# For other requests. It exceeds the coordinator's default deadline for a decision (60 s).
-REQUEST_TIMEOUT_S = 90.0
+# The default `request_timeout`. With the final status and a rollback it stays below the 30 s after
+# which gunicorn kills a worker, so that the application receives OutcomeUnknown with the xid.
+REQUEST_TIMEOUT_S = 20.0
 # A request fails if there is no connection for this time. gRPC may need 2 s more for an attempt.
 CONNECT_TIMEOUT_S = 8.0
 REQUEST_TIMEOUT_S_MAX = 365 * 24 * 3600.0
@@ -179,32 +177,24 @@ class RpcClient:
     Args:
         endpoint: the addresses of the coordinators, with commas between them; each is HOST:PORT or
             another gRPC target.
-        request_timeout: seconds for a call with all its retries, unless the call has its own; None
-            for `REQUEST_TIMEOUT_S`, or to follow the timeout of a transaction.
+        request_timeout: seconds for a call with all its retries, unless the call has its own.
         clock: returns monotonic seconds.
         random: returns a number between 0 and 1, for the jitter of retries and the first address.
     """
 
     endpoint: str
-    request_timeout: float | None
+    request_timeout: float
     clock: Callable[[], float] = time.monotonic
     random: Callable[[], float] = random.random
     routes: Routes = field(init=False)
 
     def __post_init__(self) -> None:
         self.routes = Routes(self.endpoint, self.clock(), self.random)
-        if self.request_timeout is not None:
-            _require_timeout(self.request_timeout)
+        _require_timeout(self.request_timeout)
 
     def leave(self, route: Route) -> None:
         """Send new requests to another coordinator, because this one is shutting down."""
         self.routes.leave(route, self.clock(), reconnect=True)
-
-    def timeout_for(self, begin: initiator_pb2.Begin) -> float | None:
-        """Return the request timeout for a transaction; None for the default."""
-        if self.request_timeout is None and begin.timeout_ms:
-            return begin.timeout_ms / 1000 + AFTER_DEADLINE_S
-        return self.request_timeout
 
     def call(
         self, rpc: Rpc[ResponseT], request: Message, request_timeout: float | None = None
@@ -219,8 +209,6 @@ class RpcClient:
         self, rpc: Rpc[ResponseT], request: Message, request_timeout: float | None
     ) -> RpcSteps[ResponseT | RpcFailure]:
         timeout = self.request_timeout if request_timeout is None else request_timeout
-        if timeout is None:
-            timeout = REQUEST_TIMEOUT_S
         _require_timeout(timeout)
         now = self.clock()
         deadline = now + timeout
@@ -305,7 +293,6 @@ class RpcClient:
         rpc: Rpc[ResponseT],
         request: Message,
         xid: str,
-        request_timeout: float | None = None,
         *,
         is_new: bool = False,
     ) -> RpcSteps[ResponseT]:
@@ -315,7 +302,7 @@ class RpcClient:
         transaction `is_new` and its first request was never sent.
         """
         started_at = self.clock()
-        reply = yield from self._send(rpc, request, request_timeout)
+        reply = yield from self._send(rpc, request, None)
         if isinstance(reply, RpcFailure):
             elapsed = self._elapsed(started_at)
             raise (yield from self._transaction_error(reply, xid, elapsed, is_new))

@@ -10,6 +10,7 @@ from trypact.client._connection import Connections
 from trypact.client._propagation import Metadata, require_incoming
 from trypact.client._rpc import (
     CLOSED,
+    REQUEST_TIMEOUT_S,
     RpcClient,
     RpcSteps,
     SendRequest,
@@ -40,8 +41,9 @@ class Client:
             addresses. The client picks an address at random, and moves to the next address if it
             gets no response.
         request_timeout: the seconds that each method may take, including its retries. The default
-            is the transaction's `timeout` plus 10 s, or 90 s if no `timeout` is given. A request
-            that starts a transaction fails within 10 s if there is no connection.
+            of 20 s ends before a web server's usual limit of 30 s. It does not cancel the
+            transaction, which has its own `timeout`. A request that starts a transaction fails
+            within 10 s if there is no connection.
         observer: wraps each transaction, for example `trypact.otel.ClientSpans()`.
         installation: the id of the only installation whose coordinators may process the requests.
             The default is that of the first coordinator that responds. Other coordinators reject
@@ -62,7 +64,7 @@ class Client:
         self,
         endpoint: str,
         *,
-        request_timeout: float | None = None,
+        request_timeout: float = REQUEST_TIMEOUT_S,
         observer: TransactionObserver | None = None,
         installation: str = "",
     ) -> None:

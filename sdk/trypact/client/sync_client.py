@@ -15,6 +15,7 @@ from trypact.client._routes import Route
 from trypact.client._rpc import (
     CLOSED,
     CLOSED_IN_FLIGHT,
+    REQUEST_TIMEOUT_S,
     RpcClient,
     RpcSteps,
     SendRequest,
@@ -58,7 +59,7 @@ class SyncClient:
         self,
         endpoint: str,
         *,
-        request_timeout: float | None = None,
+        request_timeout: float = REQUEST_TIMEOUT_S,
         observer: TransactionObserver | None = None,
         installation: str = "",
     ) -> None:

@@ -93,7 +93,8 @@ class Environment(Client):
     Args:
         participants: the participants to register. Their names must be unique.
         seed: determines the order of events at the same virtual time.
-        request_timeout: virtual seconds that a method of the client may take; see `Client`.
+        request_timeout: virtual seconds that a method of the client may take. The default is
+            longer than that of `Client`, so that a test sees the default deadline of 60 s.
 
     Raises InvalidRequest for invalid participants.
 
@@ -109,7 +110,7 @@ class Environment(Client):
         participants: Iterable[Participant],
         *,
         seed: int = 0,
-        request_timeout: float | None = None,
+        request_timeout: float = 90.0,
     ) -> None:
         super().__init__("inproc:environment", request_timeout=request_timeout)
         self._participants: dict[str, Participant] = {}

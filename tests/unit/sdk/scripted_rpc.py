@@ -21,7 +21,7 @@ class Script:
     sleeps: list[float] = field(default_factory=list)
 
     def rpc_client(
-        self, request_timeout: float | None = 10.0, endpoint: str = "coordinator:7000"
+        self, request_timeout: float = 10.0, endpoint: str = "coordinator:7000"
     ) -> RpcClient:
         return RpcClient(
             endpoint, request_timeout, clock=lambda: self.now, random=lambda: self.random

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from trypact import errors
+from trypact import Client, SyncClient, errors, tcc
 from trypact.client import _requests, _rpc
 from trypact.client._interactive import InitiatedTransaction
 from trypact.client._rpc import RpcFailure
@@ -47,27 +47,26 @@ def unknown(script: Script, request_timeout: float = 30.0) -> errors.OutcomeUnkn
     return caught.value
 
 
-@pytest.mark.parametrize(
-    ("request_timeout", "timeout", "expected"),
-    [(None, None, 90.0), (None, 5.0, 15.0), (None, 300.0, 310.0), (20.0, 300.0, 20.0)],
-)
-def test_request_timeout_follows_the_timeout_of_the_transaction(
-    request_timeout: float | None, timeout: float | None, expected: float
+@pytest.mark.parametrize("client", [Client, SyncClient])
+@pytest.mark.parametrize("timeout", [None, 300.0])
+def test_client_reports_the_xid_within_30_s_by_default_when_the_coordinator_is_silent(
+    client: type[Client | SyncClient], timeout: float | None
 ) -> None:
+    """After 30 s, gunicorn kills the worker, and the caller receives a bare 500."""
     begin = _requests.build_begin("order", "order-3", timeout, None, "")
-    confirmed = initiator_pb2.ExecuteResponse(
-        outcome=got(transaction_pb2.TRANSACTION_STATE_CONFIRMED, Decision.CONFIRM).outcome
-    )
-    one_shot, interactive = Script([confirmed]), Script([confirmed])
-
-    client = one_shot.rpc_client(request_timeout)
-    one_shot.run(_requests.execute(client, [], begin, None, xid_is_new=True))
+    request_timeout = client("127.0.0.1:1")._rpc_client.request_timeout
+    one_shot, interactive = Script([LATE], latency=60), Script([LATE], latency=60)
+    rpc_client = one_shot.rpc_client(request_timeout)
     tx = InitiatedTransaction(interactive.rpc_client(request_timeout), begin, True, None)
-    tx._begun = True
-    interactive.run(tx._commit())
 
-    assert [send.timeout for send in one_shot.sent] == [expected]
-    assert [send.timeout for send in interactive.sent] == [expected]
+    with pytest.raises(errors.OutcomeUnknown, match="order-3"):
+        one_shot.run(_requests.execute(rpc_client, [], begin, None, xid_is_new=True))
+    with pytest.raises(errors.OutcomeUnknown, match="order-3") as caught:
+        interactive.run(tx._register(tcc("inventory.reserve", id="stock")))
+    interactive.run(tx._end_steps(caught.value))
+
+    for script in (one_shot, interactive):
+        assert 20 <= script.now < 30
 
 
 def test_execute_without_connection_fails_within_10_s_as_not_started() -> None:
@@ -75,7 +74,11 @@ def test_execute_without_connection_fails_within_10_s_as_not_started() -> None:
     request = initiator_pb2.ExecuteRequest(xid_is_new=True)
 
     with pytest.raises(errors.CoordinatorUnavailable, match="was not started") as caught:
-        script.run(script.rpc_client(None).call_for_outcome(_rpc.EXECUTE, request, "order-3"))
+        script.run(
+            script.rpc_client(_rpc.REQUEST_TIMEOUT_S).call_for_outcome(
+                _rpc.EXECUTE, request, "order-3"
+            )
+        )
     assert caught.value.sent is False
     assert 5.0 < script.now < 10.0
 
