@@ -141,7 +141,7 @@ def _pending(
     if not is_repeated:
         branch = _record(draft, index, operation, AnswerKind.PENDING)
     wait_us = pending_poll_us(draft.policy, branch.attempt - branch.failures)
-    waiting = replace(branch, reason="pending")
+    waiting = replace(branch, reason="answered PENDING and has not reported the result")
     _schedule_retry(draft, index, waiting, operation, wait_us=wait_us, failed=False)
 
 

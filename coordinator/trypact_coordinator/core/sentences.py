@@ -35,6 +35,8 @@ def cancel_reason(tx: Transaction) -> str:
             calls = "1 call" if why.calls == 1 else f"{why.calls} calls"
             last_error = why.detail or "the participant returned RETRY"
             return shorten(f"given up after {calls}: {last_error}", REASON_BYTES_MAX)
+        case CancelCause.DEADLINE if why.last_answer is AnswerKind.PENDING:
+            return f"the deadline passed; {why.branch_id} {why.detail}"
         case CancelCause.DEADLINE:
             last_error = f"; last error of {why.branch_id}: {why.detail}" if why.detail else ""
             return shorten(f"the deadline passed{last_error}", REASON_BYTES_MAX)

@@ -277,7 +277,9 @@ def test_explain_names_the_missing_report_of_a_stuck_confirm() -> None:
     scenario.answers("stock", Operation.CONFIRM, Pending(), 1)
     scenario.apply(TimerFired(), 3_600).answers("stock", Operation.CONFIRM, Pending())
 
-    assert stuck_reason(scenario.tx) == "inventory: Confirm of stock: pending"
+    assert stuck_reason(scenario.tx) == (
+        "inventory: Confirm of stock: answered PENDING and has not reported the result"
+    )
     text = scenario.explain_after(0)
     assert (
         paragraphs("""
@@ -287,6 +289,38 @@ def test_explain_names_the_missing_report_of_a_stuck_confirm() -> None:
         in text
     )
     assert "find out why inventory has not reported the result of inventory.reserve" in text
+
+
+@pytest.mark.parametrize("waited_s", [0, 7_200])
+@pytest.mark.parametrize(
+    ("branch", "operation"),
+    [
+        (STOCK, Operation.TRY),
+        (STOCK, Operation.CONFIRM),
+        (POINTS, Operation.DELIVER),
+        (BranchSpec("charge", Kind.SAGA, "payment.charge", pivot=True), Operation.TRY),
+    ],
+    ids=["try", "confirm", "deliver", "pivot"],
+)
+def test_explain_advises_a_report_or_retry_later_when_pending_is_not_reported(
+    branch: BranchSpec, operation: Operation, waited_s: int
+) -> None:
+    scenario = Scenario(branch)
+    if operation is Operation.CONFIRM:
+        scenario.confirmed_tries()
+    scenario.answers(branch.id, operation, Pending()).apply(TimerFired(), waited_s)
+    is_cancelled = scenario.tx.decision is Decision.CANCEL
+    if is_cancelled:
+        scenario.answers(branch.id, Operation.CANCEL, Ok())
+    elif waited_s:
+        scenario.answers(branch.id, operation, Pending())
+
+    text = scenario.explain_after(1)
+
+    assert f"find out why {branch.participant} " in text
+    assert "it must raise RetryLater instead" in text
+    cancel_reason = "the deadline passed; stock answered PENDING and has not reported the result"
+    assert (cancel_reason in text) == is_cancelled
 
 
 def test_explain_describes_settled_transaction_with_pending_delivery() -> None:

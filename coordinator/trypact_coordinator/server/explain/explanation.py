@@ -43,6 +43,10 @@ _DESCRIBED_MAX = 5
 # From this number of failed calls on, the text names what to check.
 _FAILED_CALLS_MIN = 2
 _CHECK_LOG = "check the log of {participant}"
+_PENDING_IS_NO_RETRY = (
+    "A handler that returned PENDING does not run again; to be called again, it must raise "
+    "RetryLater instead."
+)
 # The repair for each failure. The others are backpressure, which ends without an operator.
 _REPAIRS: dict[Failure | None, str] = {
     Failure.PARTICIPANT_ERROR: _CHECK_LOG,
@@ -316,11 +320,7 @@ def _advice(tx: Transaction) -> str:
             "No command changes a frozen transaction."
         )
     if not _is_open(tx):
-        failed = tx.branch(tx.failed_branch_id)
-        if failed is None:
-            return "No action is needed."
-        participant = failed.spec.participant
-        return f"What to do: find the error in the log of {participant}, and repair it."
+        return _advice_closed(tx)
     if tx.paused:
         return f"What to do: {command.format('resume')} resumes its calls."
     if not tx.decided:
@@ -328,10 +328,7 @@ def _advice(tx: Transaction) -> str:
     if any(branch.stuck for branch in tx.branches):
         stuck = next(branch for branch in tx.branches if branch.stuck)
         if stuck.pending:
-            return (
-                f"What to do: find out why {stuck.spec.participant} has not reported the result of "
-                f"{stuck.spec.action}, and complete the operation there with its completer."
-            )
+            return f"What to do: {_find_report(stuck)}"
         return (
             f"What to do: repair {stuck.spec.participant}, then {command.format('retry')} retries "
             "immediately. Only if you have corrected its effect by hand, run `trypact tx "
@@ -342,9 +339,31 @@ def _advice(tx: Transaction) -> str:
     return f"What to do: {_repair(tx)} {command.format('retry')} retries immediately."
 
 
+def _advice_closed(tx: Transaction) -> str:
+    why = tx.cancellation
+    if why and why.last_answer is AnswerKind.PENDING and (pending := tx.branch(why.branch_id)):
+        return (
+            f"What to do: find out why {pending.spec.participant} did not report the result of "
+            f"{pending.spec.action} before the deadline. {_PENDING_IS_NO_RETRY}"
+        )
+    if failed := tx.branch(tx.failed_branch_id):
+        return f"What to do: find the error in the log of {failed.spec.participant}, and repair it."
+    return "No action is needed."
+
+
+def _find_report(branch: Branch) -> str:
+    return (
+        f"if the result is overdue, find out why {branch.spec.participant} has not reported the "
+        f"result of {branch.spec.action}, and complete the operation there with its completer. "
+        f"{_PENDING_IS_NO_RETRY}"
+    )
+
+
 def _repair(tx: Transaction) -> str:
     """Describe how to repair the branch with the most failures, if that is necessary."""
     for branch in blocking_branches(tx):
+        if branch.pending:
+            return _find_report(branch)
         if branch.failure in _REPAIRS and failed_calls(tx, branch) >= _FAILED_CALLS_MIN:
             spec = branch.spec
             advice = _REPAIRS[branch.failure].format(
@@ -357,7 +376,10 @@ def _repair(tx: Transaction) -> str:
 def _advice_undecided(tx: Transaction, command: str) -> str:
     if tx.pivot_sent:
         retry = f"{command.format('retry')} retries immediately."
-        return f"check that {_pivot(tx).spec.participant} responds. {retry}"
+        pivot = _pivot(tx)
+        if pivot.pending:
+            return _find_report(pivot)
+        return f"check that {pivot.spec.participant} responds. {retry}"
     cancel = f"{command.format('cancel')} cancels it"
     if not tx.auto_commit and not blocking_branches(tx):
         return (
