@@ -123,6 +123,7 @@ def normalized_branch(branch: Branch) -> Branch:
         last_answer=None,
         failure=None,
         tried=False,
+        retry_after_at=0,
         retry_until=relative_or_past(branch.retry_until)
         if branch.state is BranchState.TRYING
         else 0,

@@ -2,10 +2,9 @@
 
 import asyncio
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import pytest
-import structlog
 from trypact.testing.crashable_coordinator import (
     CrashableCoordinator,
     CrashableJournal,
@@ -38,11 +37,7 @@ STOCK = Instance("stock", "1", "stock", (("reserve", (Kind.TCC,)),), 0, call_key
 POINTS = Instance("points", "1", "points", (("add", (Kind.MESSAGE,)),), 0)
 
 
-@pytest.fixture(autouse=True)
-def _silent() -> Iterator[None]:
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
-    yield
-    structlog.reset_defaults()
+pytestmark = pytest.mark.usefixtures("silent_log")
 
 
 class DiskJournal(CrashableJournal):

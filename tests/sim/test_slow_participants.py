@@ -1,11 +1,9 @@
 """Transactions settle after a slowdown of their participant, with few calls for each operation."""
 
 import re
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import structlog
 from trypact_coordinator.core.events import Retry
 from trypact_coordinator.ports import LateAnswer
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
@@ -20,11 +18,7 @@ from tests.sim.slow_participants import Slowdown
 SEEDS = range(1, 13)
 
 
-@pytest.fixture(autouse=True)
-def _silent() -> Iterator[None]:
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
-    yield
-    structlog.reset_defaults()
+pytestmark = pytest.mark.usefixtures("silent_log")
 
 
 def assert_detected(failure: str) -> None:

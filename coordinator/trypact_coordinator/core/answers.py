@@ -131,6 +131,8 @@ def _retry(draft: Draft, index: int, branch: Branch, operation: Operation, answe
         draft, index, operation, AnswerKind.RETRY, answer.reason, answer.failure, after_ms
     )
     wait_us = min(after_ms, RETRY_AFTER_MS_MAX) * MILLISECOND
+    if wait_us and answer.is_from_participant:
+        branch = replace(branch, retry_after_at=draft.now + wait_us)
     _schedule_retry(draft, index, branch, operation, wait_us=wait_us)
 
 
@@ -164,7 +166,7 @@ def _record(
     after_ms: int = 0,
 ) -> Branch:
     """Write an answer other than OK to its branch and to the timeline; return the branch."""
-    draft.update_branch(index, last_answer=answer, failure=failure, reason=reason)
+    draft.update_branch(index, last_answer=answer, failure=failure, reason=reason, retry_after_at=0)
     branch = draft.branches[index]
     draft.entries.append(
         Entry(draft.now, ANSWERED, branch.spec.id, operation, answer, failure, reason, "", after_ms)

@@ -51,6 +51,11 @@ class Retry(msgspec.Struct, frozen=True, gc=False):
     # None if the participant's handler requested the retry.
     failure: Failure | None = None
 
+    @property
+    def is_from_participant(self) -> bool:
+        """False if the coordinator has deferred the call without sending it."""
+        return self.failure in (None, Failure.OVERLOADED)
+
 
 class Pending(msgspec.Struct, frozen=True, gc=False):
     """The operation was accepted. Its result follows as a report, or in reply to a later call."""
@@ -154,6 +159,12 @@ class OperatorCommand(_Audited, frozen=True, gc=False):
 
 class RetryCommand(OperatorCommand, frozen=True, gc=False):
     """Make every branch in back-off due now."""
+
+
+class Reconnected(OperatorCommand, frozen=True, gc=False):
+    """End the back-off of a participant's branches, but no delay that it has requested."""
+
+    participant: str
 
 
 class PauseCommand(OperatorCommand, frozen=True, gc=False):

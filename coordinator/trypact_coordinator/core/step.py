@@ -34,6 +34,7 @@ from trypact_coordinator.core.events import (
     Idle,
     OperatorCommand,
     PauseCommand,
+    Reconnected,
     Recovered,
     Registered,
     Reported,
@@ -336,6 +337,13 @@ def _retry_command(draft: Draft, event: RetryCommand) -> None:
     draft.log_command(EntryKind.RETRY_REQUESTED, event)
 
 
+def _reconnected(draft: Draft, event: Reconnected) -> None:
+    for index, branch in enumerate(draft.branches):
+        if branch.in_backoff and branch.spec.participant == event.participant:
+            draft.update_branch(index, due_at=branch.retry_after_at, stuck=False)
+    draft.log_command(EntryKind.RETRY_REQUESTED, event)
+
+
 def _pause_command(draft: Draft, event: PauseCommand) -> None:
     _require_open(draft)
     draft.update(paused=True)
@@ -424,6 +432,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     Idle: _idle,
     Recovered: _recovered,
     RetryCommand: _retry_command,
+    Reconnected: _reconnected,
     PauseCommand: _pause_command,
     ResumeCommand: _resume_command,
     DecideCommand: _decide_command,

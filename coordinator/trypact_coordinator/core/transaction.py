@@ -219,11 +219,20 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     failure: Failure | None = None
     # The Try has returned OK, even if the branch was cancelled since.
     tried: bool = False
+    # The end of the delay that the participant requested in its last answer; 0 without one.
+    retry_after_at: int = 0
 
     @property
     def pending(self) -> bool:
         """Whether the participant's last answer was PENDING."""
         return self.last_answer is AnswerKind.PENDING
+
+    @property
+    def in_backoff(self) -> bool:
+        """Whether the next call waits for longer than the participant has requested."""
+        is_waiting = not self.in_flight and self.state not in SETTLED
+        is_retry = self.attempt > 0 and self.last_answer is not None
+        return is_waiting and is_retry and self.due_at > self.retry_after_at
 
 
 class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

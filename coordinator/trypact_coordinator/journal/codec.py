@@ -52,6 +52,7 @@ class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     last_answer: AnswerKind | None
     failure: Failure | None
     tried: bool
+    retry_after_at: int
 
 
 class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -101,6 +102,7 @@ def encode_progress(tx: Transaction) -> bytes:
             b.last_answer,
             b.failure,
             b.tried,
+            b.retry_after_at,
         )
         for b in tx.branches
     ]
@@ -156,6 +158,7 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
             b.last_answer,
             b.failure,
             b.tried,
+            b.retry_after_at,
         )
         for spec, role, b in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True

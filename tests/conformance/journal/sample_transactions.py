@@ -142,6 +142,7 @@ def full_branches() -> tuple[Branch, ...]:
             last_answer=AnswerKind.UNKNOWN,
             failure=Failure.TIMED_OUT,
             tried=True,
+            retry_after_at=T0 + 7,
         ),
         Branch(
             spec=BranchSpec(

@@ -1,10 +1,11 @@
 """Detects overloaded participants, so that only transactions that name them are rejected.
 
 A participant that answers quickly is overloaded when its queue exceeds `QUEUE_FACTOR_MAX` times its
-concurrency: a longer queue adds latency and no throughput. The queue of a participant that hangs
-or takes seconds may fill, because waiting for participants is the coordinator's task. Once half of
-the memory is used, every participant with queued calls or an open circuit counts as overloaded,
-which reserves the other half for the other participants.
+concurrency: a longer queue adds latency and no throughput. Queued retries do not count, because
+Tries do not wait for them. The queue of a participant that hangs or takes seconds may fill, because
+waiting for participants is the coordinator's task. Once half of the memory is used, every
+participant with queued calls or an open circuit counts as overloaded, which reserves the other half
+for the other participants.
 
 The queues are sampled at intervals, not for each transaction. Pure: the time is an argument, in
 seconds.
@@ -91,7 +92,8 @@ class ParticipantOverloadDetector:
 
     def _check(self, name: str, now: float, memory_is_scarce: bool) -> OverloadedParticipant | None:
         status = self._queue_status(name)
-        if status.queued < min(self._concurrency * QUEUE_FACTOR_MAX, self._queue_max):
+        queued = status.queued - status.queued_retries
+        if queued < min(self._concurrency * QUEUE_FACTOR_MAX, self._queue_max):
             self._rates.pop(name, None)
             if not memory_is_scarce:
                 return None
@@ -102,9 +104,9 @@ class ParticipantOverloadDetector:
             return None
         rate = self._rate(name, now)
         is_fast = rate * FAST_ROUND_SECONDS >= self._concurrency
-        if is_fast or memory_is_scarce or status.queued >= self._queue_max:
+        if is_fast or memory_is_scarce or queued >= self._queue_max:
             # The time until the queue is empty.
-            retry_after_ms = status.queued * 1000 / rate if rate else RETRY_AFTER_MS_MAX
+            retry_after_ms = queued * 1000 / rate if rate else RETRY_AFTER_MS_MAX
             retry_after_ms = min(max(retry_after_ms, RETRY_AFTER_MS_MIN), RETRY_AFTER_MS_MAX)
             return OverloadedParticipant(_queue_text(name, status), int(retry_after_ms))
         return None

@@ -2,10 +2,11 @@
 
 The concurrency of each participant is limited, and a part of it is reserved for calls after a
 decision. So a participant that hangs does not delay others, and new transactions do not delay
-decided ones. The actions of a participant take turns.
+decided ones. Retries of decided calls get at most half of the concurrency, so that Tries are still
+sent while many Confirms keep failing. The actions of a participant take turns.
 
-A queued call keeps its transaction in memory. Admission control limits the other calls, but accepts
-deliveries whatever the state of their receiver, so a backlog of deliveries waits in the journal.
+A queued call keeps its transaction in memory. Admission control limits the other calls, but neither
+deliveries nor retries, so a backlog of these waits in the journal.
 
 New attempts follow the rate at which an instance answers; see `InFlightLimit`.
 """
@@ -54,11 +55,14 @@ class Routes(Protocol):
 # Above this number of endpoints of one action, those without calls in flight are removed.
 INSTANCES_MAX = 64
 
-# From this share of the memory for transactions on, deliveries to a receiver with a backlog are
+# The share of the calls in flight, to a participant and to each instance, that retries can use.
+RETRY_SHARE = 0.5
+
+# From this share of the memory for transactions on, deliveries and retries behind a backlog are
 # deferred. It is below the share at which admission control starts to reject transactions.
-DELIVERY_MEMORY_SHARE = 0.25
-# Long enough for the driver to remove the transaction of a deferred delivery from memory.
-DELIVERY_DEFERRAL_MS = 10_000
+BACKLOG_MEMORY_SHARE = 0.25
+# Long enough for the driver to remove the transaction of a deferred call from memory.
+BACKLOG_DEFERRAL_MS = 10_000
 
 # The answers to calls that are not sent.
 _QUEUE_FULL = Retry(0, "the participant's queue is full", Failure.QUEUE_FULL)
@@ -75,6 +79,8 @@ class QueueStatus(msgspec.Struct, frozen=True, gc=False):
     in_flight: int
     queued: int
     breaker: CircuitState
+    # The queued calls that are retries. New transactions do not wait for them.
+    queued_retries: int = 0
 
 
 class ParticipantQueue:
@@ -86,6 +92,7 @@ class ParticipantQueue:
         # None until the participant has registered.
         self.route: Route | None = None
         self.in_flight = 0
+        self.retries_in_flight = 0
         # The number of queued calls of all actions.
         self.queued = 0
         # Rotated, so that each action gets its share of the concurrency.
@@ -105,7 +112,8 @@ class ActionQueue:
     def __init__(self, participant: ParticipantQueue, settings: RuntimeSettings) -> None:
         self.participant = participant
         self.instances: dict[Endpoint, InstanceCalls] = {}
-        # Calls after a decision are sent before new ones.
+        # In the order of their priority.
+        self.retries: deque[Call] = deque()
         self.decided: deque[Call] = deque()
         self.new: deque[Call] = deque()
         # The latest call without a response.
@@ -135,7 +143,14 @@ class InstanceCalls:
         # Receives the answers of these calls.
         self.on_answer: AnswerCallback = partial(on_answer, self)
         self.in_flight = 0
+        self.retries_in_flight = 0
         self.limit = InFlightLimit(concurrency)
+
+    def has_capacity(self, is_retry: bool) -> bool:
+        """Whether a further call may be sent."""
+        if is_retry and self.retries_in_flight >= self.limit.calls * RETRY_SHARE:
+            return False
+        return self.in_flight < self.limit.calls
 
 
 class Dispatcher:
@@ -208,14 +223,16 @@ class Dispatcher:
             if _is_new(call):
                 waiting, concurrency = queue.new, self._new_concurrency
             else:
-                waiting, concurrency = queue.decided, self._concurrency
+                waiting = queue.retries if _is_retry(call) else queue.decided
+                concurrency = self._concurrency
             has_capacity = may_send and not waiting and participant.in_flight < concurrency
             if has_capacity and self._send(queue, call, now):
                 continue
-            if call.operation is Operation.DELIVER and self._must_defer_deliveries(queue):
-                answer = replace(_QUEUE_FULL, after_ms=DELIVERY_DEFERRAL_MS)
+            is_unadmitted = call.operation is Operation.DELIVER or waiting is queue.retries
+            if is_unadmitted and self._must_defer_backlog(queue, waiting):
+                answer = replace(_QUEUE_FULL, after_ms=BACKLOG_DEFERRAL_MS)
                 if queue.breaker.state is not CircuitState.CLOSED:
-                    answer = queue.circuit_open(DELIVERY_DEFERRAL_MS)
+                    answer = queue.circuit_open(BACKLOG_DEFERRAL_MS)
                 self._defer_call(participant, call, answer)
             elif len(waiting) < self._settings.participant_queue_max:
                 waiting.append(call)
@@ -223,11 +240,11 @@ class Dispatcher:
             else:
                 self._defer_call(participant, call, _QUEUE_FULL)
 
-    def _must_defer_deliveries(self, queue: ActionQueue) -> bool:
+    def _must_defer_backlog(self, queue: ActionQueue, waiting: deque[Call]) -> bool:
         """Whether memory is scarce, and the action has an open circuit or a long queue."""
         is_open = queue.breaker.state is not CircuitState.CLOSED
-        has_backlog = is_open or len(queue.decided) >= self._concurrency
-        return has_backlog and self._load.memory_use(self._settings) >= DELIVERY_MEMORY_SHARE
+        has_backlog = is_open or len(waiting) >= self._concurrency
+        return has_backlog and self._load.memory_use(self._settings) >= BACKLOG_MEMORY_SHARE
 
     def resume(self) -> None:
         """Send the calls that were queued because `may_send` was false."""
@@ -239,7 +256,8 @@ class Dispatcher:
     def queue_status(self, participant: str) -> QueueStatus:
         """Return the state of a participant's queues."""
         status = self._participant(participant)
-        return QueueStatus(status.in_flight, status.queued, status.circuit)
+        retries = sum(len(queue.retries) for queue in status.queues)
+        return QueueStatus(status.in_flight, status.queued, status.circuit, retries)
 
     def remove(self, participant: str) -> None:
         """Remove the queues of a participant that was removed from the registry."""
@@ -271,6 +289,8 @@ class Dispatcher:
         now = self._clock.now()
         participant.queues.rotate()
         for queue in participant.queues:
+            self._send_while(queue, queue.retries, self._concurrency, now)
+        for queue in participant.queues:
             self._send_while(queue, queue.decided, self._concurrency, now)
         for queue in participant.queues:
             self._send_while(queue, queue.new, self._new_concurrency, now)
@@ -287,8 +307,10 @@ class Dispatcher:
             queue.participant.queued -= 1
 
     def _send(self, queue: ActionQueue, call: Call, now: int) -> bool:
-        """Send a call, or defer it; return False if every instance is at its limit."""
-        participant, breaker = queue.participant, queue.breaker
+        """Send a call, or defer it; return False if it must wait for capacity."""
+        participant, breaker, is_retry = queue.participant, queue.breaker, _is_retry(call)
+        if is_retry and participant.retries_in_flight >= self._concurrency * RETRY_SHARE:
+            return False
         if call.operation is TRY:
             left_us = call.not_after - now
             if left_us <= 0:
@@ -301,18 +323,21 @@ class Dispatcher:
             left_ms = left_us // MILLISECOND or 1
             if left_ms < call.timeout_ms:
                 call = replace(call, timeout_ms=left_ms)
-        instance = self._next_instance(queue, now)
+        instance = self._next_instance(queue, is_retry, now)
         if instance is None:
             self._defer_call(participant, call, _NO_INSTANCE)
             return True
-        if instance.in_flight >= instance.limit.calls:
+        if not instance.has_capacity(is_retry):
             return False
         participant.in_flight += 1
         instance.in_flight += 1
+        if is_retry:
+            participant.retries_in_flight += 1
+            instance.retries_in_flight += 1
         self._transport.send(call, instance.endpoint, instance.on_answer)
         return True
 
-    def _next_instance(self, queue: ActionQueue, now: int) -> InstanceCalls | None:
+    def _next_instance(self, queue: ActionQueue, is_retry: bool, now: int) -> InstanceCalls | None:
         """Return the next instance with capacity, or any if none has; None if there is none."""
         participant = queue.participant
         if participant.route is None:
@@ -322,7 +347,7 @@ class Dispatcher:
         first = endpoint = participant.route.next_endpoint(now)
         while endpoint is not None:
             instance = queue.instances.get(endpoint) or self._add_instance(queue, endpoint)
-            if instance.in_flight < instance.limit.calls:
+            if instance.has_capacity(is_retry):
                 return instance
             endpoint = participant.route.next_endpoint(now)
             if endpoint == first:
@@ -348,6 +373,9 @@ class Dispatcher:
         participant = instance.queue.participant
         participant.in_flight -= 1
         instance.in_flight -= 1
+        if _is_retry(call):
+            participant.retries_in_flight -= 1
+            instance.retries_in_flight -= 1
         if type(answer) is Ok:
             participant.attempts[call.operation, Ok] += 1
         else:
@@ -388,3 +416,8 @@ class Dispatcher:
 def _is_new(call: Call) -> bool:
     """Whether the transaction can still be cancelled instead; false once a pivot was sent."""
     return call.operation is TRY and call.decision is Decision.UNDECIDED and not call.branch.pivot
+
+
+def _is_retry(call: Call) -> bool:
+    """Whether the call repeats an operation that no deadline ends."""
+    return call.attempt > 1 and not _is_new(call)

@@ -2,8 +2,8 @@
 
 After several failures the back-off is up to a minute, and longer for a stuck branch. A participant
 has reconnected when it registers, or answers after its circuit was open. Its branches are then
-retried as if by an operator's command, at a limited rate to protect a participant that has just
-started.
+retried at a limited rate, to protect a participant that has just started. A delay that the
+participant has requested with RETRY is not a back-off, and stays.
 """
 
 import asyncio
@@ -14,9 +14,9 @@ from functools import partial
 import structlog
 
 from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.core.events import RetryCommand
+from trypact_coordinator.core.events import Reconnected
 from trypact_coordinator.core.policy import SECOND
-from trypact_coordinator.core.transaction import SETTLED, Transaction
+from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Page, Query
 
 # Limits the rate to 200 transactions a second for each participant.
@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 # (xid, branch id, attempt) -> when the call times out.
 Calls = dict[tuple[str, str, int], int]
 Find = Callable[[Query, str, int], Awaitable[Page]]
-RunCommand = Callable[[str, RetryCommand], Awaitable[Transaction]]
+RunCommand = Callable[[str, Reconnected], Awaitable[Transaction]]
 
 
 class RetryOnReconnect:
@@ -94,7 +94,7 @@ class RetryOnReconnect:
             failed: retry only branches whose last call is one of these. A participant that has
                 failed again since then must not receive all calls at once.
         """
-        command = RetryCommand(actor="coordinator", reason=f"{participant} has reconnected")
+        command = Reconnected("coordinator", f"{participant} has reconnected", participant)
         query, cursor, retried = Query(participant=participant, open=True, held=True), "", 0
         calls: Calls = {}
         try:
@@ -132,11 +132,7 @@ def _waits_for(transaction: Transaction, participant: str, failed: Calls | None)
     if transaction.frozen or transaction.paused:
         return False
     return any(
-        branch.attempt
-        and branch.due_at
-        and branch.last_answer
-        and not branch.in_flight
-        and branch.state not in SETTLED
+        branch.in_backoff
         and branch.spec.participant == participant
         and (failed is None or (transaction.xid, branch.spec.id, branch.attempt) in failed)
         for branch in transaction.branches
