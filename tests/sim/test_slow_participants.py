@@ -31,7 +31,7 @@ def assert_detected(failure: str) -> None:
             return re.match(failure, str(error)) is not None
         return False
 
-    detecting_seeds.assert_detected(is_detected, SEEDS)
+    detecting_seeds.assert_detected(is_detected, range(1, 61))
 
 
 @pytest.mark.long
