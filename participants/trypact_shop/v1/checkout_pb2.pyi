@@ -257,7 +257,7 @@ class SubmitRequest(_message.Message):
     buyer_user_id: _builtins.int
     token: _builtins.str
     extra: _builtins.str
-    """See SubmitOrderRequest."""
+    """The text that the order type needs from the buyer, such as a phone number."""
     address_id: _builtins.int
     """The buyer's address for parcels; 0 for the default one. The order keeps a copy of it."""
     buyer_comment: _builtins.str

@@ -100,7 +100,7 @@ class IssueCouponRequest(_message.Message):
     user_id: _builtins.int
     coupon_price_cents: _builtins.int
     least_cents: _builtins.int
-    """See Coupon."""
+    """The price that the goods must have at least."""
     shop_id: _builtins.int
     expire_time_s: _builtins.int
     def __init__(

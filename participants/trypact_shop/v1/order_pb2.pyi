@@ -1663,7 +1663,7 @@ class GetOrderTotalsResponse(_message.Message):
     pieces: _builtins.int
     """Pieces from the stock in confirmed orders, without those that refunds have taken back."""
     paid: _builtins.int
-    """Orders that were paid, also if they are refunded now; their pieces without those taken back."""
+    """Orders that were paid, even if they are refunded now; their pieces without those taken back."""
     paid_pieces: _builtins.int
     coins_paid: _builtins.int
     """Coins paid for confirmed orders, less refunds."""

@@ -139,7 +139,7 @@ class RotateTokenRequest(_message.Message):
     overlap_ms: _builtins.int
     """How long the old tokens stay valid."""
     secret: _builtins.str
-    """See CreateTokenRequest."""
+    """At least 32 visible ASCII characters; empty to generate one."""
     def __init__(
         self,
         *,

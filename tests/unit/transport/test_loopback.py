@@ -88,5 +88,5 @@ async def test_loopback_ping_reports_missing_endpoint():
 
     transport = LoopbackTransport({"shop": serve})
     assert await transport.ping("shop", 100) is None
-    nobody = Unknown("nothing serves elsewhere", Failure.UNREACHABLE)
-    assert await transport.ping("elsewhere", 100) == nobody
+    unreachable = Unknown("nothing serves elsewhere", Failure.UNREACHABLE)
+    assert await transport.ping("elsewhere", 100) == unreachable
