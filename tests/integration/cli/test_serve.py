@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import ctypes
+import errno
 import itertools
 import json
 import os
@@ -222,9 +224,10 @@ def child_of(pid: int) -> int:
 
 async def end_of(pid: int) -> None:
     """Return when a process has ended."""
-    try:
-        process = os.pidfd_open(pid)
-    except ProcessLookupError:
+    # Some builds of Python lack `os.pidfd_open`. The system call has this number on all machines.
+    process = ctypes.CDLL(None, use_errno=True).syscall(434, pid, 0)
+    if process < 0:
+        assert ctypes.get_errno() == errno.ESRCH
         return
     await asyncio.to_thread(select.select, [process], [], [])
     os.close(process)
