@@ -52,8 +52,11 @@ test-all: .venv/.dev ## Run all tests; as root it installs the missing servers f
 test-jitter: ## Run tests with random delays, to find those that depend on timing
 	@PYTHONPATH=$(CURDIR)/tests/jitter $(MAKE) --no-print-directory test-all
 
-.PHONY: lint
+.PHONY: lint lint-code lint-docs
 lint: .venv/.dev ## Check style, types, layers, links, manifests and generated files
+	@$(MAKE) --no-print-directory -j 2 lint-code lint-docs
+
+lint-code:
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
@@ -61,6 +64,8 @@ lint: .venv/.dev ## Check style, types, layers, links, manifests and generated f
 	$(PYTHON_IN_VENV) -m tests.repo_rules
 	cd proto && ../$(BIN)/buf lint
 	$(PYTHON_IN_VENV) tools/stubs.py --check
+
+lint-docs:
 	$(PYTHON_IN_VENV) tools/pages.py --check
 	$(PYTHON_IN_VENV) tools/docs_site.py build
 	$(BIN)/pytest -q -m lint
