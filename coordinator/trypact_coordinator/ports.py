@@ -241,6 +241,15 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     cleanup_lag_ms: int = 0
 
 
+class InstanceChanges(msgspec.Struct, frozen=True, gc=False):
+    """The rows of the registry that may have changed since the last exchange."""
+
+    instances: Sequence[Instance]
+    heartbeats: Sequence[Heartbeat]
+    # Whether these are all rows, as at the first exchange and after an instance was removed.
+    is_complete: bool
+
+
 class Token(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A token that authenticates callers of the coordinator."""
 
@@ -396,10 +405,10 @@ class Cluster(Protocol):
         """Return the number of open transactions that each coordinator drives, by its epoch."""
         ...
 
-    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
-        """Save heartbeats, and return those that other coordinators have saved.
+    async def exchange_instances(self, received: Sequence[Heartbeat]) -> InstanceChanges:
+        """Save heartbeats, and return the instances and heartbeats that any coordinator has saved.
 
-        A crash may lose the last ones. Those of removed instances are ignored.
+        A crash may lose the last heartbeats. Those of removed instances are ignored.
         """
         ...
 

@@ -228,8 +228,8 @@ class Settings:
     participant_concurrency: int = _setting(
         _count,
         _RUNTIME.participant_concurrency,
-        "Maximum calls in flight to one participant; a quarter is reserved for Confirm, Cancel "
-        "and Deliver.",
+        "Maximum calls in flight to a participant, for each of its live instances; a quarter is "
+        "reserved for Confirm, Cancel and Deliver.",
     )
     max_active_transactions: int = _setting(
         _count,

@@ -34,6 +34,7 @@ from trypact_coordinator.ports import (
     DueTransaction,
     Heartbeat,
     Instance,
+    InstanceChanges,
     Member,
     ObjectT,
     OpenCount,
@@ -391,11 +392,13 @@ class MemoryCluster:
         open_xids = [tx.xid for tx in self._journal.transactions() if tx.due_at is not None]
         return Counter(store.shards[store.shard_of[xid]] for xid in open_xids)
 
-    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
+    async def exchange_instances(self, received: Sequence[Heartbeat]) -> InstanceChanges:
         self._journal.require_open()
         saved = self._store.heartbeats
         saved |= {instance_key(each.participant, each.instance): each for each in received}
-        return [each for key, each in saved.items() if key in self._store.objects[Instance]]
+        instances = await self._journal.objects.all(Instance)
+        heartbeats = [saved[each.key] for each in instances if each.key in saved]
+        return InstanceChanges(instances, heartbeats, is_complete=True)
 
 
 class MemoryObjects:

@@ -254,16 +254,21 @@ class Registry:
         async with self._changing:
             received, self._received = self._received, {}
             try:
-                saved = await cluster.exchange_heartbeats(tuple(received.values()))
+                changes = await cluster.exchange_instances(tuple(received.values()))
             except JournalError:
                 self._received = received | self._received
                 raise
-            heartbeats = {(each.participant, each.instance): each for each in saved}
-            instances = await self._objects.all(Instance)
-            for instance in sorted(instances, key=lambda i: i.registered_at):
-                key = (instance.participant, instance.instance)
-                self._merge(instance, heartbeats.get(key))
-            return self._remove_all_but({(i.participant, i.instance) for i in instances})
+            heartbeats = {(each.participant, each.instance): each for each in changes.heartbeats}
+            for instance in sorted(changes.instances, key=lambda i: i.registered_at):
+                self._merge(
+                    instance, heartbeats.pop((instance.participant, instance.instance), None)
+                )
+            for key, heartbeat in heartbeats.items():
+                if unchanged := self._row(*key):
+                    self._merge(unchanged, heartbeat)
+            if not changes.is_complete:
+                return []
+            return self._remove_all_but({(i.participant, i.instance) for i in changes.instances})
 
     def _merge(self, stored: Instance, heartbeat: Heartbeat | None) -> None:
         """Update an instance with its row in the journal, and with a heartbeat."""

@@ -24,8 +24,8 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     # How long a row of the audit log is kept.
     audit_retention_ms: int = 400 * 24 * 3600 * 1000
 
-    # The maximum number of calls in flight to one participant, and the part of it that is reserved
-    # for calls after a decision.
+    # The maximum number of calls in flight to a participant for each of its live instances, and the
+    # part of it that is reserved for calls after a decision.
     participant_concurrency: int = 256
     participant_reserved: int = 64
     participant_queue_max: int = 100_000

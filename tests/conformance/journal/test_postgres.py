@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
 from psycopg import AsyncConnection, IsolationLevel
 from trypact_coordinator.core.errors import (
     InvalidArgument,
@@ -22,7 +24,7 @@ from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement
 from trypact_coordinator.journal.row import row_of
 from trypact_coordinator.journal.schema import migrations
-from trypact_coordinator.ports import Instance, Query, WriteStatus
+from trypact_coordinator.ports import Heartbeat, Instance, InstanceChanges, Query, WriteStatus
 
 from tests.conformance.journal.sample_transactions import closed, created, decided, frozen, write
 from tests.servers.postgres import PostgresServer
@@ -645,6 +647,36 @@ async def test_batch_does_not_wait_for_search_of_old_outcomes(
         assert appended.statuses == (WriteStatus.APPLIED,)
         await other.rollback()
         assert (await deleting).count == 0
+
+
+async def test_exchange_reads_only_the_instances_and_heartbeats_that_have_changed(
+    journal: PostgresJournal, postgres_url: str, proxy: Proxy
+) -> None:
+    first, second, third = (Instance("bank", name, "bank:1", (), 1) for name in "123")
+    moved, heartbeat = replace(first, endpoint="bank:2"), Heartbeat("bank", "2", 2)
+    exchange = journal.cluster.exchange_instances
+    for instance in (first, second, third):
+        await journal.objects.save(instance)
+    assert (await exchange([])).is_complete
+    # An open commit of any session, such as an automatic ANALYZE, repeats the rows after it.
+    async with asyncio.timeout(30):
+        while await exchange([]) != InstanceChanges([], [], is_complete=False):
+            pass
+    assert await exchange([heartbeat]) == InstanceChanges([], [heartbeat], is_complete=False)
+
+    async with await AsyncConnection.connect(postgres_url) as slow:
+        update = "UPDATE objects SET content = %s WHERE key = 'bank 1'"
+        await slow.execute(update, [msgpack.encode(moved)])
+        await journal.objects.save(third)
+        assert (await exchange([])).instances == [third]
+    assert moved in (await exchange([])).instances
+
+    await journal.objects.delete(third)
+    changes = await exchange([])
+    assert (set(changes.instances), changes.is_complete) == ({moved, second}, True)
+    proxy.next_cut = Cut.REQUEST
+    await journal.append([write(created("x"))])
+    assert (await exchange([])).is_complete
 
 
 async def test_large_batch_is_split_into_statements(

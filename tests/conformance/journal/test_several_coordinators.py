@@ -301,11 +301,11 @@ async def test_coordinators_exchange_heartbeats_of_instances(
     first = Heartbeat("bank", "1", T0, clock_ahead_us=-3, orphaned_xids=("x",))
     removed = Heartbeat("bank", "removed", T0)
 
-    await a.journal.cluster.exchange_heartbeats([first, removed])
-    assert await b.journal.cluster.exchange_heartbeats([]) == [first]
+    await a.journal.cluster.exchange_instances([first, removed])
+    assert (await b.journal.cluster.exchange_instances([])).heartbeats == [first]
     later = Heartbeat("bank", "1", T0 + 1)
-    await b.journal.cluster.exchange_heartbeats([later])
-    assert await a.journal.cluster.exchange_heartbeats([]) == [later]
+    await b.journal.cluster.exchange_instances([later])
+    assert (await a.journal.cluster.exchange_instances([])).heartbeats == [later]
 
 
 async def test_token_of_another_coordinator_is_not_overwritten(

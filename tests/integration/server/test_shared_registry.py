@@ -52,11 +52,11 @@ async def test_heartbeats_reach_other_coordinators_when_one_stops(
     await registry.renew(participant, instance)
     await pair[0].coordinator.exchange()
     await registry.renew(participant, instance)
-    (before,) = await cluster.exchange_heartbeats(())
+    (before,) = (await cluster.exchange_instances(())).heartbeats
 
     await pair[0].coordinator.stop(0)
 
-    (after,) = await cluster.exchange_heartbeats(())
+    (after,) = (await cluster.exchange_instances(())).heartbeats
     assert after.received_at > before.received_at
 
 
@@ -122,7 +122,7 @@ async def test_requests_get_the_error_of_an_unavailable_journal(
     async def fail(*_: object) -> NoReturn:
         raise JournalUnavailable
 
-    monkeypatch.setattr(second.coordinator._journal.cluster, "exchange_heartbeats", fail)
+    monkeypatch.setattr(second.coordinator._journal.cluster, "exchange_instances", fail)
     with refused("UNAVAILABLE", "JOURNAL_UNAVAILABLE"):
         await second.execute(branch(action="coupon.reserve"))
 

@@ -28,6 +28,10 @@ class Route:
     def __init__(self, *endpoints: str) -> None:
         self.endpoints = list(endpoints)
         self.unreachable: list[str] = []
+        self.live_count = 1
+
+    def live(self, now: int) -> list[Endpoint]:
+        return [Endpoint(address) for address in self.endpoints[: self.live_count]]
 
     def next_endpoint(self, now: int) -> Endpoint | None:
         if not self.endpoints:
@@ -104,6 +108,19 @@ class Bench:
 
     def sent_ids(self) -> list[str]:
         return [call.branch_id for call in self.transport.sent]
+
+
+def test_dispatcher_multiplies_its_limit_by_the_live_instances() -> None:
+    bench = Bench()
+    route = bench.routes.routes["inventory"] = Route("i:1", "i:2", "i:3")
+    route.live_count = 3
+    bench.dispatcher.share_concurrency(2)
+
+    for number in range(8):
+        bench.dispatch(Operation.CONFIRM, f"b{number}")
+
+    status = bench.dispatcher.queue_status("inventory")
+    assert (status.in_flight, status.queued) == (3 * SETTINGS.participant_concurrency // 2, 2)
 
 
 def test_dispatcher_returns_participant_answer() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import msgpack
 
 from trypact_coordinator.journal.postgres.connection import WriterConnection
-from trypact_coordinator.ports import Heartbeat, Member, instance_key
+from trypact_coordinator.ports import Heartbeat, Instance, InstanceChanges, Member, instance_key
 
 # Runs a query by its name; returns its rows.
 _Run = Callable[[str, dict[str, Any]], Awaitable[Sequence[Any]]]
@@ -29,6 +29,8 @@ class PostgresCluster:
         self._run_with_lease = run_with_lease
         self._fetch = fetch
         self._held_shards = held_shards
+        # The writer's session at the last exchange, and the oldest commit that it may have missed.
+        self._exchanged = (0, "0")
 
     async def renew(self) -> Sequence[Member]:
         number = self._writer.latest_batch + 1
@@ -65,10 +67,22 @@ class PostgresCluster:
     async def open_by_coordinator(self) -> Mapping[int, int]:
         return dict(await self._fetch("count_open_by_coordinator", {}))
 
-    async def exchange_heartbeats(self, received: Sequence[Heartbeat]) -> Sequence[Heartbeat]:
+    async def exchange_instances(self, received: Sequence[Heartbeat]) -> InstanceChanges:
         parameters = {
             "keys": [instance_key(each.participant, each.instance) for each in received],
             "heartbeats": [msgpack.encode(each) for each in received],
         }
-        rows = await self._run_with_lease("exchange_heartbeats", parameters)
-        return [msgpack.decode(heartbeat, type=Heartbeat) for (heartbeat,) in rows]
+        await self._run_with_lease("save_heartbeats", parameters)
+        session, (last_session, since) = self._writer.sessions, self._exchanged
+        # The database may use the ids of lost commits again after a crash or a failover.
+        is_complete = session != last_session
+        rows = await self._fetch("changed_objects", {"since": "0" if is_complete else since})
+        if not is_complete and any(kind == "removal" for _, kind, _, _ in rows):
+            is_complete, rows = True, await self._fetch("changed_objects", {"since": "0"})
+        self._exchanged = (session, rows[0][0])
+        rows = [row[2:] for row in rows if row[1] == "instance"]
+        return InstanceChanges(
+            [msgpack.decode(content, type=Instance) for content, _ in rows if content],
+            [msgpack.decode(heartbeat, type=Heartbeat) for _, heartbeat in rows if heartbeat],
+            is_complete,
+        )

@@ -83,6 +83,8 @@ class WriterConnection:
         self._connection: Connection | None = None
         # The statements prepared on the current connection.
         self._prepared: set[PreparedStatement] = set()
+        # The number of connections so far.
+        self.sessions = 0
         self._closed = True
         self._owner = ""
         self._id = ""
@@ -277,6 +279,7 @@ class WriterConnection:
 
     async def _connect(self) -> Connection:
         self._prepared.clear()
+        self.sessions += 1
         previous = self._connection
         if previous is not None:
             await previous.close()

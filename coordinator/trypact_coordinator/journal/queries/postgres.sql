@@ -393,7 +393,7 @@ WITH lease AS (
 )
 SELECT count(*) FROM lease;
 
--- name: exchange_heartbeats
+-- name: save_heartbeats
 -- SKIP LOCKED, because two coordinators may have received heartbeats of the same instances.
 WITH lease AS (
     SELECT set_config('synchronous_commit', 'off', true)
@@ -403,11 +403,17 @@ WITH lease AS (
     FROM lease, unnest(%(keys)s::text[], %(heartbeats)b::bytea[]) AS r (key, heartbeat)
     JOIN objects o ON o.kind = 'instance' AND o.key = r.key
     FOR NO KEY UPDATE OF o SKIP LOCKED
-), saved AS (
-    UPDATE objects o SET heartbeat = r.heartbeat FROM received r
-    WHERE o.kind = 'instance' AND o.key = r.key
 )
-SELECT heartbeat FROM objects WHERE kind = 'instance' AND heartbeat IS NOT NULL;
+UPDATE objects o SET heartbeat = r.heartbeat, changed_by = pg_current_xact_id() FROM received r
+WHERE o.kind = 'instance' AND o.key = r.key;
+
+-- name: changed_objects
+-- The first column is the next `since`: the oldest commit that this query may not see. The content
+-- is NULL if only the heartbeat has changed. Returns at least one row.
+SELECT
+    next::text, kind, CASE WHEN saved_by >= %(since)s::text::xid8 THEN content END, heartbeat
+FROM pg_snapshot_xmin(pg_current_snapshot()) AS next
+LEFT JOIN objects ON changed_by >= %(since)s::text::xid8;
 
 -- name: count_tables
 -- The numbers of all tables, of the table of migrations, and of those of a development version.

@@ -39,6 +39,10 @@ class Route(Protocol):
         """Return the endpoint for the next call; None if no instance is registered."""
         ...
 
+    def live(self, now: int) -> Sequence[Endpoint]:
+        """Return the endpoints of the instances that send heartbeats."""
+        ...
+
     def on_unreachable(self, endpoint: Endpoint) -> None:
         """Avoid an endpoint until the next heartbeat of its instance."""
         ...
@@ -91,12 +95,18 @@ class ParticipantQueue:
         self.attempts = attempts
         # None until the participant has registered.
         self.route: Route | None = None
+        # The number of its live instances at its last call, at least 1. It multiplies the limits.
+        self.instances = 1
         self.in_flight = 0
         self.retries_in_flight = 0
         # The number of queued calls of all actions.
         self.queued = 0
         # Rotated, so that each action gets its share of the concurrency.
         self.queues: deque[ActionQueue] = deque()
+
+    def has_capacity(self, concurrency: int) -> bool:
+        """Whether fewer than so many calls for each instance are in flight."""
+        return self.in_flight < concurrency * self.instances
 
     @property
     def circuit(self) -> CircuitState:
@@ -197,7 +207,7 @@ class Dispatcher:
         self._may_send = may_send
         # Whether `may_send` has kept calls in the queues.
         self._is_paused = False
-        # Maximum calls in flight to one participant, and the maximum of new ones among them.
+        # Maximum calls in flight for each instance, and the maximum of new ones among them.
         self._concurrency = 0
         self._new_concurrency = 0
         self.share_concurrency(1)
@@ -205,7 +215,7 @@ class Dispatcher:
         self._queues: dict[str, ActionQueue] = {}
 
     def share_concurrency(self, coordinators: int) -> None:
-        """Divide the maximum calls in flight to a participant by the number of coordinators."""
+        """Divide the maximum calls in flight to an instance by the number of coordinators."""
         settings = self._settings
         self._concurrency = max(settings.participant_concurrency // coordinators, 1)
         reserved = settings.participant_reserved // coordinators
@@ -225,7 +235,7 @@ class Dispatcher:
             else:
                 waiting = queue.retries if _is_retry(call) else queue.decided
                 concurrency = self._concurrency
-            has_capacity = may_send and not waiting and participant.in_flight < concurrency
+            has_capacity = may_send and not waiting and participant.has_capacity(concurrency)
             if has_capacity and self._send(queue, call, now):
                 continue
             is_unadmitted = call.operation is Operation.DELIVER or waiting is queue.retries
@@ -299,7 +309,7 @@ class Dispatcher:
         self, queue: ActionQueue, waiting: deque[Call], concurrency: int, now: int
     ) -> None:
         """Send the calls of one queue while the participant has capacity."""
-        while waiting and queue.participant.in_flight < concurrency:
+        while waiting and queue.participant.has_capacity(concurrency):
             # A late answer to an earlier attempt may have made the call unnecessary.
             if self._is_outstanding(waiting[0]) and not self._send(queue, waiting[0], now):
                 return
@@ -309,7 +319,8 @@ class Dispatcher:
     def _send(self, queue: ActionQueue, call: Call, now: int) -> bool:
         """Send a call, or defer it; return False if it must wait for capacity."""
         participant, breaker, is_retry = queue.participant, queue.breaker, _is_retry(call)
-        if is_retry and participant.retries_in_flight >= self._concurrency * RETRY_SHARE:
+        retries_max = self._concurrency * participant.instances * RETRY_SHARE
+        if is_retry and participant.retries_in_flight >= retries_max:
             return False
         if call.operation is TRY:
             left_us = call.not_after - now
@@ -344,6 +355,7 @@ class Dispatcher:
             participant.route = self._routes.route(participant.name)
             if participant.route is None:
                 return None
+        participant.instances = len(participant.route.live(now)) or 1
         first = endpoint = participant.route.next_endpoint(now)
         while endpoint is not None:
             instance = queue.instances.get(endpoint) or self._add_instance(queue, endpoint)

@@ -92,8 +92,29 @@ CREATE TABLE objects (
     content bytea NOT NULL,
     -- The latest heartbeat of an instance, for the other coordinators.
     heartbeat bytea,
+    -- The last commits that changed the content, and the content or the heartbeat.
+    saved_by xid8 NOT NULL DEFAULT pg_current_xact_id(),
+    changed_by xid8 NOT NULL DEFAULT pg_current_xact_id(),
     PRIMARY KEY (kind, key)
 );
+CREATE INDEX objects_changed ON objects (changed_by);
+
+-- Coordinators read only the changed objects. The row of the kind 'removal' makes them read all.
+CREATE FUNCTION mark_object_change() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF TG_OP = 'DELETE' THEN
+        INSERT INTO objects (kind, key, content) VALUES ('removal', '', '')
+        ON CONFLICT (kind, key) DO UPDATE SET content = '';
+        RETURN OLD;
+    END IF;
+    NEW.saved_by = pg_current_xact_id();
+    NEW.changed_by = NEW.saved_by;
+    RETURN NEW;
+END $$;
+CREATE TRIGGER objects_mark_update BEFORE UPDATE OF content ON objects
+FOR EACH ROW EXECUTE FUNCTION mark_object_change();
+CREATE TRIGGER objects_mark_removal AFTER DELETE ON objects
+FOR EACH ROW WHEN (OLD.kind = 'instance') EXECUTE FUNCTION mark_object_change();
 
 -- The lease of each running coordinator. Every write locks the row of its coordinator, so a
 -- coordinator without a row writes nothing. Rows are inserted and deleted, never updated: an open
