@@ -17,6 +17,7 @@ from trypact_coordinator.core.transaction import State, Transaction
 from trypact_coordinator.journal.codec import decode
 from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX, pruned_page
+from trypact_coordinator.journal.postgres.array_literals import number_array
 from trypact_coordinator.journal.row import decision_status, decode_or_log
 from trypact_coordinator.journal.sql_audit import SqlAudit
 from trypact_coordinator.journal.sql_objects import SqlObjects
@@ -153,7 +154,7 @@ class SqlJournal(ABC):
             rows = await self.fetch(
                 "due",
                 {
-                    "shards": self._held_shards,
+                    "held_shards": number_array(self._held_shards),
                     "now": now,
                     "after_due_at": due_at,
                     "after_xid": xid,

@@ -25,7 +25,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 _RECOVERY_SCAN_SHARE = 0.02
 _RECOVERY_SCAN_PERIOD_US_MAX = 600 * SECOND
 # The search for due timers begins this long before the last one, for records that were in flight.
-_DUE_OVERLAP_US = 5 * SECOND
+_DUE_OVERLAP_US = 2 * SECOND
 
 
 class Sweeper:

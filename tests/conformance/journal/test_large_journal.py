@@ -103,6 +103,36 @@ async def test_searches_and_pruning_read_few_rows_of_a_large_journal(large: Jour
     assert 0 < await work_of(large, partial(large.prune, 2 * T0, 5, scope)) < ROWS / 10
 
 
+async def test_search_for_recent_timers_skips_those_that_a_backup_keeps(postgres_url: str) -> None:
+    journal = PostgresJournal(postgres_url)
+    await journal.open("me")
+    first = created("x")
+    for record in (first, decided(first), closed(decided(first))):
+        await journal.append([write(record)])
+    journal._held_shards += range(1_000, 2_000)
+    read, pages = journal._read, []
+
+    async def explain(sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
+        [([explained],)] = await read(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", parameters)
+        pages.append(explained["Plan"]["Shared Hit Blocks"])
+        return []
+
+    async with (
+        await AsyncConnection.connect(postgres_url, autocommit=True) as database,
+        await AsyncConnection.connect(postgres_url) as backup,
+    ):
+        await database.execute(FILL.format(shard=", shard").encode())
+        await backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        await database.execute("DELETE FROM transactions")
+        journal._read = explain  # type: ignore[method-assign]
+        for since in (0, 2 * T0 + 1):
+            await journal.due(3 * T0, (since, ""), 5)
+    await journal.close()
+
+    assert pages[0] > 100
+    assert pages[1] < 10
+
+
 async def test_load_and_sweeper_queries_do_not_wait_for_searches(
     large: Journal, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -265,17 +265,11 @@ WHERE shard = %(shard)s AND due_at = 0 AND xid > %(after)s
 ORDER BY shard, due_at, xid LIMIT %(limit)s;
 
 -- name: due
--- Selects the page by the index of each shard first, and reads the blobs of that page only.
-SELECT t.xid, t.spec, t.progress, t.due_at FROM (
-    SELECT due.xid FROM unnest(%(shards)s::bigint[]) AS held (shard), LATERAL (
-        SELECT xid, due_at FROM transactions
-        WHERE shard = held.shard AND due_at > 0 AND due_at <= %(now)s
-            AND (due_at, xid) > (%(after_due_at)s, %(after_xid)s)
-        ORDER BY due_at, xid LIMIT %(limit)s
-    ) AS due
-    ORDER BY due.due_at, due.xid LIMIT %(limit)s
-) AS page JOIN transactions t USING (xid)
-ORDER BY t.due_at, t.xid;
+-- The sum prevents the planner from searching the index of each shard.
+SELECT xid, spec, progress, due_at FROM transactions
+WHERE due_at > 0 AND due_at <= %(now)s AND (due_at, xid) > (%(after_due_at)s, %(after_xid)s)
+    AND shard + 0 = ANY (%(held_shards)s::bigint[])
+ORDER BY due_at, xid LIMIT %(limit)s;
 
 -- name: find
 SELECT xid, spec, progress, created_at FROM transactions

@@ -57,6 +57,8 @@ ALTER TABLE transactions ALTER COLUMN spec SET STORAGE EXTERNAL;
 ALTER TABLE transactions ALTER COLUMN progress SET STORAGE EXTERNAL;
 
 CREATE INDEX transactions_due ON transactions (shard, due_at, xid) WHERE due_at IS NOT NULL;
+-- One range for the timers of all shards, because restarts can leave thousands of shards.
+CREATE INDEX transactions_timers ON transactions (due_at, xid) WHERE due_at > 0;
 CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
 CREATE INDEX transactions_paused ON transactions (created_at, xid) WHERE paused;
 -- Two indexes, so that pruning does not read old transactions that wait for a timer.
