@@ -215,6 +215,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     call_key: str = ""
     # When its process registered.
     registered_at: int = 0
+    # Distinguishes processes with this name, and sorts by their start; "" if it is unknown.
+    process_id: str = ""
 
     @property
     def key(self) -> str:

@@ -90,6 +90,7 @@ from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnRecon
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.group_commit import GroupCommit
+from trypact_coordinator.runtime.instance_names import with_free_name
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.pruner import Pruner
 from trypact_coordinator.runtime.registry import Registry
@@ -564,17 +565,19 @@ class Coordinator:
         """Return the state of a participant's queue."""
         return self._dispatcher.queue_status(participant)
 
-    async def register(self, instance: Instance) -> str:
-        """Register an instance durably, and call its endpoint back; return a warning, or "".
+    async def register(self, instance: Instance) -> tuple[str, str]:
+        """Register an instance durably and call it back; return its name, and a warning or "".
 
         Without the call, an address that only the participant can reach would be noticed when its
         first transactions time out. Raises InvalidArgument or LimitExceeded.
         """
-        warning = await self.registry.register(instance)
+        holder = self.registry.holder_of_name(instance)
+        instance, renamed = await with_free_name(instance, holder, self._transport)
+        warning = "; ".join(filter(None, (renamed, await self.registry.register(instance))))
         failed = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
         # The health service is optional.
         if failed is None or failed.failure is Failure.NO_HANDLER:
-            return warning
+            return instance.instance, warning
         remedy = PARTICIPANT.remedy(CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE))
         log.warning(
             "registered instance cannot be called",
@@ -588,7 +591,7 @@ class Coordinator:
             f"the coordinator cannot call {instance.participant!r} at {instance.endpoint}: "
             f"{failed.error}. Transactions that call it will fail; {remedy}"
         )
-        return "; ".join(filter(None, (unreachable, warning)))
+        return instance.instance, "; ".join(filter(None, (unreachable, warning)))
 
     async def remove_participant(self, name: str, audit: AuditEntry | None = None) -> None:
         """Remove a participant from the registry. Raises UnknownParticipant or ParticipantInUse."""

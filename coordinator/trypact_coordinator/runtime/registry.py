@@ -402,6 +402,7 @@ class Registry:
         clock_ahead_us: int = 0,
         orphaned_xids: tuple[str, ...] = (),
         cleanup_lag_ms: int = 0,
+        process_id: str = "",
     ) -> bool:
         """Process a heartbeat; return False if the instance must register first.
 
@@ -411,9 +412,10 @@ class Registry:
             clock_ahead_us: how far the instance's clock is ahead of this one.
             orphaned_xids: transactions with a reservation that no Confirm or Cancel will end.
             cleanup_lag_ms: the time since its last complete run of fence cleanup began.
+            process_id: of the sender, which must register again if another process has its name.
         """
         row = self._row(participant, instance)
-        if row is None or row.draining:
+        if row is None or row.draining or process_id not in ("", row.process_id):
             return False
         now = self._clock.now()
         xids = orphaned_xids[: limits.ORPHANED_XIDS_MAX]
@@ -431,11 +433,27 @@ class Registry:
             self._on_reconnect(participant)
         return True
 
-    async def deregister(self, participant: str, instance: str) -> None:
-        """Drain an instance: it is not live, and gets calls only if no other instance is."""
+    def holder_of_name(self, instance: Instance) -> Instance | None:
+        """Return the live registration of another process with the name of an instance."""
+        row = self._row(instance.participant, instance.instance)
+        if row is None or not instance.process_id or row.process_id == instance.process_id:
+            return None
+        return row if self._participants[row.participant].is_live(row, self._clock.now()) else None
+
+    async def deregister(self, participant: str, instance: str, process_id: str = "") -> None:
+        """Drain an instance: it is not live, and gets calls only if no other instance is.
+
+        Does nothing if another process has taken the name.
+        """
         async with self._changing:
             row = self._row(participant, instance)
-            if row is not None:
+            if row is not None and process_id:
+                # That process may have registered with another coordinator just now.
+                for stored in await self._objects.all(Instance):
+                    if stored.key == row.key:
+                        self._merge(stored, None)
+                row = self._row(participant, instance)
+            if row is not None and process_id in ("", row.process_id):
                 row = replace(row, draining=True)
                 await self._objects.save(row)
                 self._put(row, registers=False)
@@ -655,6 +673,7 @@ def _new_call_key() -> str:
 def _check(instance: Instance) -> None:
     check_participant(instance.participant)
     check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
+    check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
     check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
     if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
         raise InvalidArgument(

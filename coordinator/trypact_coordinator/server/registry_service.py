@@ -24,9 +24,11 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         """Register an instance and its actions in the journal, and call its endpoint back."""
         current_caller().require_participant(request.participant)
         instance = wire.instance_of(request, self._coordinator.clock.now())
-        warning = await self._coordinator.register(instance)
+        name, warning = await self._coordinator.register(instance)
+        request.instance = name
         return registry_pb2.RegisterResponse(
             heartbeat_interval_ms=self._registry.heartbeat_interval_ms,
+            instance=name,
             warning=warning,
             journal_position=await self._exchange_position(request),
             call_key=self._registry.call_key(request.participant),
@@ -43,6 +45,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             request.clock_ahead_us,
             tuple(request.orphaned_xids),
             request.cleanup_lag_ms,
+            request.process_id,
         )
         position = await self._exchange_position(request)
         return registry_pb2.RenewResponse(
@@ -66,7 +69,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     ) -> registry_pb2.DeregisterResponse:
         """Deregister an instance. It still receives calls of open transactions."""
         current_caller().require_participant(request.participant)
-        await self._registry.deregister(request.participant, request.instance)
+        await self._registry.deregister(request.participant, request.instance, request.process_id)
         return registry_pb2.DeregisterResponse()
 
     async def ListParticipants(

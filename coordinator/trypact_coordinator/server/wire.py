@@ -219,6 +219,7 @@ def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Insta
             for index, action in enumerate(request.actions)
         ),
         renewed_at=renewed_at,
+        process_id=request.process_id,
         topics=tuple((topic, action.verb) for action in request.actions for topic in action.topics),
         call_timeouts_ms=tuple(
             (action.verb, action.call_timeout_ms)

@@ -19,6 +19,7 @@ from trypact.clock import now_us
 from trypact.enums import Kind
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.protocol.channels import AsyncChannel, ConnectionFailed, Connector
+from trypact.protocol.ids import uuid7
 from trypact.protocol.limits import CLOCK_DIFFERENCE_MS_MAX
 from trypact.protocol.metadata import TLS_PREFIX, token_metadata
 from trypact.v1 import registry_pb2, registry_pb2_grpc
@@ -88,6 +89,11 @@ class Registration:
         return str(self._request.endpoint).removeprefix(TLS_PREFIX)
 
     @property
+    def instance(self) -> str:
+        """The name of the instance, which the coordinator changes if another process has it."""
+        return str(self._request.instance)
+
+    @property
     def installation(self) -> str:
         """The id of the installation with which the instance has registered; see `Client`."""
         return self._connector.installation
@@ -110,7 +116,9 @@ class Registration:
             await self._task
         if self.registered.is_set():
             request = registry_pb2.DeregisterRequest(
-                participant=self._request.participant, instance=self._request.instance
+                participant=self._request.participant,
+                instance=self._request.instance,
+                process_id=self._request.process_id,
             )
             with contextlib.suppress(grpc.aio.AioRpcError, OSError):
                 await self._stub.Deregister(
@@ -168,6 +176,7 @@ class Registration:
         reply = await self._stub.Register(
             self._request, timeout=RPC_TIMEOUT_S, metadata=token_metadata()
         )
+        self._request.instance = reply.instance
         self._on_call_key(reply.call_key)
         self._store_position(reply.journal_position)
         # Measures the difference of the clocks, and reports it to the coordinator.
@@ -184,6 +193,7 @@ class Registration:
         request = registry_pb2.RenewRequest(
             participant=self._request.participant,
             instance=self._request.instance,
+            process_id=self._request.process_id,
             clock_ahead_us=-self._clock.ahead_us,
             journal_position=self._request.journal_position,
             orphaned_xids=self._orphaned_xids,
@@ -290,6 +300,7 @@ def registration_request(
     return registry_pb2.RegisterRequest(
         participant=participant,
         instance=instance,
+        process_id=uuid7(),
         endpoint=endpoint,
         actions=[
             registry_pb2.Action(

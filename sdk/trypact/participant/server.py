@@ -153,6 +153,8 @@ class ParticipantServer:
     @property
     def instance(self) -> str:
         """The name of this instance, unique within the participant."""
+        if self._registration is not None:
+            return self._registration.instance
         return self._instance or self._endpoint
 
     async def __aenter__(self) -> Self:

@@ -142,6 +142,7 @@ class RegisterRequest(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     ACTIONS_FIELD_NUMBER: _builtins.int
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Lower-case name, the first part of its actions: "inventory"."""
     instance: _builtins.str
@@ -149,6 +150,10 @@ class RegisterRequest(_message.Message):
     endpoint: _builtins.str
     """A gRPC target: "127.0.0.1:7010", "dns:///inventory:7010". For TLS, it has the prefix "tls:".
     The certificate must be valid for its host.
+    """
+    process_id: _builtins.str
+    """Distinguishes processes with the same instance name. It sorts by the start of the process, as a
+    UUID of version 7 does. Without it, a registration always replaces the previous one.
     """
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]: ...
@@ -164,10 +169,11 @@ class RegisterRequest(_message.Message):
         endpoint: _builtins.str = ...,
         actions: _abc.Iterable[Global___Action] | None = ...,
         journal_position: Global___JournalPosition | None = ...,
+        process_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "endpoint", b"endpoint", "instance", b"instance", "journal_position", b"journal_position", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "endpoint", b"endpoint", "instance", b"instance", "journal_position", b"journal_position", "participant", b"participant", "process_id", b"process_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -181,6 +187,7 @@ class RegisterResponse(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
     CALL_KEY_FIELD_NUMBER: _builtins.int
+    INSTANCE_FIELD_NUMBER: _builtins.int
     heartbeat_interval_ms: _builtins.int
     """The maximum interval between heartbeats."""
     warning: _builtins.str
@@ -192,6 +199,10 @@ class RegisterResponse(_message.Message):
     `trypact-call-key`. The participant must reject all other calls with UNAUTHENTICATED. All its
     instances have the same key.
     """
+    instance: _builtins.str
+    """The instance name for all further requests. It differs from the requested name if that belongs
+    to a live process with another `process_id`.
+    """
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition: ...
     def __init__(
@@ -201,10 +212,11 @@ class RegisterResponse(_message.Message):
         warning: _builtins.str = ...,
         journal_position: Global___JournalPosition | None = ...,
         call_key: _builtins.str = ...,
+        instance: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_key", b"call_key", "heartbeat_interval_ms", b"heartbeat_interval_ms", "journal_position", b"journal_position", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_key", b"call_key", "heartbeat_interval_ms", b"heartbeat_interval_ms", "instance", b"instance", "journal_position", b"journal_position", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -220,6 +232,7 @@ class RenewRequest(_message.Message):
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
     ORPHANED_XIDS_FIELD_NUMBER: _builtins.int
     CLEANUP_LAG_MS_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     instance: _builtins.str
     clock_ahead_us: _builtins.int
@@ -228,6 +241,8 @@ class RenewRequest(_message.Message):
     """
     cleanup_lag_ms: _builtins.int
     """The time since the start of the last complete run of fence cleanup; 0 without fence cleanup."""
+    process_id: _builtins.str
+    """As in RegisterRequest. The instance is unknown if another process has taken its name."""
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition:
         """The last known position; unset if there is none."""
@@ -247,10 +262,11 @@ class RenewRequest(_message.Message):
         journal_position: Global___JournalPosition | None = ...,
         orphaned_xids: _abc.Iterable[_builtins.str] | None = ...,
         cleanup_lag_ms: _builtins.int = ...,
+        process_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanup_lag_ms", b"cleanup_lag_ms", "clock_ahead_us", b"clock_ahead_us", "instance", b"instance", "journal_position", b"journal_position", "orphaned_xids", b"orphaned_xids", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanup_lag_ms", b"cleanup_lag_ms", "clock_ahead_us", b"clock_ahead_us", "instance", b"instance", "journal_position", b"journal_position", "orphaned_xids", b"orphaned_xids", "participant", b"participant", "process_id", b"process_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -296,17 +312,21 @@ class DeregisterRequest(_message.Message):
 
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     instance: _builtins.str
+    process_id: _builtins.str
+    """As in RegisterRequest. The request has no effect if another process has taken the name."""
     def __init__(
         self,
         *,
         participant: _builtins.str = ...,
         instance: _builtins.str = ...,
+        process_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "participant", b"participant", "process_id", b"process_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
