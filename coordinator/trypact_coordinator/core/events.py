@@ -66,11 +66,13 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
 
     error: str
     failure: Failure = Failure.NO_ANSWER
+    # The reply is no message of the protocol, so it does not show that the call was processed.
+    is_undecodable: bool = False
 
     @property
     def responded(self) -> bool:
         """Whether the participant processed the call, which proves that it works."""
-        return self.failure not in _NOT_PROCESSED
+        return self.failure not in _NOT_PROCESSED and not self.is_undecodable
 
     @property
     def unavailable(self) -> bool:

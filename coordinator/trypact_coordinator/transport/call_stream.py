@@ -81,8 +81,7 @@ class CallStream:
                 self.has_received = True
                 if (response := _read(data)) is None:
                     stream.cancel()
-                    why = f"{len(data)} bytes are not a valid CallStreamResponse"
-                    return grpc.StatusCode.DATA_LOSS, wire.invalid_answer(why)
+                    return grpc.StatusCode.DATA_LOSS, wire.undecodable(data, "CallStreamResponse")
                 for item in response.items:
                     self._on_answer(item)
         except grpc.aio.AioRpcError as error:

@@ -53,6 +53,5 @@ class Unary:
         try:
             answer = response_type.FromString(data).answer
         except DecodeError:
-            name = response_type.DESCRIPTOR.name
-            return wire.invalid_answer(f"{len(data)} bytes are not a valid {name}")
+            return wire.undecodable(data, response_type.DESCRIPTOR.name)
         return wire.decode(answer)

@@ -107,6 +107,12 @@ def invalid_answer(why: str) -> Unknown:
     return _unknown(Failure.INVALID_ANSWER.name, why, Failure.INVALID_ANSWER)
 
 
+def undecodable(data: bytes, message_name: str) -> Unknown:
+    """Return the answer for a reply that cannot be decoded."""
+    answer = invalid_answer(f"{len(data)} bytes are not a valid {message_name}")
+    return Unknown(answer.error, answer.failure, is_undecodable=True)
+
+
 def _unknown(code: str, message: str, failure: Failure) -> Unknown:
     return Unknown(shorten(f"{code}: {message or 'no details'}", limits.REASON_BYTES_MAX), failure)
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
+import pytest
 from msgspec.structs import replace
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core.transaction import AnswerKind, Failure
@@ -16,7 +17,7 @@ from tests.integration.server.harness import (
     branch,
     run_harness,
 )
-from tests.integration.server.scripted_participant import ScriptedParticipant, errs, hangs
+from tests.integration.server.scripted_participant import ScriptedParticipant, errs, hangs, says
 
 CONFIRMED, CANCELLED = 4, 5
 SETTINGS = RuntimeSettings()
@@ -92,3 +93,21 @@ async def test_failing_confirm_does_not_defer_new_transactions() -> None:
             assert (await harness.execute(branch(), xid=f"healthy{number}")).state == CONFIRMED
             settled = await harness.coordinator.get(f"healthy{number}")
             assert not [entry for entry in settled.timeline if entry.answer is AnswerKind.RETRY]
+
+
+@pytest.mark.parametrize("call_stream", [True, False])
+async def test_circuit_breaker_opens_when_no_reply_can_be_decoded(
+    harness: Harness, call_stream: bool
+) -> None:
+    async with ScriptedParticipant(call_stream=call_stream) as garbled:
+        garbled.on("b", "Try", says(b"\xff\xffgarbage"))
+        await harness.register(garbled.endpoint, "coupon")
+        for number in range(SETTINGS.breaker_failures):
+            await harness.execute(
+                branch(action="coupon.reserve"),
+                xid=f"x{number}",
+                wait_until=initiator_pb2.WAIT_UNTIL_BEGUN,
+            )
+
+        queue_status = harness.coordinator.queue_status
+        await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
