@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.ports import Alert, Page, Query
 from trypact_coordinator.server.monitoring import alerts as module
@@ -178,6 +179,21 @@ async def test_failed_notification_is_retried_with_backoff(
 
     ids += [each.id for each in receiver.take_all()]
     assert [len(ids), len(set(ids))] == [4, 1]
+
+
+async def test_notification_is_retried_at_each_check_and_logged_once_when_the_receiver_is_down(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver
+) -> None:
+    await execute_until_stuck(harness, "x")
+    alerts = new_alerts(harness, clock, receiver)
+    receiver.status = 502
+
+    with capture_logs() as logged:
+        for _ in range(3):
+            await alerts.check()
+
+    assert len(receiver.take_all()) == 3
+    assert [each["event"] for each in logged].count("alert not sent; will retry") == 1
 
 
 async def test_second_cause_is_notified_a_minute_later(

@@ -25,7 +25,7 @@ from trypact_coordinator.server.explain.causes import CAUSES_SEARCH_MAX, cause_i
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import blocking_branches, plural
-from trypact_coordinator.server.monitoring.webhook import Webhook, WebhookFailed
+from trypact_coordinator.server.monitoring.webhook import Webhook, WebhookFailed, WebhookRejected
 
 CHECK_INTERVAL_S = 5.0
 REPEAT_AFTER_US = 4 * 3_600 * SECOND
@@ -37,8 +37,11 @@ RESOLVED_AFTER_US = 60 * SECOND
 # After a crash during a notification, it is repeated after this time. The webhook's timeout is
 # shorter.
 CLAIM_US = 15 * SECOND
+# After a rejection. A receiver that cannot be reached is tried again at each check.
 BACKOFF_FIRST_US = 10 * SECOND
 BACKOFF_MAX_US = 600 * SECOND
+# Of one outage. A receiver may put an id into each error.
+_LOGGED_ERRORS_MAX = 10
 
 BEGUN, LASTING, RESOLVED = "begun", "lasting", "resolved"
 
@@ -73,6 +76,8 @@ class Alerts:
         self._last_found: dict[str, int] = {}
         self._next_at = 0
         self._failures = 0
+        # The errors that were logged since the last notification.
+        self._logged: set[str] = set()
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -86,14 +91,16 @@ class Alerts:
             await asyncio.gather(self._running, return_exceptions=True)
 
     async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
         while True:
+            next_check_at = loop.time() + CHECK_INTERVAL_S
             try:
                 await self.check()
             except CoordinatorError as error:
                 log.warning("alerts could not be checked", error=str(error))
             except Exception as error:  # a bug, which must not end all later alerts
                 log.error("alerts failed", exc_info=error)
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await asyncio.sleep(max(next_check_at - loop.time(), CHECK_INTERVAL_S / 10))
 
     async def check(self) -> None:
         """Send the next notification, if one is due."""
@@ -152,16 +159,22 @@ class Alerts:
         try:
             await self._webhook.send(message_id, now // SECOND, dict(body))
         except WebhookFailed as error:
-            delay = min(BACKOFF_FIRST_US << self._failures, BACKOFF_MAX_US)
-            self._failures = min(self._failures + 1, 10)
-            self._next_at = now + delay
-            log.warning("alert not sent; will retry", error=str(error), delay_s=delay // SECOND)
+            self._on_failure(error, now)
             await self._storage.compare_and_set(claimed, replace(claimed, claimed_until=0))
             return
         self._failures, self._next_at = 0, now + SEND_INTERVAL_US
+        self._logged.clear()
         sent = None if event == RESOLVED else replace(claimed, notified_at=now, claimed_until=0)
         await self._storage.compare_and_set(claimed, sent)
         log.info("alert sent", event_type=event, summary=summary)
+
+    def _on_failure(self, error: WebhookFailed, now: int) -> None:
+        if isinstance(error, WebhookRejected):
+            self._next_at = now + min(BACKOFF_FIRST_US << self._failures, BACKOFF_MAX_US)
+            self._failures = min(self._failures + 1, 10)
+        if str(error) not in self._logged and len(self._logged) < _LOGGED_ERRORS_MAX:
+            self._logged.add(str(error))
+            log.warning("alert not sent; will retry", error=str(error))
 
     def _body_of_cause(
         self, event: str, cause: admin_pb2.Cause, tx: Transaction, now: int

@@ -9,16 +9,23 @@ import binascii
 import hashlib
 import hmac
 import json
+import urllib.error
 import urllib.request
 from http.client import HTTPException
 from typing import Any
 
 _TIMEOUT_S = 5.0
+# The statuses of a proxy whose server is down.
+_GATEWAY_ERRORS = (502, 503, 504)
 _SECRET_PREFIX = "whsec_"  # noqa: S105 - the prefix of all secrets
 
 
 class WebhookFailed(Exception):
     """The receiver cannot be reached, or did not accept the notification."""
+
+
+class WebhookRejected(WebhookFailed):
+    """The receiver has responded with an error."""
 
 
 class Webhook:
@@ -71,7 +78,10 @@ def _post(request: urllib.request.Request) -> None:
         opener.open(request, timeout=_TIMEOUT_S).close()
     except (OSError, HTTPException, ValueError) as error:
         # The URL may contain a secret, and these errors do not contain it.
-        raise WebhookFailed(str(error) or type(error).__name__) from None
+        message = str(error) or type(error).__name__
+        if isinstance(error, urllib.error.HTTPError) and error.code not in _GATEWAY_ERRORS:
+            raise WebhookRejected(message) from None
+        raise WebhookFailed(message) from None
 
 
 def _decode(secret: str) -> bytes:
