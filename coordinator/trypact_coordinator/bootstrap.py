@@ -9,14 +9,14 @@ import secrets
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
 from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
 
-from trypact_coordinator.core.errors import BadSetting, CannotListen, CoordinatorError
+from trypact_coordinator.core.errors import BadSetting, CannotListen, CoordinatorError, NotReady
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 
 # Time for sending the last responses after the coordinator has stopped.
 _RESPONSES_GRACE_MS = 500
+# Two terms of this process are a lease and this time apart. The next term would take the shards
+# that other coordinators have not taken over, and the journal may have missed the end of the lease.
+_HANDOVER_MS = 2_000
 
 _ResultT = TypeVar("_ResultT")
 
@@ -77,11 +80,14 @@ class RunningServer:
 
 
 @contextlib.asynccontextmanager
-async def running(settings: Settings) -> AsyncIterator[RunningServer]:
+async def running(
+    settings: Settings, unreachable: Sequence[str] = ()
+) -> AsyncIterator[RunningServer]:
     """Run a coordinator for the duration of the block.
 
     Binds the ports before it opens the journal, so that an address in use does not change the
-    journal. Raises CannotListen, JournalError, ValueError (an invalid journal URL).
+    journal. `unreachable` is for `Server.open`. Raises CannotListen, JournalError, ValueError (an
+    invalid journal URL).
     """
     certificate = _certificate(settings)
     server = Server(
@@ -94,15 +100,7 @@ async def running(settings: Settings) -> AsyncIterator[RunningServer]:
         secret_keys=settings.secret_keys,
     )
     journal = open_journal(settings.journal, moved=settings.journal_moved)
-    coordinator = Coordinator(
-        journal=journal,
-        transport=GrpcTransport(authority=_participants_authority(settings)),
-        ids=Uuid7(),
-        clock=JournalClock(),
-        policy=settings.policy,
-        settings=settings.runtime,
-        failpoints=Failpoints.from_environment(),
-    )
+    coordinator = _coordinator(settings, journal)
     http = _http_server(settings, certificate)
     console = _console(settings)
     webhook = _webhook(settings)
@@ -115,7 +113,7 @@ async def running(settings: Settings) -> AsyncIterator[RunningServer]:
         if settings.insecure and certificate is None and not coordinator.tokens.are_required:
             log.warning("callers need no token", remedy="see `trypact token create --help`")
         _warn_without_authority(journal, certificate)
-        await server.open(await _installation_of(journal))
+        await server.open(await _installation_of(journal), unreachable)
         if http is not None:
             http.open()
         if console is not None:
@@ -149,6 +147,18 @@ async def _installation_of(journal: Journal) -> str:
     while not (stored := await journal.objects.all(Installation)):
         await journal.objects.compare_and_set(None, Installation(secrets.token_hex(8)))
     return stored[0].id
+
+
+def _coordinator(settings: Settings, journal: Journal) -> Coordinator:
+    return Coordinator(
+        journal=journal,
+        transport=GrpcTransport(authority=_participants_authority(settings)),
+        ids=Uuid7(),
+        clock=JournalClock(),
+        policy=settings.policy,
+        settings=settings.runtime,
+        failpoints=Failpoints.from_environment(),
+    )
 
 
 def _warn_without_authority(journal: Journal, certificate: ServerCertificate | None) -> None:
@@ -238,9 +248,12 @@ async def serve(
 ) -> None:
     """Serve until SIGTERM or SIGINT; a second signal ends the process at once.
 
+    A coordinator that hands its transactions over is replaced by a new one, which has a new lease
+    and nothing in memory.
+
     Args:
         settings: of the coordinator.
-        ready: called once the coordinator serves requests.
+        ready: called when a coordinator has started.
         until: its end has the effect of a signal.
 
     Raises the errors of `running`, and the error that stopped the coordinator, if any.
@@ -251,18 +264,28 @@ async def serve(
         if until is not None:
             stopping = asyncio.create_task(until)
             stopping.add_done_callback(lambda _: on_signal())
-        async with running(settings) as coordinator:
-            fatal = coordinator.coordinator.fatal
-            _tune_garbage_collector()
-            ready(coordinator)
-            await asyncio.wait((stop, fatal), return_when=asyncio.FIRST_COMPLETED)
-            waits: dict[str, object] = {}
-            if count := len(coordinator.coordinator):
-                grace = in_words(settings.shutdown_grace_ms * MILLISECOND)
-                waits = {"transactions": count, "waits": f"up to {grace}; a second signal ends it"}
-            log.info("stopping", address=coordinator.address, **waits)
-        if fatal.done():
-            raise fatal.result()
+        unreachable: Sequence[str] = ()
+        while not stop.done():
+            async with running(settings, unreachable) as server:
+                _tune_garbage_collector()
+                ready(server)
+                await _wait_for_stop(server, stop, settings.shutdown_grace_ms)
+            fatal = server.coordinator.fatal
+            if not fatal.done():
+                return
+            if not isinstance(fatal.result(), NotReady):
+                raise fatal.result()
+            unreachable = server.coordinator.readiness.health().unreachable
+            await asyncio.wait([stop], timeout=(settings.runtime.lease_ms + _HANDOVER_MS) / 1000)
+
+
+async def _wait_for_stop(server: RunningServer, stop: asyncio.Future[Any], grace_ms: int) -> None:
+    await asyncio.wait((stop, server.coordinator.fatal), return_when=asyncio.FIRST_COMPLETED)
+    waits: dict[str, object] = {}
+    if count := len(server.coordinator):
+        grace = in_words(grace_ms * MILLISECOND)
+        waits = {"transactions": count, "waits": f"up to {grace}; a second signal ends it"}
+    log.info("stopping", address=server.address, **waits)
 
 
 def _raise_descriptor_limit() -> None:
@@ -283,6 +306,8 @@ def _tune_garbage_collector() -> None:
     Transactions, calls and records form no reference cycles. Only exceptions and closed connections
     leave a few.
     """
+    # The objects of an earlier coordinator of this process are garbage now.
+    gc.unfreeze()
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 100)

@@ -81,6 +81,24 @@ class Term(msgspec.Struct, frozen=True, gc=False):
     loss: str = ""
 
 
+class Health(msgspec.Struct, frozen=True, gc=False):
+    """What a coordinator can do, as saved with its last heartbeat."""
+
+    # Whether its last read and its last write succeeded; False before its first heartbeat.
+    can_read: bool = False
+    can_write: bool = False
+    # The number of batches that it has written.
+    batches: int = 0
+    # The participants that it has checked, without and with a response.
+    unreachable: tuple[str, ...] = ()
+    reached: tuple[str, ...] = ()
+
+    @property
+    def uses_journal(self) -> bool:
+        """Whether it can read and write."""
+        return self.can_read and self.can_write
+
+
 class Member(msgspec.Struct, frozen=True, gc=False):
     """A coordinator that uses the journal, or whose shards no other one has taken over."""
 
@@ -96,6 +114,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     shards: int
     # Whether it has called `confirm_history`.
     is_confirmed: bool = False
+    health: Health = Health()
 
     @property
     def has_lease(self) -> bool:
@@ -369,10 +388,11 @@ class Cluster(Protocol):
     drives its transactions.
     """
 
-    async def renew(self) -> Sequence[Member]:
-        """Increase this coordinator's heartbeat durably; return all members.
+    async def renew(self, health: Health | None = None) -> Sequence[Member]:
+        """Increase this coordinator's heartbeat durably, and save its health; return all members.
 
-        Raises OwnershipLost if the lease has ended.
+        The members may have the previous heartbeat and health of this coordinator. Raises
+        OwnershipLost if the lease has ended.
         """
         ...
 
@@ -382,6 +402,10 @@ class Cluster(Protocol):
 
     async def confirm_history(self) -> None:
         """Show the other coordinators that the journal has not lost history."""
+        ...
+
+    async def locked_tables(self) -> Sequence[str]:
+        """Return the tables for which another session has or awaits a lock that blocks writes."""
         ...
 
     async def end_lease(self, member: Member) -> bool:

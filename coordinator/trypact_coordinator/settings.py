@@ -108,7 +108,7 @@ class Settings:
 
     listen: str = _setting(_text, "127.0.0.1:7000", "Address of the gRPC server, HOST:PORT.")
     http_listen: str = _setting(
-        _text, OFF, "Address of the HTTP server with /metrics and /healthz, HOST:PORT, or off."
+        _text, OFF, "Address of /metrics, /healthz and /readyz, HOST:PORT, or off."
     )
     console_listen: str = _setting(
         _text, OFF, "Address of the web console, HOST:PORT on this machine, or off."

@@ -45,7 +45,7 @@ spec:
             # A restarted pod has the same name, so it replaces its predecessor at once.
             - name: TRYPACT_OWNER
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # While a pod stops, it has no DNS name, but other coordinators may still call it.
+            # DNS may have the address of an earlier pod with the same name.
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: TRYPACT_ADVERTISE, value: "$(POD_IP):7000"}
@@ -61,11 +61,12 @@ spec:
           readinessProbe:
             grpc: {port: 7000}
             periodSeconds: 2
-          # The process ends by itself when it cannot continue; this finds one that hangs.
+          # The event loop answers /healthz, even without the journal, which a restart cannot fix.
           livenessProbe:
-            tcpSocket: {port: grpc}
-            periodSeconds: 10
-            failureThreshold: 6
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 4
           resources:
             requests: {cpu: "1", memory: 512Mi}
             limits: {memory: 2Gi}
@@ -87,6 +88,8 @@ metadata:
 spec:
   # The name has the address of each pod. Clients choose one, and another if it does not respond.
   clusterIP: None
+  # No pod is ready while the journal is unavailable. Clients would cache a name without addresses.
+  publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: trypact}
   ports:
     - {name: grpc, port: 7000, targetPort: grpc, appProtocol: kubernetes.io/h2c}

@@ -9,6 +9,7 @@
     ├── CoordinatorUnavailable          no coordinator answers; retry later
     │   ├── Starting
     │   ├── ShuttingDown
+    │   ├── NotReady
     │   ├── OtherInstallation
     │   └── JournalUnavailable
     │       ├── HeldElsewhere
@@ -245,6 +246,12 @@ class ShuttingDown(CoordinatorUnavailable):
     """The coordinator is shutting down and accepts no new transactions; retry later."""
 
     code = "SHUTTING_DOWN"
+
+
+class NotReady(CoordinatorUnavailable):
+    """The coordinator leaves its work to other coordinators; retry at another one."""
+
+    code = "NOT_READY"
 
 
 class OtherInstallation(CoordinatorUnavailable):

@@ -9,21 +9,28 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import count
 from typing import Any
 
 from msgspec.structs import replace
 from trypact.testing.crashable_coordinator import CoordinatorCrashed, CrashableCoordinator
-from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable
+from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, NotReady
 from trypact_coordinator.core.events import Answer
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.journal.memory import MemoryCluster
-from trypact_coordinator.ports import Member
+from trypact_coordinator.ports import (
+    AppendResult,
+    Health,
+    Heartbeat,
+    InstanceChanges,
+    Member,
+    Write,
+)
 
 from tests.sim.faults import FaultyJournal, Network
 from tests.sim.process import SETTINGS, Process
 from tests.sim.simulation import Simulation
 
-COORDINATORS = 3
 LEASE_MS = 300
 CLUSTER_SETTINGS = replace(SETTINGS, lease_ms=LEASE_MS)
 # High, because a run contains few takeovers.
@@ -60,7 +67,22 @@ class ClusterJournal(FaultyJournal):
     """A journal that several coordinators use. All its statements can be delayed or fail."""
 
     gate: Gate
+    # Closed while batches fail, although heartbeats are written.
+    writes: Gate
+    # Closed while the table of transactions is locked.
+    table: Gate
     cluster: "FaultyCluster"
+
+    async def append(self, batch: Sequence[Write]) -> AppendResult:
+        if not self.table.is_open:
+            # All statements of this coordinator wait behind its batch.
+            self.gate.close()
+            await self.table.passed()
+            self.gate.open()
+        if not self.writes.is_open:
+            await self.check_alive()
+            raise JournalUnavailable("permission denied")
+        return await super().append(batch)
 
     async def check_alive(self) -> None:
         """Also waits during a partition from the database."""
@@ -76,13 +98,21 @@ class FaultyCluster(MemoryCluster):
     # The start of the last acknowledged heartbeat, in virtual microseconds.
     renewed_us = 0
 
-    async def renew(self) -> Sequence[Member]:
+    async def renew(self, health: Health | None = None) -> Sequence[Member]:
         started_us = round(asyncio.get_running_loop().time() * 1e6)
         await self._journal._read()
-        members = await super().renew()
+        members = await super().renew(health)
         await self._reply()
         self.renewed_us = started_us
         return members
+
+    async def locked_tables(self) -> Sequence[str]:
+        await self._journal._read()
+        return () if self._journal.table.is_open else ("transactions",)
+
+    async def exchange_instances(self, received: Sequence[Heartbeat]) -> InstanceChanges:
+        await self._journal.check_alive()
+        return await super().exchange_instances(received)
 
     async def end_lease(self, member: Member) -> bool:
         await self._journal._read()
@@ -106,6 +136,15 @@ class FaultyCluster(MemoryCluster):
             raise JournalUnavailable("the reply was lost")
 
 
+class Endpoints(dict[str, Callable[[Call], Awaitable[Answer]]]):
+    """The participants of one coordinator. Their health checks fail during a partition."""
+
+    is_reachable: Callable[[str], bool]
+
+    def __contains__(self, site: object) -> bool:
+        return self.is_reachable(str(site))
+
+
 class ClusterProcess(Process):
     """A coordinator process with partitions from the database, participants and clients."""
 
@@ -115,10 +154,44 @@ class ClusterProcess(Process):
         self.database, self.participants, self.clients = Gate(), Gate(), Gate()
         journal = ClusterJournal(run.oracle, run.faults, run.crash_at)
         journal.gate, journal.cluster = self.database, FaultyCluster(journal)
-        networks = {site: self._delayed(network) for site, network in run.networks.items()}
-        super().__init__(
-            name, run.loop, journal, networks, run.rng, run.note, run.sent, CLUSTER_SETTINGS
+        # The partitions of a host outlast its processes.
+        self.host = host = run.free_host()
+        journal.writes, journal.table = run.writes[host], run.table
+        self._routes = {site: run.routes[host, site] for site in run.networks}
+        networks = Endpoints({site: self._delayed(each) for site, each in run.networks.items()})
+        networks.is_reachable = lambda site: (
+            self.participants.is_open and self._routes[site].is_open
         )
+        self._unreachable = run.unreachable.pop(host, ())
+        super().__init__(
+            name, run.loop, journal, networks, run.rng, run.note, run.sent, run.settings
+        )
+
+    async def start(self) -> bool:
+        """Start the coordinator, and check its readiness as its server does."""
+        has_started = await super().start()
+        if has_started:
+            self.coordinator.readiness.inherit(self._unreachable)
+            checking = self.loop.create_task(self.coordinator.readiness.run(self._on_readiness))
+            self.crashed.add_done_callback(lambda _: checking.cancel())
+        return has_started
+
+    async def _on_readiness(self) -> None:
+        self.trace(f"{self.name} {self.coordinator.readiness.problem or 'is ready again'}")
+
+    @property
+    def is_ready(self) -> bool:
+        return self.alive and bool(self.epoch) and not self.coordinator.readiness.problem
+
+    @property
+    def has_stepped_down(self) -> bool:
+        fatal = self.coordinator.fatal
+        return fatal.done() and isinstance(fatal.result(), NotReady)
+
+    async def serve(self, method: str, *arguments: Any, **named: Any) -> Any:
+        """Process a request as the gRPC server does."""
+        async with self.coordinator.readiness.request():
+            return await getattr(self.coordinator, method)(*arguments, **named)
 
     @property
     def gates(self) -> tuple[Gate, ...]:
@@ -132,6 +205,7 @@ class ClusterProcess(Process):
     def _delayed(self, network: Network) -> Callable[[Call], Awaitable[Answer]]:
         async def send(call: Call) -> Answer:
             await self.participants.passed()
+            await self._routes[network.site.name].passed()
             answer = await network(call)
             await self.participants.passed()
             return answer
@@ -160,8 +234,7 @@ class ClientConnection:
     async def _request(self, method: str, *arguments: Any, **named: Any) -> Any:
         async def send(process: ClusterProcess) -> Any:
             await process.clients.passed()
-            call = getattr(process.coordinator, method)(*arguments, **named)
-            answer = await process.call(call)
+            answer = await process.call(process.serve(method, *arguments, **named))
             await process.clients.passed()
             return answer
 
@@ -176,7 +249,7 @@ class ClientConnection:
                     self._run.note(f"{self.name} forwards {method} to {holder.name}")
                     await self._run.link(self._process, holder).passed()
                     return await send(holder)
-        except (TimeoutError, HeldElsewhere) as error:
+        except (TimeoutError, HeldElsewhere, NotReady) as error:
             # The client repeats the request, possibly at another coordinator.
             raise CoordinatorCrashed from error
 
@@ -185,12 +258,20 @@ class ClusterSimulation(Simulation):
     """The run of one seed with several coordinators."""
 
     option = " --cluster"
+    settings = CLUSTER_SETTINGS
+    coordinators = 3
     processes: list[ClusterProcess]
 
     def __init__(self, seed: int, jobs: int = 7, fault_rate: float | None = None) -> None:
         super().__init__(seed, jobs, fault_rate)
         # The connections between two coordinators, by their names.
         self._links: dict[frozenset[str], Gate] = defaultdict(Gate)
+        # From a host to a participant, and for the batches of a host.
+        self.routes: dict[tuple[int, str], Gate] = defaultdict(Gate)
+        self.writes: dict[int, Gate] = defaultdict(Gate)
+        self.table = Gate()
+        # Host -> the participants because of which its last coordinator has stepped down.
+        self.unreachable: dict[int, Sequence[str]] = {}
         # Shard -> the first time without a coordinator that drives its transactions.
         self._without_holder_since: dict[int, int] = {}
 
@@ -198,13 +279,23 @@ class ClusterSimulation(Simulation):
         self.started += 1
         process = ClusterProcess(self, f"c{self.started}")
         self.processes.append(process)
+        process.crashed.add_done_callback(partial(self._on_end, process))
         await process.start()
 
     async def _supervise(self) -> None:
         while True:
-            while len([process for process in self.processes if process.alive]) < COORDINATORS:
+            while len([process for process in self.processes if process.alive]) < self.coordinators:
                 await self.start_process()
             await self.faults.pause(self.rng.choice((10_000, 300_000, 1_500_000)))
+
+    def free_host(self) -> int:
+        """Return the lowest number of a host without a running coordinator."""
+        used = {process.host for process in self.processes if process.alive}
+        return next(host for host in count() if host not in used)
+
+    def _on_end(self, process: ClusterProcess, _: object) -> None:
+        if process.has_stepped_down:
+            self.unreachable[process.host] = process.coordinator.readiness.health().unreachable
 
     def connect(self, process: ClusterProcess) -> Any:
         return ClientConnection(self, process)
@@ -242,7 +333,8 @@ class ClusterSimulation(Simulation):
             await self.faults.pause(1_000_000)
             process = self.rng.choice(self.processes)
             links = tuple(self.link(process, other) for other in self.processes)
-            gates = self.rng.choice((process.gates, links, *((gate,) for gate in process.gates)))
+            single = (*process.gates, process.journal.writes)
+            gates = self.rng.choice((process.gates, links, *((gate,) for gate in single)))
             seconds = self.rng.choice((0.1, 0.5, 1.5)) * 2 * self.rng.random()
             peers = "coordinators" if gates is links else f"{len(gates)} networks"
             self.note(f"{process.name}: partition from {peers} for {seconds:.3f} s")
@@ -261,6 +353,15 @@ class ClusterSimulation(Simulation):
         super()._check_bounds()
         self._check_single_driver()
         self._check_shard_holders()
+        self._check_readiness()
+
+    def _check_readiness(self) -> None:
+        """Check that a coordinator without acknowledged heartbeats serves no requests."""
+        for process in self.processes:
+            if process.is_ready and (renewed_us := process.journal.cluster.renewed_us):
+                waited_us = self.loop.now_us - renewed_us
+                message = f"{process.name} is ready {waited_us} us after its last heartbeat"
+                self.oracle.check(waited_us <= 1200 * LEASE_MS, "ready", message)
 
     def _check_single_driver(self) -> None:
         """Check I7: coordinators with a lease drive only open transactions of their shards."""

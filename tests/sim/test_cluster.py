@@ -10,6 +10,7 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import AppendResult, Member, Write
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.cluster.membership import Lease
+from trypact_coordinator.runtime.cluster.readiness import Readiness
 
 from tests.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimulation, FaultyCluster
 from tests.sim.mutants import assert_detected, missing_from_traces
@@ -32,6 +33,8 @@ def test_cluster_simulation_covers_every_fault():
         "partition from 1 networks",
         "partition from coordinators",
         "fatal error OwnershipLost",
+        "cannot renew its lease",
+        "is ready again",
         "forwards execute",
         "forwards decision",
         "crashed ",
@@ -56,6 +59,18 @@ class FrozenDatabase(ClusterSimulation):
         self.oracle.check(kept, "lease", "a coordinator lost its lease with the database")
 
 
+class FrozenDatabaseWithQueuedCalls(FrozenDatabase):
+    """Calls time out while the database is frozen, so that queued calls could follow them."""
+
+    async def _inject_faults(self) -> None:
+        await asyncio.sleep(1)
+        for process in self.processes:
+            process.participants.close()
+        await super()._inject_faults()
+        for process in self.processes:
+            process.participants.open()
+
+
 def test_coordinators_keep_their_leases_while_the_database_is_frozen():
     for seed in range(1, 4):
         run_seed(seed, FrozenDatabase)
@@ -73,7 +88,13 @@ def test_simulator_detects_observation_that_spans_a_gap(monkeypatch: pytest.Monk
 
 def test_simulator_detects_calls_without_a_lease(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Lease, "is_valid", lambda self: True)
-    assert_detected("lease: .* sent a call", simulation=ClusterSimulation)
+    monkeypatch.setattr(ClusterSimulation, "_check_readiness", lambda self: None)
+    assert_detected("lease: .* sent a call", simulation=FrozenDatabaseWithQueuedCalls)
+
+
+def test_simulator_detects_requests_without_a_lease(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Readiness, "_lease_problem", lambda self: "")
+    assert_detected("ready: ", simulation=ClusterSimulation)
 
 
 def test_simulator_detects_write_after_the_end_of_the_lease(monkeypatch: pytest.MonkeyPatch):

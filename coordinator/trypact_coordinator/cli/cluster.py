@@ -15,8 +15,8 @@ def cluster(output: Format, server: str, timeout: int) -> None:
     """List the coordinators of a journal, with the transactions that each of them drives.
 
     HEARTBEAT is the time since the last heartbeat. Other coordinators take over the transactions
-    of a coordinator without heartbeats. CANNOT REACH names the coordinators that do not receive its
-    requests.
+    of a coordinator without heartbeats. CANNOT REACH names the coordinators and participants that
+    do not receive its requests. STATE shows why a coordinator rejects requests.
     """
     from trypact.v1 import admin_pb2
 
@@ -32,10 +32,24 @@ def cluster(output: Format, server: str, timeout: int) -> None:
         ("RELEASE", lambda row: row.release or "does not respond"),
         ("HEARTBEAT", lambda row: f"{row.heartbeat_age_ms / 1000:.1f}s" if row.name else "-"),
         ("SHARDS", lambda row: str(row.shards)),
-        ("OPEN", lambda row: str(row.open_transactions)),
-        ("CANNOT REACH", lambda row: ", ".join(row.unreachable) or "-"),
+        ("OPEN", lambda row: str(row.open_transactions) if _is_counted(row) else "?"),
+        (
+            "CANNOT REACH",
+            lambda row: ", ".join([*row.unreachable, *row.unreachable_participants]) or "-",
+        ),
+        ("STATE", _state),
     ]
     print_rows(output, response.coordinators, _view, columns, id_of=lambda row: str(row.name))
+
+
+def _is_counted(row: Any) -> bool:
+    return bool(row.HasField("open_transactions"))
+
+
+def _state(row: Any) -> str:
+    if row.problem:
+        return f"not ready: {row.problem}"
+    return "ready" if row.release else "-"
 
 
 def _view(row: Any) -> dict[str, Any]:
@@ -45,6 +59,8 @@ def _view(row: Any) -> dict[str, Any]:
         "release": row.release,
         "heartbeat_age_ms": row.heartbeat_age_ms,
         "shards": row.shards,
-        "open_transactions": row.open_transactions,
+        "open_transactions": row.open_transactions if _is_counted(row) else None,
         "unreachable": list(row.unreachable),
+        "unreachable_participants": list(row.unreachable_participants),
+        "problem": row.problem,
     }

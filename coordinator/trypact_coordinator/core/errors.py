@@ -28,6 +28,7 @@
     ├── Overloaded                      the caller must retry later
     ├── Starting
     ├── ShuttingDown
+    ├── NotReady
     ├── OtherInstallation               the caller must correct the address
     ├── JournalError                    an operator must fix the journal
     │   ├── HeldElsewhere               another coordinator must process the request
@@ -247,6 +248,13 @@ class ShuttingDown(CoordinatorError):
 
     status = "UNAVAILABLE"
     reason = "SHUTTING_DOWN"
+
+
+class NotReady(CoordinatorError):
+    """This coordinator leaves its work to other coordinators. Retry at another one."""
+
+    status = "UNAVAILABLE"
+    reason = "NOT_READY"
 
 
 class OtherInstallation(CoordinatorError):

@@ -32,6 +32,7 @@ from trypact_coordinator.ports import (
     Backlog,
     DecisionStatus,
     DueTransaction,
+    Health,
     Heartbeat,
     Instance,
     InstanceChanges,
@@ -338,11 +339,13 @@ class MemoryCluster:
         self._journal = journal
         self._store = journal.store
 
-    async def renew(self) -> Sequence[Member]:
+    async def renew(self, health: Health | None = None) -> Sequence[Member]:
         self._journal.require_lease()
         store, epoch = self._store, self._journal.epoch
         store.batch += 1
-        store.members[epoch] = replace(store.members[epoch], heartbeat=store.batch)
+        store.members[epoch] = replace(
+            store.members[epoch], heartbeat=store.batch, health=health or Health()
+        )
         return await self.read_members()
 
     async def read_members(self) -> Sequence[Member]:
@@ -357,6 +360,9 @@ class MemoryCluster:
         self._journal.require_lease()
         members = self._store.members
         members[self._journal.epoch] = replace(members[self._journal.epoch], is_confirmed=True)
+
+    async def locked_tables(self) -> Sequence[str]:
+        return ()
 
     async def end_lease(self, member: Member) -> bool:
         self._journal.require_open()

@@ -28,6 +28,7 @@ from trypact_coordinator.core.errors import (
     JournalError,
     LimitExceeded,
     NothingToChange,
+    NotReady,
     ShuttingDown,
     UnknownBranch,
     UnknownParticipant,
@@ -45,7 +46,7 @@ from trypact_coordinator.core.events import (
     RollbackRequested,
     Unknown,
 )
-from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.policy import SECOND, Policy
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
@@ -69,6 +70,7 @@ from trypact_coordinator.core.validation import (
 from trypact_coordinator.ports import (
     Backlog,
     DecisionStatus,
+    Health,
     Ids,
     Instance,
     Journal,
@@ -84,6 +86,8 @@ from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.history_check import HistoryCheck
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
+from trypact_coordinator.runtime.cluster.reachability import Reachability
+from trypact_coordinator.runtime.cluster.readiness import Readiness
 from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
@@ -141,7 +145,9 @@ class Coordinator:
 
     Attributes:
         starter: starts transactions.
-        fatal: set to the error with which this coordinator must stop.
+        readiness: whether requests may be served; the server of the requests runs it.
+        fatal: set to the error with which this coordinator must stop. After NotReady, a new
+            coordinator can replace it.
     """
 
     def __init__(
@@ -181,7 +187,7 @@ class Coordinator:
         self.tokens = Tokens(journal.objects, clock)
         self.audit = AuditLog(journal.audit)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
-        self._lease = lease = Lease(settings, clock.elapsed)
+        self._lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
         self._admission = AdmissionController(
             load, settings, stats, clock.elapsed, self._dispatcher.queue_status
@@ -191,9 +197,11 @@ class Coordinator:
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
         self.pruner = Pruner(journal, clock, settings, self._position)
         self._sweeper = self._create_sweeper(settings)
-        self.membership = Membership(
-            journal.cluster, lease, self._on_renewed, self._sweeper.add_shards, self._on_fatal
-        )
+        self.membership = self._create_membership()
+        self.readiness = self._create_readiness()
+        # When registrations were last exchanged, and the longest usual time between exchanges.
+        self._exchanged_at = clock.elapsed()
+        self._exchange_gap_s = settings.heartbeat_timeout_ms / 1000 / 3
         self._renewing: asyncio.Task[None] | None = None
         self._exchanging: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
@@ -225,6 +233,35 @@ class Coordinator:
             failpoints,
             self.stats,
             self._load,
+            self._on_fatal,
+        )
+
+    def _create_membership(self) -> Membership:
+        return Membership(
+            self._journal.cluster,
+            self._lease,
+            self._health,
+            lambda: not self.readiness.problem,
+            self._on_renewed,
+            self._on_taken_over,
+            self._on_fatal,
+        )
+
+    def _create_readiness(self) -> Readiness:
+        reachability = Reachability(
+            self._transport,
+            self._dispatcher.traffic,
+            self.registry.live_addresses,
+            timeout_ms=round(self._lease.duration_s * 1000 / 2),
+        )
+        return Readiness(
+            self._lease,
+            self.membership,
+            self.writer,
+            reachability,
+            self.stats,
+            lambda: self._sweeper.read_error,
+            self._postpone_expiry,
             self._on_fatal,
         )
 
@@ -325,15 +362,34 @@ class Coordinator:
         await self._sweeper.recovered.wait()
 
     def _on_fatal(self, error: CoordinatorError) -> None:
-        if not self.fatal.done():
+        if self.fatal.done():
+            return
+        if isinstance(error, NotReady):
+            log.warning("coordinator hands its transactions over", why=str(error))
+        else:
             log.critical("coordinator must stop", error=str(error))
-            self.fatal.set_result(error)
+        self.fatal.set_result(error)
+
+    def _health(self) -> Health:
+        return self.readiness.health()
+
+    def _on_taken_over(self, shards: Sequence[int]) -> None:
+        self._sweeper.add_shards(shards)
+        # Their holder may have acknowledged heartbeats that it could not save.
+        self._postpone_expiry(self._lease.duration_s)
+
+    def _postpone_expiry(self, outage_s: float) -> None:
+        self.registry.postpone_expiry(round(outage_s * SECOND))
 
     async def _exchange_registrations(self) -> None:
         """Exchange participants, heartbeats and tokens with the other coordinators."""
         if cluster := self._journal.cluster:
             for removed in await self.registry.exchange(cluster):
                 self._dispatcher.remove(removed)
+            last_at, self._exchanged_at = self._exchanged_at, self.clock.elapsed()
+            if self._exchanged_at - last_at > self._exchange_gap_s:
+                # The other coordinators may not have saved their heartbeats yet.
+                self._postpone_expiry(self._exchanged_at - last_at)
             await self.tokens.load()
             coordinators = sum(1 for member in self.membership.members if member.name)
             self._dispatcher.share_concurrency(max(coordinators, 1))

@@ -33,7 +33,6 @@ LAZY_DELAY = 0.01
 STALL_SECONDS = 1.0
 
 _RETRY_SECONDS_FIRST = 0.05
-_RETRY_SECONDS_MAX = 2.0
 
 WriteResult = WriteStatus | JournalError
 WriteCallback = Callable[[WriteResult], None]
@@ -72,6 +71,8 @@ class GroupCommit:
         self._observe = observe
         self._records_in_batch_max = settings.records_in_batch_max
         self._bytes_in_batch_max = settings.bytes_in_batch_max
+        # After an outage, a much longer back-off than that of others would look like a fault.
+        self._retry_seconds_max = settings.lease_ms / 1000 / 3
         self._stats = stats
         self._load = load
         self._elapsed = elapsed
@@ -222,7 +223,7 @@ class GroupCommit:
                     log.warning("journal unavailable; will retry", error=str(error))
                 self._last_error = str(error)
                 await asyncio.sleep(retry_delay)
-                retry_delay = min(retry_delay * 2, _RETRY_SECONDS_MAX)
+                retry_delay = min(retry_delay * 2, self._retry_seconds_max)
             except JournalError as error:
                 self._failure = error
             except Exception as error:  # a bug: it is unknown whether the batch was written

@@ -433,6 +433,18 @@ class Registry:
             self._on_reconnect(participant)
         return True
 
+    def postpone_expiry(self, outage_us: int) -> None:
+        """Do not count the time until now in which heartbeats could not arrive here.
+
+        Instances that had expired before this outage stay expired.
+        """
+        now = self._clock.now()
+        for participant in self._participants.values():
+            for row in list(participant.instances.values()):
+                if participant.is_live(row, now - outage_us):
+                    renewed_at = min(row.renewed_at + outage_us, now)
+                    participant.put(replace(row, renewed_at=renewed_at), registers=False)
+
     def holder_of_name(self, instance: Instance) -> Instance | None:
         """Return the live registration of another process with the name of an instance."""
         row = self._row(instance.participant, instance.instance)
@@ -585,6 +597,11 @@ class Registry:
     def route(self, participant: str) -> Route | None:
         """Return the route of a participant, valid until it is removed; None if unregistered."""
         return self._participants.get(participant)
+
+    def live_addresses(self, participant: str) -> list[str]:
+        """Return the addresses of a participant's live instances."""
+        known = self._participants.get(participant)
+        return [endpoint.address for endpoint in known.live(self._clock.now())] if known else []
 
     def overview(self) -> tuple[ParticipantView, ...]:
         """Return every participant, by name."""

@@ -11,7 +11,7 @@ If new transactions fill that queue, admission control gives the backlog priorit
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal
@@ -72,6 +72,8 @@ class Sweeper:
         self._due_since = 0
         # Set when all transactions of the first shards are resumed.
         self.recovered = asyncio.Event()
+        # Why the last search for transactions to resume failed; "" if it succeeded.
+        self.read_error = ""
 
     def add_shards(self, shards: Sequence[int]) -> None:
         """Resume the transactions of shards that this coordinator has taken over."""
@@ -114,6 +116,9 @@ class Sweeper:
                 period_us = round((self._clock.now() - began_at) / _RECOVERY_SCAN_SHARE)
                 period_us = min(period_us, _RECOVERY_SCAN_PERIOD_US_MAX)
                 self._next_recovery_at = max(self._next_recovery_at, began_at + period_us)
+        except JournalUnavailable as error:
+            self.read_error = str(error)
+            raise
         finally:
             self._load.sweeper_is_behind, self._load.sweeper_priority_pages = False, 0
 
@@ -135,6 +140,7 @@ class Sweeper:
         after, earliest = (self._due_since, ""), now - _DUE_OVERLAP_US
         while True:
             page = await self._journal.due(now, after, self._settings.sweep_page_size)
+            self.read_error = ""
             for due in page:
                 # A timer is searched until it is gone, because its next record may be rejected.
                 earliest = min(earliest, due.due_at)

@@ -4,7 +4,9 @@ It binds its port before the coordinator opens the journal, so that a port in us
 It rejects every call with STARTING until `open` is called.
 """
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 import grpc
@@ -58,6 +60,12 @@ SERVICES: tuple[str, ...] = (
     access_pb2.DESCRIPTOR.services_by_name["AccessService"].full_name,
 )
 _HEALTH = "/grpc.health.v1.Health/"
+# A coordinator that is not ready rejects these methods. It still serves those for operators.
+_NEED_READINESS = (
+    "/trypact.v1.TransactionService/",
+    "/trypact.v1.RegistryService/Register",
+    "/trypact.v1.RegistryService/Renew",
+)
 
 # Payloads of at most limits.TRANSACTION_BYTES_MAX, plus names and ids.
 REQUEST_BYTES_MAX = 4 * 1024 * 1024
@@ -120,7 +128,10 @@ class Server:
         self._access: AccessControl | None = None
         self._coordinator: Coordinator | None = None
         self._forwarder = Forwarder()
-        interceptor = CallInterceptor(self._admit, self._is_valid, self._on_denied, self._forward)
+        self._checking: asyncio.Task[None] | None = None
+        interceptor = CallInterceptor(
+            self._admit, self._serving, self._is_valid, self._on_denied, self._forward
+        )
         self._server = grpc.aio.server(
             interceptors=(interceptor,),
             # By default, a second server on the same port fails.
@@ -159,25 +170,51 @@ class Server:
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
         await server.start()
 
-    async def open(self, installation: str = "") -> None:
-        """Serve requests, except those for another installation; the coordinator is ready."""
+    async def open(self, installation: str = "", unreachable: Sequence[str] = ()) -> None:
+        """Serve requests while the coordinator is ready; it must have started.
+
+        Args:
+            installation: requests for another installation are rejected.
+            unreachable: the participants that its predecessor in this process could not reach.
+        """
         self._installation = installation
         self._forwarder.open(installation)
         self._ready = True
-        await self._set_health(health_pb2.HealthCheckResponse.SERVING)
+        if self._coordinator is not None:
+            self._coordinator.readiness.inherit(unreachable)
+            checks = self._coordinator.readiness.run(self._report_readiness)
+            self._checking = asyncio.create_task(checks, name="readiness")
+        await self._report_readiness()
 
     async def drain(self) -> None:
         """Report the shutdown to health checks and on streams. Calls are still served."""
+        await self._stop_checking()
         await self._health.enter_graceful_shutdown()
         if self._transactions is not None:
             self._transactions.drain()
 
     async def stop(self, grace_ms: int) -> None:
         """Wait up to `grace_ms` for calls in progress, then close the port."""
+        await self._stop_checking()
         if self._admin is not None:
             await self._admin.stop()
         await self._server.stop(grace_ms / 1_000)
         await self._forwarder.close()
+
+    async def _stop_checking(self) -> None:
+        if self._checking is not None:
+            self._checking.cancel()
+            await asyncio.wait([self._checking])
+
+    async def _report_readiness(self) -> None:
+        statuses = health_pb2.HealthCheckResponse
+        has_problem = self._coordinator is None or self._coordinator.readiness.problem
+        await self._set_health(statuses.NOT_SERVING if has_problem else statuses.SERVING)
+
+    def _serving(self, method: str) -> AbstractAsyncContextManager[None]:
+        if self._coordinator is not None and method.startswith(_NEED_READINESS):
+            return self._coordinator.readiness.request()
+        return nullcontext()
 
     async def _admit(self, method: str, context: Any) -> Caller:
         expected = dict(context.invocation_metadata() or ()).get(INSTALLATION)

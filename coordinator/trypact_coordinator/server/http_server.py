@@ -1,8 +1,9 @@
-"""The HTTP server of the coordinator, with `/metrics` and `/healthz`.
+"""The HTTP server of the coordinator, with `/metrics`, `/healthz` and `/readyz`.
 
 It runs in the coordinator's event loop, so requests must not block it or load the journal. It binds
-its port before the coordinator opens the journal, as the gRPC server does. `/healthz` returns 503
-until the coordinator serves. This module is imported only if HTTP is enabled, to save memory.
+its port before the coordinator opens the journal, as the gRPC server does. `/healthz` returns 200
+whenever the event loop runs, and `/readyz` only while the coordinator serves requests. This module
+is imported only if HTTP is enabled, to save memory.
 """
 
 import asyncio
@@ -109,6 +110,7 @@ class HttpServer:
             routes=[
                 Route("/metrics", self._show_metrics),
                 Route("/healthz", self._show_health),
+                Route("/readyz", self._show_health),
                 *pages,
             ]
         )
@@ -135,11 +137,11 @@ class HttpServer:
         self._ticking = asyncio.create_task(uvicorn.main_loop(), name="http")
 
     def open(self) -> None:
-        """Report `serving` in `/healthz`."""
+        """Report `serving`, or `not ready` while the coordinator rejects requests."""
         self._state = "serving"
 
     def drain(self) -> None:
-        """Report `stopping` in `/healthz`, with status 503. Requests are still served."""
+        """Report `stopping`. Requests are still served."""
         self._state = "stopping"
 
     async def stop(self) -> None:
@@ -185,5 +187,9 @@ class HttpServer:
         self._coordinator.audit.on_denied(entry)
 
     async def _show_health(self, request: Request) -> Response:
-        code = 200 if self._state == "serving" else 503
-        return PlainTextResponse(f"{self._state}\n", code, {"cache-control": "no-store"})
+        state, coordinator = self._state, self._coordinator
+        if state == "serving" and coordinator is not None and coordinator.readiness.problem:
+            # Without the cause, because these paths need no token.
+            state = "not ready"
+        code = 200 if state == "serving" or request.url.path == "/healthz" else 503
+        return PlainTextResponse(f"{state}\n", code, {"cache-control": "no-store"})

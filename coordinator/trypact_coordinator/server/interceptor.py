@@ -5,7 +5,7 @@ Only this module aborts RPCs.
 
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing
 from typing import Any, NoReturn, TypeAlias
 
 import grpc
@@ -53,6 +53,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     Args:
         admit: returns the caller for the full name of a method and the call's context; raises to
             reject the call.
+        serving: returns the context manager around an admitted call of a method; it raises to
+            reject or to end the call.
         is_valid: whether a caller may continue to use a stream.
         on_denied: called with the method, the call's context and the error of a call that its
             caller is not allowed to make.
@@ -62,11 +64,13 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     def __init__(
         self,
         admit: Callable[[str, Any], Awaitable[Caller]],
+        serving: Callable[[str], AbstractAsyncContextManager[None]],
         is_valid: Callable[[Caller], bool],
         on_denied: Callable[[str, Any, CoordinatorError], None],
         forward: Forward,
     ) -> None:
         self._admit = admit
+        self._serving = serving
         self._forward = forward
         self._on_denied = on_denied
         self._is_valid = is_valid
@@ -97,22 +101,18 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         return wrapped
 
     def _wrap_stream(self, method: str, handler: _Handler) -> _Handler:
-        """Admit the stream when it opens, and end it when its token becomes invalid.
+        """Admit the stream when it opens, and end it when it may not continue.
 
         The stream reports errors of its requests itself.
         """
         serve: Any = handler.stream_stream
 
         async def wrapped(requests: AsyncIterable[object], context: Any) -> None:
+            responses = None
             try:
                 caller = await self._admit(method, context)
-            except CoordinatorError as error:
-                if isinstance(error, _DENIALS):
-                    self._on_denied(method, context, error)
-                await discard_first_request(requests)
-                await _abort(context, status_of(error))
-            try:
                 async with (
+                    self._serving(method),
                     _EndedUnless(lambda: self._is_valid(caller)),
                     aclosing(serve(requests, context)) as responses,
                 ):
@@ -120,6 +120,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
                         await context.write(response)
             except TimeoutError:
                 await _abort(context, _ACCESS_ENDED)
+            except CoordinatorError as error:
+                if isinstance(error, _DENIALS):
+                    self._on_denied(method, context, error)
+                if responses is None:
+                    await discard_first_request(requests)
+                await _abort(context, status_of(error))
 
         return grpc.stream_stream_rpc_method_handler(
             wrapped,
@@ -145,10 +151,11 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             await self._admit(method, context)
             if isinstance(request, UndecodableRequest):
                 raise InvalidArgument("request", f"is not a valid message of {method}")
-            try:
-                return await serve(request, context)
-            except HeldElsewhere as held:
-                return await self._forward(method, request, held, context)
+            async with self._serving(method):
+                try:
+                    return await serve(request, context)
+                except HeldElsewhere as held:
+                    return await self._forward(method, request, held, context)
 
         async def wrapped(request: object, context: Any) -> object:
             try:

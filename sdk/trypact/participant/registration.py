@@ -17,6 +17,7 @@ from trypact.client._routes import Routes
 from trypact.client._rpc import channel_options, connect
 from trypact.clock import now_us
 from trypact.enums import Kind
+from trypact.errors import InvalidRequest
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.protocol.channels import AsyncChannel, ConnectionFailed, Connector
 from trypact.protocol.ids import uuid7
@@ -146,20 +147,28 @@ class Registration:
             except Exception as error:  # any error; the next attempt may succeed
                 failures += 1
                 self._log_error(error)
-                await self._use_next_route()
+                await self._use_next_route(error)
                 rounds, untried = divmod(failures, len(self._routes))
                 if not untried:
                     ceiling = min(BACKOFF_CAP_S, BACKOFF_BASE_S * 2 ** min(rounds, 16))
                     await self._sleep(ceiling * random.uniform(0.5, 1.0))  # noqa: S311
 
-    async def _use_next_route(self) -> None:
-        """Connect to the next address. The channel to a single one recovers by itself."""
+    async def _use_next_route(self, error: Exception) -> None:
+        """Connect to the next address.
+
+        The channel to a single address recovers from its own faults. It is replaced after a
+        rejection, because a name or a load balancer may then lead to another coordinator.
+        """
         self._routes.leave(self._route, 0.0, reconnect=False)
-        route = self._routes.current(0.0)
-        if route is not self._route and self._channel is not None:
-            await self._channel.close()
-            self._route = route
+        route, previous = self._routes.current(0.0), self._channel
+        if route is self._route and isinstance(error, ConnectionFailed):
+            return
+        self._route = route
+        # While the TLS files are unreadable, the previous channel stays in use.
+        with contextlib.suppress(InvalidRequest):
             self._connect()
+            if previous is not None:
+                await previous.close()
 
     def _connect(self) -> None:
         self._channel = connect(AsyncChannel, self._connector, self._route.address)

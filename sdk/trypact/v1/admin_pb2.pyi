@@ -1163,6 +1163,8 @@ class Coordinator(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     OPEN_TRANSACTIONS_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_PARTICIPANTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Empty after the end of its lease, until other coordinators have taken over its shards."""
     address: _builtins.str
@@ -1174,9 +1176,16 @@ class Coordinator(_message.Message):
     shards: _builtins.int
     """The parts of the journal whose transactions it drives."""
     open_transactions: _builtins.int
+    """Missing if the responding coordinator cannot use the journal."""
+    problem: _builtins.str
+    """Why it rejects requests, such as "cannot renew its lease"; empty if it is ready."""
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the coordinators to which it cannot send requests."""
+
+    @_builtins.property
+    def unreachable_participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The participants with live instances of which it reaches none."""
 
     def __init__(
         self,
@@ -1186,14 +1195,18 @@ class Coordinator(_message.Message):
         release: _builtins.str = ...,
         heartbeat_age_ms: _builtins.int = ...,
         shards: _builtins.int = ...,
-        open_transactions: _builtins.int = ...,
+        open_transactions: _builtins.int | None = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
+        problem: _builtins.str = ...,
+        unreachable_participants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "open_transactions", b"open_transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "heartbeat_age_ms", b"heartbeat_age_ms", "name", b"name", "open_transactions", b"open_transactions", "release", b"release", "shards", b"shards", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "address", b"address", "heartbeat_age_ms", b"heartbeat_age_ms", "name", b"name", "open_transactions", b"open_transactions", "problem", b"problem", "release", b"release", "shards", b"shards", "unreachable", b"unreachable", "unreachable_participants", b"unreachable_participants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__open_transactions: _TypeAlias = _typing.Literal["open_transactions"]  # noqa: Y015
+    _WhichOneofArgType__open_transactions: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__open_transactions) -> _WhichOneofReturnType__open_transactions | None: ...
 
 Global___Coordinator: _TypeAlias = Coordinator  # noqa: Y015
 

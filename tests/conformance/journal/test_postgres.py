@@ -313,6 +313,19 @@ async def test_reconnected_coordinator_stops_when_its_lease_has_ended(
     assert await journal.load("x") is None
 
 
+async def test_lock_that_blocks_writes_is_found_on_every_table(
+    journal: PostgresJournal, database: Database
+) -> None:
+    tables = await fetch_value(
+        database, "SELECT array_agg(tablename::text) FROM pg_tables WHERE schemaname = 'public'"
+    )
+    for table in tables:
+        for mode, blocks in (("SHARE", True), ("EXCLUSIVE", True), ("ROW EXCLUSIVE", False)):
+            async with database.transaction():
+                await database.execute(f"LOCK TABLE {table} IN {mode} MODE".encode())
+                assert (table in await journal.cluster.locked_tables()) == blocks
+
+
 async def test_lease_does_not_end_during_a_batch(
     journal: PostgresJournal, postgres_url: str, database: Database
 ) -> None:

@@ -10,6 +10,7 @@ from trypact_coordinator.core.errors import HeldElsewhere, OwnershipLost
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.ports import (
     Alert,
+    Health,
     Heartbeat,
     Instance,
     Journal,
@@ -341,3 +342,14 @@ async def test_completed_shards_are_deleted(coordinators: list[Coordinator]) -> 
     # A closed transaction without a holder is read by every coordinator.
     assert await c.journal.load("done") == closed(decided(done)).transaction
     assert not await c.journal.cluster.delete_empty_shards()
+
+
+async def test_heartbeat_shows_the_health_to_other_coordinators(
+    coordinators: list[Coordinator],
+) -> None:
+    a, b, _ = coordinators
+    assert (await b.member(a.epoch)).health == Health()
+    for batches in (1, 2):
+        health = Health(can_read=True, batches=batches, unreachable=("stock",), reached=("bank",))
+        await a.journal.cluster.renew(health)
+        assert (await b.member(a.epoch)).health == health

@@ -21,7 +21,9 @@ async def test_cluster_lists_coordinators_and_failed_connections() -> None:
         await first.begin("17")
         server = first.server.address
         shown = await run("cluster", server=server)
-        assert re.search(rf"^first +{server} +\S+ +\d\.\ds +2 +1 +-$", shown.out, re.MULTILINE)
+        assert re.search(
+            rf"^first +{server} +\S+ +\d\.\ds +2 +1 +- +ready$", shown.out, re.MULTILINE
+        )
 
         await second.server.stop(0)
         listed = json.loads((await run("cluster", "-o", "json", server=server)).out)

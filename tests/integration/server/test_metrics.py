@@ -240,7 +240,7 @@ async def test_metrics_format_follows_accept_header(harness: CoordinatorProcess)
     assert headers["content-type"].startswith("text/plain; version=0.0.4")
 
 
-async def test_healthz_reports_starting_serving_and_stopping() -> None:
+async def test_readyz_reports_starting_serving_and_stopping() -> None:
     coordinator = new_coordinator(MemoryJournal())
     http = HttpServer("127.0.0.1:0", insecure=False)
     await http.start(coordinator)
@@ -301,7 +301,8 @@ async def test_coordinator_raises_soft_limit_of_open_files(tmp_path: Path) -> No
 
 
 async def status(http: HttpServer) -> tuple[int, str]:
-    code, _, body = await get(f"{http.url}/healthz")
+    code, _, body = await get(f"{http.url}/readyz")
+    assert (await get(f"{http.url}/healthz"))[::2] == (200, body)
     return code, body
 
 

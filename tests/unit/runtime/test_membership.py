@@ -136,9 +136,9 @@ async def test_no_call_is_sent_after_a_pause_before_the_lease_is_renewed() -> No
     await turns_until(lambda: shop.transport.unanswered == 1)
     renew, renewals = shop.journal.cluster.renew, asyncio.Semaphore(0)
 
-    async def wait_and_renew():  # type: ignore[no-untyped-def]
+    async def wait_and_renew(health):  # type: ignore[no-untyped-def]
         await renewals.acquire()
-        return await renew()
+        return await renew(health)
 
     shop.journal.cluster.renew = wait_and_renew  # type: ignore[method-assign]
     shop.now_us += 3 * SECOND

@@ -252,6 +252,16 @@ COORDINATOR_ERRORS = {
         "The coordinator is shutting down and rejects new requests. Retry later.",
         "ShuttingDown",
     ),
+    "NOT_READY": ErrorHelp(
+        "operator",
+        "Give the client the addresses of all coordinators. `trypact cluster` shows the cause.",
+        "This coordinator cannot reach a participant or cannot use the journal, and another "
+        "coordinator can. It has handed its transactions over, and rejects requests until the "
+        "fault ends. The SDK repeats the request at another coordinator, with the same xid.",
+        "This coordinator cannot reach inventory. The request may have been applied; retry with "
+        "the same xid, at another coordinator if there is one.",
+        "NotReady",
+    ),
     "OTHER_INSTALLATION": ErrorHelp(
         "operator",
         "Correct the address or its DNS record. Restart the caller if the journal was replaced.",

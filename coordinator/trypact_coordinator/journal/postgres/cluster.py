@@ -4,9 +4,17 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from trypact_coordinator.journal.postgres.connection import WriterConnection
-from trypact_coordinator.ports import Heartbeat, Instance, InstanceChanges, Member, instance_key
+from trypact_coordinator.ports import (
+    Health,
+    Heartbeat,
+    Instance,
+    InstanceChanges,
+    Member,
+    instance_key,
+)
 
 # Runs a query by its name; returns its rows.
 _Run = Callable[[str, dict[str, Any]], Awaitable[Sequence[Any]]]
@@ -32,20 +40,24 @@ class PostgresCluster:
         # The writer's session at the last exchange, and the oldest commit that it may have missed.
         self._exchanged = (0, "0")
 
-    async def renew(self) -> Sequence[Member]:
+    async def renew(self, health: Health | None = None) -> Sequence[Member]:
         number = self._writer.latest_batch + 1
-        rows = await self._run_with_lease("renew", {"number": number})
+        parameters = {"number": number, "health": msgpack.encode(health or Health())}
+        rows = await self._run_with_lease("renew", parameters)
         if not rows:
             raise await self._writer.lease_error()
-        members = [Member(*row) for row in rows]
+        members = [_member(row) for row in rows]
         self._writer.on_heartbeats(number, members)
         return members
 
     async def read_members(self) -> Sequence[Member]:
-        return [Member(*row) for row in await self._fetch("read_members", {})]
+        return [_member(row) for row in await self._fetch("read_members", {})]
 
     async def confirm_history(self) -> None:
         await self._run_with_lease("confirm_history", {})
+
+    async def locked_tables(self) -> Sequence[str]:
+        return [table for (table,) in await self._run_with_lease("locked_tables", {})]
 
     async def end_lease(self, member: Member) -> bool:
         parameters = {"member": member.epoch, "heartbeat": member.heartbeat}
@@ -86,3 +98,10 @@ class PostgresCluster:
             [msgpack.decode(heartbeat, type=Heartbeat) for _, heartbeat in rows if heartbeat],
             is_complete,
         )
+
+
+def _member(row: Sequence[Any]) -> Member:
+    *columns, health = row
+    return replace(
+        Member(*columns), health=msgpack.decode(health, type=Health) if health else Health()
+    )

@@ -146,7 +146,7 @@ RETURNING id;
 WITH lease AS (
     SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 ), renewed AS (
-    UPDATE heartbeats h SET number = %(number)s FROM lease
+    UPDATE heartbeats h SET number = %(number)s, health = %(health)b FROM lease
     WHERE h.epoch = lease.epoch
         AND h.number = (SELECT max(number) FROM heartbeats WHERE epoch = %(lease_epoch)s)
 ), held AS (
@@ -155,10 +155,11 @@ WITH lease AS (
 SELECT
     c.epoch, c.id, c.name, c.address,
     coalesce((SELECT max(number) FROM heartbeats h WHERE h.epoch = c.epoch), 0),
-    coalesce((SELECT shards FROM held WHERE holder = c.epoch), 0), c.is_confirmed
+    coalesce((SELECT shards FROM held WHERE holder = c.epoch), 0), c.is_confirmed,
+    (SELECT health FROM heartbeats h WHERE h.epoch = c.epoch ORDER BY number DESC LIMIT 1)
 FROM lease, coordinators c
 UNION ALL
-SELECT holder, '', '', '', 0, shards, false FROM lease, held
+SELECT holder, '', '', '', 0, shards, false, NULL FROM lease, held
 WHERE NOT EXISTS (SELECT FROM coordinators c WHERE c.epoch = holder)
 ORDER BY 1;
 
@@ -168,10 +169,20 @@ SELECT
     coalesce(c.epoch, held.holder),
     coalesce(c.id, ''), coalesce(c.name, ''), coalesce(c.address, ''),
     coalesce((SELECT max(number) FROM heartbeats h WHERE h.epoch = c.epoch), 0),
-    coalesce(held.shards, 0), coalesce(c.is_confirmed, false)
+    coalesce(held.shards, 0), coalesce(c.is_confirmed, false),
+    (SELECT health FROM heartbeats h WHERE h.epoch = c.epoch ORDER BY number DESC LIMIT 1)
 FROM coordinators c
 FULL JOIN (SELECT holder, count(*) AS shards FROM shards GROUP BY holder) held
     ON held.holder = c.epoch
+ORDER BY 1;
+
+-- name: locked_tables
+-- The modes are those that conflict with the lock of INSERT, UPDATE and DELETE.
+SELECT DISTINCT c.relname::text FROM pg_locks l JOIN pg_class c ON c.oid = l.relation
+WHERE l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())
+    AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+    AND l.locktype = 'relation'
 ORDER BY 1;
 
 -- name: end_lease

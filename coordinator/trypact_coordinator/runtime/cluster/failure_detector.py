@@ -54,6 +54,16 @@ class FailureDetector:
         _, since = self._heartbeats.get(epoch, (0, now))
         return now - since
 
+    def has_late_heartbeat(self) -> bool:
+        """Return whether a heartbeat had not changed for `gap_s` at the last observation."""
+        late_before = self._observed_at - self._gap_s
+        return any(since <= late_before for _, since in self._heartbeats.values())
+
+    def restart(self) -> None:
+        """Start all leases again, because the journal may have blocked the heartbeats."""
+        for epoch, (heartbeat, _) in self._heartbeats.items():
+            self._heartbeats[epoch] = (heartbeat, self._observed_at)
+
     def defer(self, member: Member) -> None:
         """Wait for another `gap_s`, because the journal processes a batch of the coordinator."""
         since = self._observed_at - self._lease_s + self._gap_s

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 
 from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.ports import Cluster, Member, Term
+from trypact_coordinator.ports import Cluster, Health, Member, Term
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -66,6 +66,8 @@ class Membership:
     Args:
         cluster: has the leases and the shards; None if this coordinator is the only member.
         lease: is extended by each heartbeat.
+        health: returns what each heartbeat saves for the other coordinators.
+        is_ready: whether this coordinator can drive further transactions.
         on_renewed: called after each heartbeat, with all members.
         on_taken_over: called with shards that this coordinator has taken over.
         on_fatal: called with an error after which this coordinator must stop.
@@ -75,12 +77,16 @@ class Membership:
         self,
         cluster: Cluster | None,
         lease: Lease,
+        health: Callable[[], Health],
+        is_ready: Callable[[], bool],
         on_renewed: Callable[[Sequence[Member]], Awaitable[None]],
         on_taken_over: Callable[[Sequence[int]], None],
         on_fatal: Callable[[CoordinatorError], None],
     ) -> None:
         self._cluster = cluster
         self._lease = lease
+        self._health = health
+        self._is_ready = is_ready
         self._on_renewed = on_renewed
         self._on_taken_over = on_taken_over
         self._on_fatal = on_fatal
@@ -92,6 +98,8 @@ class Membership:
         self.is_stopping = False
         # The result of the last takeover is unknown.
         self._takeover_failed = False
+        # The last tables whose locks have deferred a takeover.
+        self._locked_tables: Sequence[str] = ()
         # Epoch of another coordinator with the address of this one -> its first known heartbeat.
         self._same_address: dict[int, int] = {}
 
@@ -125,6 +133,16 @@ class Membership:
         epoch = self._lease.epoch
         return any(member.has_lease and member.epoch != epoch for member in self.members)
 
+    def running_others(self) -> list[Member]:
+        """Return the other coordinators whose heartbeats have changed within half a lease."""
+        return [
+            member
+            for member in self.members
+            if member.has_lease
+            and member.epoch != self._lease.epoch
+            and self.heartbeat_age_s(member) < self._lease.duration_s / 2
+        ]
+
     def take_over_soon(self) -> None:
         """Take over shards without a holder at once, because a request needs one."""
         self._lease.wake.set()
@@ -136,7 +154,7 @@ class Membership:
     async def _renew(self) -> None:
         began_at = self._lease.elapsed()
         if self._cluster:
-            self.members = await self._cluster.renew()
+            self.members = await self._cluster.renew(self._health())
         self._lease.renewed(began_at)
         await self._on_renewed(self.members)
         if self._cluster and not self.is_stopping:
@@ -145,7 +163,7 @@ class Membership:
     async def _take_over(self, cluster: Cluster, members: Sequence[Member]) -> None:
         """End the leases of failed coordinators, and take over shards without a holder."""
         self._warn_of_same_address()
-        for member in self._detector.observe(members, self._lease.elapsed()):
+        for member in await self._failed(cluster, members):
             if await cluster.end_lease(member):
                 log.warning(
                     "coordinator has failed; its transactions are taken over",
@@ -154,7 +172,7 @@ class Membership:
                 )
             else:
                 self._detector.defer(member)
-        limit = self._detector.shards_to_take_over(members)
+        limit = self._detector.shards_to_take_over(members) if self._is_ready() else 0
         if limit or self._takeover_failed:
             self._takeover_failed = True
             shards = await cluster.take_over(limit)
@@ -162,6 +180,25 @@ class Membership:
             if shards:
                 log.info("shards taken over", shards=len(shards))
                 self._on_taken_over(shards)
+
+    async def _failed(self, cluster: Cluster, members: Sequence[Member]) -> list[Member]:
+        """Return the coordinators without heartbeats, unless a table lock may be the cause.
+
+        The heartbeats of a coordinator wait behind its blocked write, whereas those of an idle
+        coordinator continue.
+        """
+        failed = self._detector.observe(members, self._lease.elapsed())
+        if not self._detector.has_late_heartbeat():
+            return failed
+        logged, self._locked_tables = self._locked_tables, await cluster.locked_tables()
+        if not self._locked_tables:
+            return failed
+        if self._locked_tables != logged:
+            log.warning(
+                "no lease ends while a table of the journal is locked", tables=self._locked_tables
+            )
+        self._detector.restart()
+        return []
 
     def _warn_of_same_address(self) -> None:
         """Log once that another running coordinator has the address of this one.

@@ -14,7 +14,7 @@ New attempts follow the rate at which an instance answers; see `InFlightLimit`.
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -87,6 +87,14 @@ class QueueStatus(msgspec.Struct, frozen=True, gc=False):
     queued_retries: int = 0
 
 
+class Traffic(NamedTuple):
+    """The calls to one participant: in flight, and ended with and without a response."""
+
+    in_flight: int
+    responses: int
+    failures: int
+
+
 class ParticipantQueue:
     """The route and the actions of one participant, with its number of calls in flight."""
 
@@ -99,6 +107,9 @@ class ParticipantQueue:
         self.instances = 1
         self.in_flight = 0
         self.retries_in_flight = 0
+        # The numbers of calls that have ended with and without a response.
+        self.responses = 0
+        self.failures = 0
         # The number of queued calls of all actions.
         self.queued = 0
         # Rotated, so that each action gets its share of the concurrency.
@@ -269,6 +280,13 @@ class Dispatcher:
         retries = sum(len(queue.retries) for queue in status.queues)
         return QueueStatus(status.in_flight, status.queued, status.circuit, retries)
 
+    def traffic(self) -> dict[str, Traffic]:
+        """Return the calls of each participant."""
+        return {
+            name: Traffic(each.in_flight, each.responses, each.failures)
+            for name, each in self._participants.items()
+        }
+
     def remove(self, participant: str) -> None:
         """Remove the queues of a participant that was removed from the registry."""
         removed = self._participants.pop(participant, None)
@@ -405,10 +423,12 @@ class Dispatcher:
         if type(answer) is Unknown and not answer.responded:
             queue.breaker.failed(self._clock.now())
             queue.last_error = answer
+            queue.participant.failures += 1
             limit.on_timeout(instance.in_flight)
             if answer.unavailable and queue.participant.route is not None:
                 queue.participant.route.on_unreachable(instance.endpoint)
             return
+        queue.participant.responses += 1
         if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
             limit.on_timeout(instance.in_flight)
         elif limit.calls < self._concurrency:

@@ -33,22 +33,33 @@ class CoordinatorStatus:
         self._peers = peers
 
     async def own(self) -> admin_pb2.Coordinator:
-        """Return the release of this coordinator, and the names of those that it cannot reach."""
+        """Return the release and the readiness of this coordinator, and what it cannot reach."""
         # The members of the last heartbeat, so that this also works without the journal.
         members = self._coordinator.membership.members
         others = [each for each in members if each.has_lease and not self._is_self(each)]
         reached = await asyncio.gather(*map(self._is_reachable, others))
         unreachable = [each.name for each, yes in zip(others, reached, strict=True) if not yes]
-        return admin_pb2.Coordinator(release=version("trypact"), unreachable=unreachable)
+        readiness = self._coordinator.readiness
+        return admin_pb2.Coordinator(
+            release=version("trypact"),
+            unreachable=unreachable,
+            problem=readiness.problem,
+            unreachable_participants=readiness.health().unreachable,
+        )
 
     async def all(self, context: Any) -> list[admin_pb2.Coordinator]:
         """Return all coordinators, in the order of their start.
 
+        Without the journal, these are the members of the last heartbeat.
+
         Args:
             context: of the incoming call, whose token is sent to the others.
         """
-        members = await self._coordinator.membership.read_members()
-        open_transactions = await self._coordinator.open_by_coordinator()
+        members = self._coordinator.membership.members
+        open_transactions = None
+        if not self._coordinator.readiness.lacks_journal:
+            members = await self._coordinator.membership.read_members()
+            open_transactions = await self._coordinator.open_by_coordinator()
         return await asyncio.gather(
             *(self._describe(each, open_transactions, context) for each in members)
         )
@@ -58,7 +69,7 @@ class CoordinatorStatus:
         return term is not None and member.epoch == term.epoch
 
     async def _describe(
-        self, member: Member, open_transactions: Mapping[int, int], context: Any
+        self, member: Member, open_transactions: Mapping[int, int] | None, context: Any
     ) -> admin_pb2.Coordinator:
         status = admin_pb2.Coordinator()
         if self._is_self(member):
@@ -68,7 +79,8 @@ class CoordinatorStatus:
         status.name = member.name
         status.address = member.address
         status.shards = member.shards
-        status.open_transactions = open_transactions.get(member.epoch, 0)
+        if open_transactions is not None:
+            status.open_transactions = open_transactions.get(member.epoch, 0)
         age_s = self._coordinator.membership.heartbeat_age_s(member)
         status.heartbeat_age_ms = round(age_s * 1000)
         return status

@@ -141,6 +141,8 @@ CREATE TABLE coordinators (
 CREATE TABLE heartbeats (
     epoch bigint,
     number bigint,
+    -- What the coordinator can do, for comparison with the others.
+    health bytea,
     PRIMARY KEY (epoch, number)
 );
 

@@ -1,0 +1,89 @@
+"""Finds the participants that this coordinator cannot reach.
+
+A participant that answers calls is not checked. Its health service is called when its calls get no
+response, and when another coordinator cannot reach it, so that the coordinators can be compared.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import structlog
+
+from trypact_coordinator.ports import Transport
+from trypact_coordinator.runtime.dispatch.dispatcher import Traffic
+
+log = structlog.get_logger(__name__)
+
+_NO_TRAFFIC = Traffic(0, 0, 0)
+
+
+class Reachability:
+    """The results of the last check.
+
+    Args:
+        transport: calls the health service of an instance.
+        traffic: returns the calls of each participant.
+        live_addresses: returns the addresses of a participant's live instances.
+        timeout_ms: of a call of the health service.
+
+    Attributes:
+        unreachable: the participants with live instances of which none has responded.
+        reached: the checked participants that have responded.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        traffic: Callable[[], Mapping[str, Traffic]],
+        live_addresses: Callable[[str], Sequence[str]],
+        timeout_ms: int,
+    ) -> None:
+        self._transport = transport
+        self._traffic = traffic
+        self._live_addresses = live_addresses
+        self._timeout_ms = timeout_ms
+        # At the start of the last check.
+        self._last_traffic: Mapping[str, Traffic] = {}
+        self.unreachable: tuple[str, ...] = ()
+        self.reached: tuple[str, ...] = ()
+
+    async def check(self, requested: Iterable[str]) -> None:
+        """Check the requested participants, the unreachable ones and those without responses."""
+        last, traffic = self._last_traffic, self._traffic()
+        self._last_traffic = traffic
+        silent = [
+            name for name, now in traffic.items() if _is_silent(last.get(name, _NO_TRAFFIC), now)
+        ]
+        names = sorted(filter(self._live_addresses, {*requested, *silent, *self.unreachable}))
+        errors = dict(zip(names, await asyncio.gather(*map(self._ping, names)), strict=True))
+        for name, now in self._traffic().items():
+            if name in errors and now.responses > traffic.get(name, _NO_TRAFFIC).responses:
+                errors[name] = ""
+        for name, error in errors.items():
+            if error and name not in self.unreachable:
+                log.warning("participant cannot be reached", participant=name, why=error)
+        self.unreachable = tuple(name for name in names if errors[name])
+        self.reached = tuple(name for name in names if not errors[name])
+
+    async def _ping(self, participant: str) -> str:
+        """Return "" when the first instance responds, or the error of the last one."""
+        pings = [
+            asyncio.create_task(self._transport.ping(address, self._timeout_ms))
+            for address in self._live_addresses(participant)
+        ]
+        error = ""
+        try:
+            for ping in asyncio.as_completed(pings):
+                failed = await ping
+                if failed is None or failed.responded:
+                    return ""
+                error = failed.error
+        finally:
+            for task in pings:
+                task.cancel()
+        return error
+
+
+def _is_silent(last: Traffic, now: Traffic) -> bool:
+    """Whether calls have waited or failed between two checks, and none has got a response."""
+    return now.responses == last.responses and (last.in_flight > 0 or now.failures > last.failures)

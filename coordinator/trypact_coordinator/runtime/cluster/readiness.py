@@ -1,0 +1,190 @@
+"""Decides whether this coordinator serves requests, and fails them when it does not.
+
+A coordinator is not ready while its lease is not valid or its records are not written. It is also
+not ready while another coordinator is better; see `StepDownRule`. It then ends its term, because
+shards move only from a coordinator without a lease.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+
+import structlog
+
+from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable, NotReady
+from trypact_coordinator.ports import Health
+from trypact_coordinator.runtime.cluster.membership import Lease, Membership
+from trypact_coordinator.runtime.cluster.reachability import Reachability
+from trypact_coordinator.runtime.cluster.step_down import StepDownRule
+from trypact_coordinator.runtime.group_commit import GroupCommit
+from trypact_coordinator.runtime.periodic_task import repeat
+from trypact_coordinator.runtime.stats import RuntimeStats
+
+log = structlog.get_logger(__name__)
+
+# A write without an error may take this many leases, because a busy disk is slow but works.
+_SLOW_WRITE_LEASES = 3
+
+
+class Readiness:
+    """Whether this coordinator can do its work.
+
+    Args:
+        lease: of this coordinator; its duration is the unit of all delays.
+        membership: has the health of the other coordinators.
+        writer: shows whether records are written.
+        reachability: shows which participants respond.
+        stats: has the number of written batches.
+        read_error: returns why the last search for due transactions failed, or "".
+        on_resumed: called with the seconds for which this coordinator was not ready.
+        on_fatal: called with NotReady to end the term, and with errors.
+
+    Attributes:
+        problem: why this coordinator is not ready; "" while it is.
+    """
+
+    def __init__(
+        self,
+        lease: Lease,
+        membership: Membership,
+        writer: GroupCommit,
+        reachability: Reachability,
+        stats: RuntimeStats,
+        read_error: Callable[[], str],
+        on_resumed: Callable[[float], None],
+        on_fatal: Callable[[CoordinatorError], None],
+    ) -> None:
+        self._lease = lease
+        self._membership = membership
+        self._writer = writer
+        self._reachability = reachability
+        self._stats = stats
+        self._read_error = read_error
+        self._on_resumed = on_resumed
+        self._on_fatal = on_fatal
+        self._rule = StepDownRule(lease.duration_s)
+        self.problem = ""
+        self._error_class: type[JournalUnavailable | NotReady] = NotReady
+        self._not_ready_since = 0.0
+        self._was_ready = False
+        # Whether the lease was not valid at the last check.
+        self._lease_had_expired = False
+        # End the requests in progress.
+        self._requests: dict[asyncio.Timeout, None] = {}
+
+    @property
+    def lacks_journal(self) -> bool:
+        """Whether this coordinator is not ready because of its lease or its writes."""
+        return bool(self.problem) and self._error_class is JournalUnavailable
+
+    def health(self) -> Health:
+        """Return what the other coordinators compare with their own health."""
+        return Health(
+            can_read=not self._read_error(),
+            can_write=self._writer.stalled_for() is None,
+            batches=self._stats.batch_records.count,
+            unreachable=self._reachability.unreachable,
+            reached=self._reachability.reached,
+        )
+
+    @contextlib.asynccontextmanager
+    async def request(self) -> AsyncIterator[None]:
+        """Run the work on one request or stream, and interrupt it when readiness ends.
+
+        Its transactions continue. Raises JournalUnavailable or NotReady.
+        """
+        if self.problem:
+            raise self._error()
+        interruption = asyncio.timeout(None)
+        try:
+            async with interruption:
+                self._requests[interruption] = None
+                yield
+        except TimeoutError:
+            if interruption.expired():
+                raise self._error() from None
+            raise
+        finally:
+            self._requests.pop(interruption, None)
+
+    def inherit(self, unreachable: Sequence[str]) -> None:
+        """Begin as not ready if the previous term could not reach some participants."""
+        self._reachability.unreachable = tuple(unreachable)
+        self._rule.applies = bool(unreachable)
+        self._update(NotReady, self._disadvantage())
+
+    async def run(self, on_change: Callable[[], Awaitable[None]]) -> None:
+        """Check until cancelled, and call `on_change` after each change of `problem`."""
+
+        async def check() -> None:
+            if self._check():
+                await on_change()
+
+        interval_s = self._lease.interval_s
+        await asyncio.gather(
+            repeat(check, interval_s, self._on_fatal),
+            repeat(self._check_participants, interval_s, self._on_fatal),
+        )
+
+    async def _check_participants(self) -> None:
+        others = self._membership.running_others()
+        if others or self._reachability.unreachable:
+            await self._reachability.check(
+                name for other in others for name in other.health.unreachable
+            )
+
+    def _check(self) -> bool:
+        """Update `problem`, and end the term if others can continue; return whether it changed."""
+        rule, before = self._rule, self.problem
+        rule.observe(self.health(), self._membership.running_others(), self._lease.elapsed())
+        if problem := self._lease_problem() or self._write_problem():
+            self._update(JournalUnavailable, problem)
+        else:
+            self._update(NotReady, self._disadvantage())
+        self._was_ready |= not self.problem
+        may_have_transactions = self._was_ready or self._stats.batch_records.count > 0
+        if rule.applies and rule.better and may_have_transactions:
+            self._on_fatal(NotReady(f"this coordinator {self.problem}, unlike {rule.better}"))
+        return self.problem != before
+
+    def _lease_problem(self) -> str:
+        # Two checks, so that a process that was paused can renew its lease in between.
+        had_expired, self._lease_had_expired = self._lease_had_expired, not self._lease.is_valid()
+        return "cannot renew its lease" if had_expired and self._lease_had_expired else ""
+
+    def _write_problem(self) -> str:
+        seconds, error = self._writer.stalled_for() or (0.0, "")
+        if error and seconds >= self._lease.duration_s:
+            return f"cannot write to the journal ({error})"
+        if seconds >= _SLOW_WRITE_LEASES * self._lease.duration_s:
+            return "cannot write to the journal (no response)"
+        return ""
+
+    def _disadvantage(self) -> str:
+        """Return why another coordinator is better; "" if none is."""
+        if not self._rule.applies:
+            return ""
+        if self.health().uses_journal:
+            return f"cannot reach {', '.join(self._reachability.unreachable)}"
+        return f"cannot use the journal ({self._read_error() or 'no response'})"
+
+    def _update(self, error_class: type[JournalUnavailable | NotReady], problem: str) -> None:
+        before, self.problem = self.problem, problem
+        if problem:
+            self._error_class = error_class
+        if problem and not before:
+            self._not_ready_since = self._lease.elapsed()
+            log.error("coordinator is not ready and rejects requests", why=f"it {problem}")
+            requests, self._requests = self._requests, {}
+            for request in requests:
+                request.reschedule(0)
+        elif before and not problem:
+            seconds = self._lease.elapsed() - self._not_ready_since
+            log.info("coordinator is ready again", after_seconds=round(seconds, 1))
+            self._on_resumed(seconds)
+
+    def _error(self) -> CoordinatorError:
+        return self._error_class(
+            f"This coordinator {self.problem or 'was not ready'}. The request may have been "
+            "applied; retry with the same xid, at another coordinator if there is one."
+        )

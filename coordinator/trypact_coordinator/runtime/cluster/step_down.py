@@ -1,0 +1,68 @@
+"""Decides whether another coordinator should do the work of this one. Time is an argument.
+
+Another coordinator is better if it can use the journal and this one cannot, or if it reaches all
+participants that this one reaches and at least one more. This is a strict partial order, so some
+coordinator has no better one and keeps serving. See docs/decisions/0029.
+"""
+
+from collections.abc import Sequence
+
+from trypact_coordinator.ports import Health, Member
+
+
+class StepDownRule:
+    """Compares the health of this coordinator with that of the others.
+
+    Args:
+        delay_s: how long the result of the comparison must last before it applies, because the
+            coordinators do not observe a fault or its end at the same time.
+
+    Attributes:
+        better: the name of a better coordinator at the last comparison; "" for none.
+        applies: whether this coordinator must leave its requests to others.
+    """
+
+    def __init__(self, delay_s: float) -> None:
+        self._delay_s = delay_s
+        self.better = ""
+        self.applies = False
+        # Since when the comparisons contradict `applies`.
+        self._differs_since: float | None = None
+        # Epoch -> the batches of that coordinator when this one could no longer write.
+        self._batches: dict[int, int] = {}
+
+    def observe(self, own: Health, others: Sequence[Member], now: float) -> None:
+        """Compare the coordinators.
+
+        Args:
+            own: the health of this coordinator.
+            others: the other coordinators whose heartbeats arrive.
+            now: a monotonic time in seconds.
+        """
+        if own.can_write:
+            self._batches.clear()
+        better = [other.name for other in others if self._is_better(other, own)]
+        self.better = better[0] if better else ""
+        if own.uses_journal and not own.unreachable:
+            self.applies = False
+        if bool(better) == self.applies:
+            self._differs_since = None
+        elif self._differs_since is None:
+            self._differs_since = now
+        elif now - self._differs_since >= self._delay_s:
+            self.applies, self._differs_since = bool(better), None
+
+    def _is_better(self, other: Member, own: Health) -> bool:
+        health = other.health
+        if not own.can_write:
+            # Only a written batch is evidence, because an idle coordinator notices no full disk.
+            has_written = health.batches > self._batches.setdefault(other.epoch, health.batches)
+            return health.uses_journal and has_written
+        if not own.can_read:
+            return health.uses_journal
+        missed = set(own.unreachable)
+        return (
+            health.uses_journal
+            and missed.issuperset(health.unreachable)
+            and not missed.isdisjoint(health.reached)
+        )

@@ -1,0 +1,181 @@
+"""A coordinator that cannot work rejects requests, shows the cause, and resumes by itself."""
+
+import asyncio
+import contextlib
+import sqlite3
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import grpc
+import httpx
+import psycopg
+import pytest
+import trypact
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from msgspec.structs import replace
+from trypact import tcc
+from trypact.enums import Kind
+from trypact.participant.registration import Registration, registration_request
+from trypact.v1 import registry_pb2
+from trypact_coordinator.bootstrap import running
+from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.settings import load_settings
+
+from tests.integration.cli.process import run
+from tests.integration.server.harness import SETTINGS, Harness, refused, run_harness
+from tests.integration.server.scripted_participant import ScriptedParticipant
+from tests.servers.postgres import PostgresServer
+from tests.servers.process import BIN, SECONDS_MAX, ServerProcess, free_address
+from tests.servers.proxy import Proxy
+
+pytestmark = pytest.mark.long
+
+SERVING = health_pb2.HealthCheckResponse.SERVING
+Fault = Callable[[], contextlib.AbstractAsyncContextManager[None]]
+
+
+async def until_health_is(channel: grpc.aio.Channel, *, serving: bool) -> None:
+    watch = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
+    async with asyncio.timeout(SECONDS_MAX):
+        async for response in watch:
+            if (response.status == SERVING) == serving:
+                watch.cancel()
+                return
+
+
+async def probes(url: str) -> list[int]:
+    async with httpx.AsyncClient(base_url=url, timeout=SECONDS_MAX) as http:
+        return [(await http.get(path)).status_code for path in ("/healthz", "/readyz")]
+
+
+async def assert_rejects_and_resumes(journal: str, fault: Fault, problem: str) -> None:
+    flags = {"journal": journal, "listen": "127.0.0.1:0", "http_listen": "127.0.0.1:0"}
+    settings = load_settings({**flags, "admin_socket": "off", "lease": "2s"}, {})
+    async with running(settings) as server, ScriptedParticipant() as participant:
+        harness = Harness(server.server, server.coordinator, participant)
+        async with harness.channel, trypact.Client(server.address, request_timeout=90) as client:
+            await client.decision("before", cancel_if_unknown=True)
+            stream = harness.transactions.ExecuteStream()
+            async with fault():
+                retrying = asyncio.create_task(client.decision("during", cancel_if_unknown=True))
+                for waiting in (harness.begin, stream.read):
+                    with refused("UNAVAILABLE", "JOURNAL_UNAVAILABLE"):
+                        await waiting()
+                # On a busy machine, a late renewal can have caused these errors already.
+                async with asyncio.timeout(2 * SECONDS_MAX):
+                    with refused("UNAVAILABLE", "JOURNAL_UNAVAILABLE"):
+                        while True:
+                            await harness.registry.Renew(registry_pb2.RenewRequest(participant="a"))
+                    await until_health_is(harness.channel, serving=False)
+                    while await probes(server.http_url) != [200, 503]:
+                        pass
+                    while problem not in (await run("cluster", server=server.address)).out:
+                        pass
+            await until_health_is(harness.channel, serving=True)
+            assert (await retrying).decision is trypact.Decision.CANCEL
+        assert not server.coordinator.fatal.done()
+
+
+async def test_coordinator_rejects_requests_until_it_can_write_again(
+    tmp_path: Path, postgres_server: PostgresServer
+) -> None:
+    locked, broken = postgres_server.borrow_database(), postgres_server.borrow_database()
+
+    @contextlib.asynccontextmanager
+    async def lock_sqlite() -> AsyncIterator[None]:
+        with contextlib.closing(sqlite3.connect(tmp_path / "journal.db", timeout=30)) as other:
+            other.execute("BEGIN IMMEDIATE")
+            yield
+
+    @contextlib.asynccontextmanager
+    async def lock_table() -> AsyncIterator[None]:
+        async with await psycopg.AsyncConnection.connect(locked) as other:
+            await other.execute("LOCK TABLE transactions IN SHARE MODE")
+            yield
+
+    @contextlib.asynccontextmanager
+    async def fail_batches() -> AsyncIterator[None]:
+        async with await psycopg.AsyncConnection.connect(broken, autocommit=True) as other:
+            await other.execute("ALTER TABLE transactions RENAME write_id TO hidden")
+            yield
+            await other.execute("ALTER TABLE transactions RENAME hidden TO write_id")
+
+    await asyncio.gather(
+        assert_rejects_and_resumes(
+            f"sqlite:///{tmp_path}/journal.db", lock_sqlite, "not ready: cannot write"
+        ),
+        assert_rejects_and_resumes(locked, lock_table, "not ready: cannot"),
+        assert_rejects_and_resumes(broken, fail_batches, "not ready: cannot"),
+    )
+    for url in (locked, broken):
+        postgres_server.return_database(url)
+
+
+async def test_heartbeats_move_to_another_coordinator_behind_one_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store = MemoryStore(shared=True)
+    settings = replace(SETTINGS, heartbeat_interval_ms=50, lease_ms=500)
+    async with (
+        run_harness(store, settings=settings, name="first", registers=False) as first,
+        run_harness(registers=False) as second,
+        Proxy(int(first.server.address.rpartition(":")[2])) as balancer,
+    ):
+        request = registration_request("stock", "1", first.participant.endpoint, {"a": [Kind.TCC]})
+        registration = Registration(f"127.0.0.1:{balancer.port}", request)
+        registration.start()
+        await registration.registered.wait()
+        balancer.target = int(second.server.address.rpartition(":")[2])
+
+        cluster = first.coordinator._journal.cluster
+        monkeypatch.setattr(cluster, "renew", lambda health: asyncio.Event().wait())
+        async with asyncio.timeout(SECONDS_MAX):
+            listing = registry_pb2.ListParticipantsRequest()
+            while not (await second.registry.ListParticipants(listing)).participants:
+                pass
+        await registration.stop()
+
+
+@pytest.mark.processes
+async def test_coordinator_hands_over_until_it_reaches_the_participant(
+    tmp_path: Path, postgres_url: str
+) -> None:
+    """The participant's address is a relative path, which exists for one coordinator only."""
+    async with contextlib.AsyncExitStack() as stack:
+        participant = await stack.enter_async_context(ScriptedParticipant())
+        proxy = await stack.enter_async_context(Proxy(int(participant.endpoint.split(":")[1])))
+        cut, healthy = addresses = [free_address(), free_address()]
+        metrics = {address: free_address() for address in addresses}
+        processes = []
+        for address in addresses:
+            folder = tmp_path / address[-5:]
+            folder.mkdir()
+            options = ("--lease", "2s", "--http-listen", metrics[address])
+            command = [BIN / "trypact", "serve", "--listen", address, "--journal", postgres_url]
+            processes.append(ServerProcess([*command, *options], folder=folder))
+            stack.callback(processes[-1].kill)
+        for process in processes:
+            await asyncio.to_thread(process.wait_for, "listening on")
+        reachable = tmp_path / healthy[-5:] / "stock"
+        stack.callback((await asyncio.start_unix_server(proxy._serve, reachable)).close)
+        request = registration_request("stock", "1", "unix:stock", {"reserve": [Kind.TCC]})
+        registration = Registration(healthy, request)
+        registration.start()
+        stack.push_async_callback(registration.stop)
+        await registration.registered.wait()
+        client = await stack.enter_async_context(
+            trypact.Client(f"{cut},{healthy}", request_timeout=90)
+        )
+        client._rpc_client.routes._routes.sort(key=lambda route: route.address != cut)
+
+        assert (await client.execute("order", [tcc("stock.reserve")])).confirmed
+
+        channel = await stack.enter_async_context(grpc.aio.insecure_channel(cut))
+        await asyncio.to_thread(processes[0].wait_for, "hands its transactions over")
+        async with asyncio.timeout(SECONDS_MAX):
+            while "not ready: cannot reach stock" not in (await run("cluster", server=healthy)).out:
+                pass
+        assert await probes(f"http://{metrics[cut]}") == [200, 503]
+        (tmp_path / cut[-5:] / "stock").symlink_to(reachable)
+        await until_health_is(channel, serving=True)
+        assert not any(process.has_ended for process in processes)

@@ -1,0 +1,181 @@
+"""Coordinators that run, but cannot do their work, and faults that affect all of them alike.
+
+All durations are a tenth of the defaults. Each run also checks the invariants, and that all
+transactions close, even if the fault has not ended.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Iterable
+from itertools import cycle
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from trypact.testing.crashable_coordinator import CoordinatorCrashed
+from trypact_coordinator.core.errors import CoordinatorError
+
+from tests.sim.cluster import CLUSTER_SETTINGS, ClusterProcess, ClusterSimulation, Gate
+from tests.sim.workload import SITES
+
+pytestmark = pytest.mark.long
+
+A, B = SITES[:2]
+# Clients prefer the coordinator that has started last.
+BUSY = 2
+SEEDS = range(1, 2 + int(os.environ.get("TRYPACT_SIM_SEEDS", "0")) // 200)
+
+
+class GrayFailure(ClusterSimulation):
+    """The only fault closes some gates, under load and with the heartbeats of participants."""
+
+    settings = replace(
+        CLUSTER_SETTINGS,
+        heartbeat_interval_ms=500,
+        heartbeat_timeout_ms=1_500,
+        registry_exchange_interval_ms=150,
+    )
+
+    def __init__(
+        self, seed: int, gates: "Callable[[GrayFailure], Iterable[Gate]]", seconds: float | None
+    ) -> None:
+        super().__init__(seed, jobs=20, fault_rate=0)
+        self.faults.latency_us = 2_000
+        self.poisoned = None
+        self._gates = gates
+        self._seconds = seconds
+        # The lowest number of ready coordinators since the fault began.
+        self.ready_min: int | None = None
+        # Why the coordinator of each host was not ready when all transactions had closed.
+        self.problems: list[str] = []
+
+    async def _inject_faults(self) -> None:
+        self.faults.stop()
+        self._heartbeats = [asyncio.ensure_future(self._send_heartbeats(site)) for site in SITES]
+        await asyncio.sleep(0.5 + 0.5 * self.rng.random())
+        self.ready_min = self.coordinators
+        gates = list(self._gates(self))
+        for gate in gates:
+            gate.close()
+        if self._seconds is not None:
+            await asyncio.sleep(self._seconds)
+            for gate in gates:
+                gate.open()
+
+    async def _send_heartbeats(self, site: str) -> None:
+        """Use one coordinator, and the next one after a failure, as a participant does."""
+
+        async def send(process: ClusterProcess) -> None:
+            async with process.coordinator.readiness.request():
+                await process.coordinator.registry.renew(site, "i1")
+
+        await asyncio.sleep(0.1 + 0.4 * self.rng.random())
+        for host in cycle(reversed(range(self.coordinators))):
+            try:
+                while process := self.on(host):
+                    await process.call(send(process))
+                    await asyncio.sleep(0.5)
+            except (CoordinatorError, CoordinatorCrashed):
+                pass
+            await asyncio.sleep(0.05)
+
+    async def start_process(self) -> None:
+        """Start a coordinator, after the pause of `serve` if one has stepped down."""
+        if self.stepped_down:
+            await asyncio.sleep(0.5)
+        await super().start_process()
+
+    def connect(self, process: ClusterProcess) -> Any:
+        """Connect to another coordinator if one rejects requests, as a client does."""
+        ready = [each for each in self.processes if each.is_ready and each.database.is_open]
+        return super().connect(process if process in ready or not ready else ready[0])
+
+    def on(self, host: int) -> ClusterProcess | None:
+        return next((each for each in self.processes if each.alive and each.host == host), None)
+
+    @property
+    def stepped_down(self) -> list[ClusterProcess]:
+        return [process for process in self.processes if process.has_stepped_down]
+
+    async def _check_closed_reported(self) -> None:
+        alive = sorted((each for each in self.processes if each.alive), key=lambda each: each.host)
+        self.problems = [process.coordinator.readiness.problem for process in alive]
+        for process in alive:
+            if not process.database.is_open:
+                process.crash("because it can never write its last records")
+        await super()._check_closed_reported()
+
+    def _check_bounds(self) -> None:
+        super()._check_bounds()
+        if self.ready_min is None:
+            return
+        ready = [process for process in self.processes if process.is_ready]
+        self.ready_min = min(self.ready_min, len(ready))
+        for process in ready:
+            for site in SITES:
+                is_live = bool(process.coordinator.registry.live_addresses(site))
+                self.oracle.check(is_live, "heartbeats", f"{site} has expired at {process.name}")
+
+
+def runs(
+    gates: Callable[[GrayFailure], Iterable[Gate]], seconds: float | None = None, count: int = 3
+) -> list[GrayFailure]:
+    """Return finished runs in which the gates were closed for some seconds; None for ever."""
+    finished = [GrayFailure(seed, gates, seconds) for seed in SEEDS]
+    for run in finished:
+        run.coordinators = count
+        run.run()
+    return finished
+
+
+def test_isolated_coordinator_leaves_clients_and_heartbeats_to_the_others():
+    for run in runs(lambda run: [run.processes[BUSY].database]):
+        assert "c3 cannot renew its lease" in [line for _, line in run.trace]
+        assert run.ready_min == 2
+
+
+def test_coordinator_hands_its_transactions_over_when_only_it_cannot_reach_a_participant():
+    for run in runs(lambda run: [run.routes[BUSY, A]]):
+        assert [process.host for process in run.stepped_down] == [BUSY]
+        assert run.problems == ["", "", f"cannot reach {A}"]
+
+
+def test_coordinator_is_ready_again_when_it_reaches_the_participant():
+    for run in runs(lambda run: [run.routes[BUSY, A]], seconds=3):
+        assert len(run.stepped_down) == 1
+        assert run.problems == ["", "", ""]
+
+
+def test_coordinators_keep_their_work_when_none_reaches_a_participant():
+    for run in runs(lambda run: [run.routes[host, A] for host in range(3)], seconds=3):
+        assert (run.started, run.ready_min) == (3, 3)
+
+
+def test_one_coordinator_serves_when_each_cannot_reach_another_participant():
+    for run in runs(lambda run: [run.routes[0, A], run.routes[1, B]], seconds=5, count=2):
+        assert run.ready_min
+        assert len(run.stepped_down) <= 1
+
+
+def test_coordinator_hands_its_transactions_over_when_only_it_cannot_write():
+    for run in runs(lambda run: [run.writes[BUSY]], seconds=3):
+        assert {process.host for process in run.stepped_down} == {BUSY}
+
+
+def test_coordinators_keep_their_work_when_none_can_write():
+    for run in runs(lambda run: [run.writes[host] for host in range(3)], seconds=3):
+        assert (run.started, run.ready_min) == (3, 0)
+        assert run.problems == ["", "", ""]
+
+
+@pytest.mark.parametrize(
+    "gates",
+    [lambda run: [run.table], lambda run: [process.database for process in run.processes]],
+    ids=["locked table", "frozen server"],
+)
+def test_stall_of_the_database_ends_no_lease_and_expires_no_participant(
+    gates: Callable[[GrayFailure], Iterable[Gate]],
+):
+    for run in runs(gates, seconds=2):
+        assert run.started == len(run.store.members) == 3
+        assert run.problems == ["", "", ""]
