@@ -47,6 +47,12 @@ spec:
           readinessProbe:
             grpc: {port: 7000}
             periodSeconds: 5
+          # The event loop answers, so a process that hangs is replaced.
+          livenessProbe:
+            grpc: {port: 7000}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 6
           resources:
             requests: {cpu: 250m, memory: 256Mi}
             limits: {memory: 512Mi}

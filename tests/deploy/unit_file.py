@@ -13,7 +13,7 @@ KNOWN = {
         "Type", "ExecStart", "ExecStartPre", "ExecStop", "ExecReload", "Restart", "RestartSec",
         "TimeoutStartSec", "TimeoutStopSec", "KillSignal", "KillMode", "LimitNOFILE", "User",
         "Group", "DynamicUser", "StateDirectory", "StateDirectoryMode", "WorkingDirectory",
-        "RuntimeDirectory", "RuntimeDirectoryMode",
+        "RuntimeDirectory", "RuntimeDirectoryMode", "WatchdogSec", "WatchdogSignal",
         "UMask", "Environment", "EnvironmentFile", "AmbientCapabilities", "CapabilityBoundingSet",
         "LockPersonality", "MemoryDenyWriteExecute", "NoNewPrivileges", "PrivateDevices",
         "PrivateTmp", "PrivateUsers", "PrivateNetwork", "ProcSubset", "ProtectClock",

@@ -49,7 +49,7 @@ def console(server: str, listen: str, actor: str, public_url: str, listen_fd: in
     """
     from trypact_coordinator.console.server import serve
     from trypact_coordinator.server.listen_address import bind_socket, bracketed
-    from trypact_coordinator.server.supervisor import check_console_address
+    from trypact_coordinator.server.supervisor import check_console_address, with_watchdog
 
     if listen_fd is None:
         host, port = check_console_address(listen)
@@ -60,4 +60,6 @@ def console(server: str, listen: str, actor: str, public_url: str, listen_fd: in
         listening = socket.socket(fileno=listen_fd)
     # The coordinator on this machine has priority over the rendering of pages.
     os.nice(_NICENESS)
-    asyncio.run(serve(listening, server, actor, public_url, until_eof=listen_fd is not None))
+    is_child = listen_fd is not None
+    serving = serve(listening, server, actor, public_url, until_eof=is_child)
+    asyncio.run(with_watchdog(serving, is_child=is_child))

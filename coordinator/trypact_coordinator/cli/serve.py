@@ -115,7 +115,7 @@ def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:
     use_classic_poller()
     from trypact_coordinator.bootstrap import configure_logging, run
     from trypact_coordinator.bootstrap import serve as serve_until_stopped
-    from trypact_coordinator.server.supervisor import wait_for_end_of_stdin
+    from trypact_coordinator.server.supervisor import wait_for_end_of_stdin, with_watchdog
 
     configure_logging(settings.log_level)
     started = False
@@ -128,7 +128,8 @@ def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:
     try:
         # A worker stops with its parent.
         until = wait_for_end_of_stdin() if settings.shared_listen else None
-        run(serve_until_stopped(settings, is_ready, until))
+        serving = serve_until_stopped(settings, is_ready, until)
+        run(with_watchdog(serving, is_child=bool(settings.shared_listen)))
     except CoordinatorError as error:
         message = "the coordinator stopped" if started else "the coordinator cannot start"
         raise from_error_code(message, str(error), error.status, error.reason) from error

@@ -26,7 +26,8 @@ def run_workers(settings: Settings) -> int:
 
     with reserved:
         try:
-            run(supervisor.run_workers(arguments, grace_s, ready))
+            supervising = supervisor.run_workers(arguments, grace_s, ready)
+            run(supervisor.with_watchdog(supervising, is_child=False))
         except supervisor.WorkerFailed as failed:
             return failed.exit_code
     return 0

@@ -1,4 +1,4 @@
-"""Runs the web console and the workers as child processes, and restarts them when they end.
+"""Runs the web console and the workers as child processes, and replaces those that end or hang.
 
 The console has a process of its own because rendering a page takes up to 30 ms of CPU, which would
 delay all transactions in the coordinator's event loop.
@@ -6,16 +6,21 @@ delay all transactions in the coordinator's event loop.
 Workers are coordinators of one journal on this machine, so that all its cores are used. They accept
 connections at one address, which the kernel distributes among them (SO_REUSEPORT). Each worker also
 has a port of its own, for the requests of the other workers.
+
+The event loop of each child writes an empty line to its stdout every second. A child that is
+frozen, or whose event loop is blocked, writes none and is killed.
 """
 
 import asyncio
 import contextlib
+import os
 import signal
 import socket
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import TypeVar
 
 import structlog
 
@@ -34,15 +39,20 @@ _HEALTHY_AFTER_S = 60.0
 _CONSOLE_STOP_TIMEOUT_S = 3.0
 # Added to the time in which a coordinator stops by itself.
 _WORKER_STOP_MARGIN_S = 10.0
+_SIGN_OF_LIFE_INTERVAL_S = 1.0
+# A child is killed after this many intervals without a line, and without its first line, which
+# follows its imports. Intervals are counted, so that a pause of the whole machine kills no child.
+_SILENT_INTERVALS_MAX = 20
+_STARTING_INTERVALS_MAX = 120
+
+_ResultT = TypeVar("_ResultT")
 
 log = structlog.get_logger(__name__)
 
 # ---------------------------------------------------------------- child processes
 
 
-async def _start_child(
-    arguments: Sequence[str], pass_fds: Sequence[int] = (), stdout: int | None = None
-) -> Process:
+async def _start_child(arguments: Sequence[str], pass_fds: Sequence[int] = ()) -> Process:
     """Start `trypact` with these arguments, for a command that stops at the end of its stdin.
 
     So it stops when `_stop_child` closes its stdin, and also when this process is killed.
@@ -51,10 +61,65 @@ async def _start_child(
         *(sys.executable, "-m", "trypact_coordinator.cli", *arguments),
         pass_fds=pass_fds,
         stdin=PIPE,
-        stdout=stdout,
+        stdout=PIPE,
         # Ctrl-C in a terminal is for the parent.
         start_new_session=True,
     )
+
+
+async def _watch_child(process: Process, on_output: Callable[[], None] = lambda: None) -> int:
+    """Return the exit code of a process, and kill the process if it hangs.
+
+    Args:
+        process: runs `with_watchdog`.
+        on_output: called for each line of its stdout that is not empty.
+    """
+    intervals_left = _STARTING_INTERVALS_MAX
+    while process.stdout is not None and not process.stdout.at_eof() and intervals_left:
+        try:
+            async with asyncio.timeout(_SIGN_OF_LIFE_INTERVAL_S):
+                line = await process.stdout.readline()
+        except TimeoutError:
+            intervals_left -= 1
+            continue
+        intervals_left = _SILENT_INTERVALS_MAX
+        if line.strip():
+            on_output()
+    if not intervals_left and process.returncode is None:
+        log.error("a child process hangs and is killed", pid=process.pid)
+        process.kill()
+    return await process.wait()
+
+
+async def with_watchdog(main: Awaitable[_ResultT], *, is_child: bool) -> _ResultT:
+    """Await `main`, and show the supervisor of this process that its event loop runs.
+
+    The supervisor is the parent if `is_child`, and otherwise systemd if it has `WatchdogSec=`.
+    """
+    address = os.environ.get("NOTIFY_SOCKET", "") if "WATCHDOG_USEC" in os.environ else ""
+
+    async def send_signs_of_life() -> None:
+        while is_child or address:
+            # The supervisor may have ended.
+            with contextlib.suppress(OSError):
+                if is_child:
+                    os.write(sys.stdout.fileno(), b"\n")
+                else:
+                    _notify_systemd(address)
+            await asyncio.sleep(_SIGN_OF_LIFE_INTERVAL_S)
+
+    sending = asyncio.create_task(send_signs_of_life(), name="watchdog")
+    try:
+        return await main
+    finally:
+        sending.cancel()
+
+
+def _notify_systemd(address: str) -> None:
+    """Send the message of sd_notify(3). "@" stands for the NUL of an abstract address."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
+        notify.setblocking(False)
+        notify.sendto(b"WATCHDOG=1", f"\0{address[1:]}" if address[0] == "@" else address)
 
 
 async def _stop_child(process: Process, timeout_s: float) -> None:
@@ -116,7 +181,7 @@ def check_console_address(listen: str) -> tuple[str, int]:
 
 
 class ConsoleProcess:
-    """Starts the console, and restarts it with back-off when it ends.
+    """Starts the console, and restarts it with back-off when it ends or hangs.
 
     The coordinator binds the port, so requests wait while the console restarts. A port in use does
     not stop the coordinator. It tries again, because after a crash the last console may still run.
@@ -173,7 +238,7 @@ class ConsoleProcess:
         )
         process = await _start_child(arguments, pass_fds=(descriptor,))
         try:
-            log.warning("the console has ended", exit_code=await process.wait())
+            log.warning("the console has ended", exit_code=await _watch_child(process))
         finally:
             await _stop_child(process, _CONSOLE_STOP_TIMEOUT_S)
 
@@ -205,7 +270,7 @@ class WorkerFailed(Exception):
 
 
 class Worker:
-    """One coordinator process, which is restarted when it ends.
+    """One coordinator process, which is restarted when it ends or hangs.
 
     Args:
         arguments: of the command `trypact`.
@@ -248,16 +313,17 @@ class Worker:
         if self._process is not None and self._process.returncode is None:
             self._process.terminate()
 
+    def _on_ready(self) -> None:
+        self.is_ready.set()
+        self._has_served = True
+
     async def _run_until_failure(self) -> None:
         # A process that has stopped gracefully is replaced without a delay.
         exit_code = 0
         while exit_code == 0:
-            self._process = process = await _start_child(self._arguments, stdout=PIPE)
-            # The worker prints one line when it serves requests.
-            if process.stdout is not None and await process.stdout.readline():
-                self.is_ready.set()
-                self._has_served = True
-            exit_code = await process.wait()
+            self._process = process = await _start_child(self._arguments)
+            # The worker prints its address when it serves requests.
+            exit_code = await _watch_child(process, self._on_ready)
             self.is_ready.clear()
             if not self._has_served:
                 raise WorkerFailed(exit_code)

@@ -10,6 +10,7 @@ import os
 import re
 import select
 import signal
+import socket
 import sqlite3
 from pathlib import Path
 
@@ -20,6 +21,7 @@ import trypact
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from trypact.enums import Decision
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2, registry_pb2_grpc
+from trypact_coordinator.server import supervisor
 
 from tests.integration.cli.process import RunningCoordinator, run, run_process, serving, start
 from tests.integration.server.harness import TCC, branch
@@ -205,6 +207,50 @@ async def test_console_restarts_and_ends_with_the_coordinator(tmp_path: Path) ->
 
         coordinator.process.kill()
         await end_of(second)
+
+
+@pytest.mark.linux
+async def test_frozen_console_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = children_of(os.getpid())
+    console = supervisor.ConsoleProcess("127.0.0.1:0")
+    console.start("127.0.0.1:1")
+    try:
+        assert await health_of(console.url) == "serving\n"
+        monkeypatch.setattr(supervisor, "_SIGN_OF_LIFE_INTERVAL_S", 0.1)
+        (frozen,) = children_of(os.getpid()) - before
+        os.kill(frozen, signal.SIGSTOP)
+        await end_of(frozen)
+        monkeypatch.undo()
+        assert await health_of(console.url) == "serving\n"
+    finally:
+        await console.stop()
+
+
+@pytest.mark.linux
+@pytest.mark.soak
+async def test_frozen_worker_is_replaced(tmp_path: Path, postgres_url: str) -> None:
+    arguments = ("--journal", postgres_url, "--workers", "2")
+    async with serving(tmp_path / "unused", *arguments) as parent:
+        frozen, healthy = children_of(parent.process.pid)
+        os.kill(frozen, signal.SIGSTOP)
+        await end_of(frozen)
+        await wait_for_log(parent, "coordinator started")
+        children = children_of(parent.process.pid)
+        assert (len(children), healthy in children) == (2, True)
+        await parent.stop()
+
+
+async def test_event_loop_notifies_the_watchdog_of_systemd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+    monkeypatch.setenv("WATCHDOG_USEC", "20000000")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("notify")
+        systemd.setblocking(False)
+        receiving = asyncio.get_running_loop().sock_recv(systemd, 99)
+        assert await supervisor.with_watchdog(receiving, is_child=False) == b"WATCHDOG=1"
 
 
 async def health_of(console: str) -> str:
