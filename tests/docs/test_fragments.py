@@ -18,6 +18,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from psycopg_pool import ConnectionPool
 import sqlalchemy as sa
 import structlog
 import trypact
@@ -556,6 +557,18 @@ async def test_fences_page_redis_fragment_completes_pending_operation(
     assert isinstance(kept.run(call, lambda *_: trypact.PENDING), Ok)
     assert redis.get("parcels") == b"1"
     redis.close()
+
+
+async def test_fences_page_failover_fragment_sets_timeouts(postgres_url: str) -> None:
+    (fragment,) = fragments("docs/how-to/fences.md", "Failover and outages")
+    pool, client = fragment.splitlines()[:2]
+    names = {"ConnectionPool": ConnectionPool, "Redis": Redis, "url": postgres_url}
+    await run(pool, names)
+    await run(client, names := {**names, "url": "redis://127.0.0.1:1"})
+
+    with names["pool"], names["pool"].connection() as connection:
+        assert connection.info.get_parameters()["connect_timeout"] == "3"
+    assert names["client"].connection_pool.connection_kwargs["socket_timeout"] == 5
 
 
 async def test_fences_page_cleanup_fragment_removes_rows(rows: SqlAlchemyFence) -> None:

@@ -22,6 +22,8 @@ from trypact_shop.runtime.exit_with_parent import exit_with_parent
 
 _EMBEDDED = "embedded:"
 _SOCKET = "redis.sock"
+# Before version 8, redis-py waits for ever for a server that hangs.
+_TIMEOUT_S = 5.0
 # For 10 s.
 _START_RETRY = Retry(ConstantBackoff(0.02), 500)
 
@@ -50,7 +52,7 @@ class RedisStorage:
                 yield opened
             return
         try:
-            client = Redis.from_url(url)
+            client = Redis.from_url(url, socket_timeout=_TIMEOUT_S)
             client.ping()
         except (ValueError, RedisError) as error:
             allowed = "redis://HOST:PORT/NUMBER or embedded:FOLDER"

@@ -2,6 +2,8 @@
 
 from enum import Enum
 
+from trypact.errors import FenceUnavailable
+
 AUTOCOMMIT = "is in autocommit mode, and these rows must share the transaction of your own rows"
 BEGIN_FIRST = f"connection: {AUTOCOMMIT}; begin one first"
 
@@ -12,11 +14,14 @@ _RETRYABLE = frozenset({"40001", "40P01", 1213, 1020})
 # PostgreSQL's classes: connection exception, insufficient resources, lock not available, operator
 # intervention.
 _UNAVAILABLE_CLASSES = frozenset({"08", "53", "55", "57"})
-# MySQL: too many connections, Galera not ready, shutdown, network, lock wait timeout, read only,
-# interrupted, killed; 2000 to 2999 are the client library's errors.
+# MySQL: too many connections, Galera not ready, shutdown, network, lock wait timeout, interrupted,
+# killed; a rejected login; 2000 to 2999 are the client library's errors.
 _UNAVAILABLE_NUMBERS = frozenset(
-    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1290, 1317, 1927, *range(2000, 3000)}
+    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1317, 1927}
+    | {1044, 1045, 1049, 1129, 1130, 1698, *range(2000, 3000)}
 )
+# A write on a standby, or on a server with one of the settings for read-only transactions.
+_READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 # Lock timeouts and deadlocks.
 _LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
 
@@ -42,6 +47,8 @@ def classify(error: Exception, *, operational: bool) -> ErrorClass:
     code = error_code(error)
     if code in _RETRYABLE:
         return ErrorClass.RETRYABLE
+    if code in _READ_ONLY:
+        return ErrorClass.UNAVAILABLE
     if isinstance(code, int):
         unavailable = code in _UNAVAILABLE_NUMBERS
     else:
@@ -52,6 +59,17 @@ def classify(error: Exception, *, operational: bool) -> ErrorClass:
 def is_lock_wait(error: Exception) -> bool:
     """Whether an error has ended a wait for a lock: a timeout or a deadlock."""
     return error_code(error) in _LOCK_WAITS
+
+
+def is_read_only(error: Exception) -> bool:
+    """Whether a server has rejected a write, as a former primary does after a failover."""
+    return error_code(error) in _READ_ONLY
+
+
+def is_outage(error: Exception) -> bool:
+    """Whether a connection of SQLAlchemy could not be opened, is lost, or is read-only."""
+    is_lost = getattr(error, "connection_invalidated", False)
+    return is_lost or isinstance(error, FenceUnavailable) or is_read_only(error)
 
 
 def error_code(error: Exception) -> str | int:
@@ -66,6 +84,8 @@ def error_code(error: Exception) -> str | int:
 
 def driver_message(error: Exception) -> str:
     """Return the first line of a driver's error, without the statement and its parameters."""
+    if isinstance(error, FenceUnavailable):
+        return str(error)
     original = getattr(error, "orig", None) or error
     text = str(original).strip().splitlines()
     return f"{type(original).__name__}: {text[0] if text else ''}"

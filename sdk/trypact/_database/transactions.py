@@ -10,12 +10,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from sqlalchemy import Connection, Engine
+from sqlalchemy.util import greenlet_spawn
 
 from trypact._database import django
 from trypact._database.compiled import Parameters, compiled, dialect_named
+from trypact._database.engine_connections import EngineConnections
 from trypact._database.errors import BEGIN_FIRST
 from trypact._database.loaded_types import is_loaded_type, is_orm_session
-from trypact._database.poolers import watch_engine
 from trypact._database.queries import Queries as Queries
 from trypact._database.queries import Query as Query
 from trypact._database.queries import Result as Result
@@ -91,18 +92,19 @@ class LocalDatabase:
             raise TypeError(
                 f"{type(engine).__name__} is not an Engine or AsyncEngine of SQLAlchemy"
             )
-        watch_engine(engine if isinstance(engine, Engine) else engine.sync_engine)
-        self._engine = engine
+        self._is_async = is_async
+        self._connections = EngineConnections(
+            engine if isinstance(engine, Engine) else engine.sync_engine
+        )
 
     async def run(self, work: Callable[[Connection], ResultT]) -> ResultT:
         """Run `work` in a new transaction and commit it."""
-        if isinstance(self._engine, Engine):
-            return await asyncio.to_thread(self._run, self._engine, work)
-        async with self._engine.begin() as connection:
-            return await connection.run_sync(work)
+        if self._is_async:
+            return await greenlet_spawn(self._run, work)
+        return await asyncio.to_thread(self._run, work)
 
-    def _run(self, engine: Engine, work: Callable[[Connection], ResultT]) -> ResultT:
-        with engine.begin() as connection:
+    def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
+        with self._connections.connect() as connection, connection.begin():
             return work(connection)
 
 

@@ -1,7 +1,7 @@
 """Local transactions of Django: `transaction.atomic()` on the calling thread's connection."""
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -15,7 +15,14 @@ from django.db import (
 from sqlalchemy import Table
 
 from trypact._database.django import create_table, dialect_of, is_django_connection
-from trypact._database.errors import BEGIN_FIRST, ErrorClass, classify, not_a_connection
+from trypact._database.errors import (
+    BEGIN_FIRST,
+    ErrorClass,
+    classify,
+    is_read_only,
+    not_a_connection,
+)
+from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
 from trypact._local_transactions.guard import (
     SqlDatabase,
     SqlTransaction,
@@ -42,13 +49,16 @@ class DjangoDatabase(SqlDatabase):
     """The database with an alias of `DATABASES`. Raises ValueError for Oracle."""
 
     def __init__(self, using: str) -> None:
-        super().__init__(dialect_of(connections[using]))
+        dialect = dialect_of(connections[using])
+        super().__init__(
+            dialect, None if dialect.name == "sqlite" else FailoverMonitor(dialect.name)
+        )
         self._using = using
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
-        opened = DjangoTransaction(self._idle_connection())
-        with ExitStack() as turn:
+        with self._current_connection() as connection, ExitStack() as turn:
+            opened = DjangoTransaction(connection)
             turn.enter_context(self._write_turn(read_only=read_only))
             opened.begin()
             # Before the handler's callbacks, which may be slow.
@@ -60,7 +70,43 @@ class DjangoDatabase(SqlDatabase):
 
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
-        yield DjangoTransaction(self._idle_connection())
+        with self._current_connection() as connection:
+            yield DjangoTransaction(connection)
+
+    @contextmanager
+    def _current_connection(self) -> Iterator[Any]:
+        """Provide the thread's connection, and reopen it if a failover has made it obsolete."""
+        if self.monitor is None:
+            yield self._idle_connection()
+            return
+        with self.monitor.watching(self._probe):
+            while True:
+                connection = self._idle_connection()
+                driver = connection.connection
+                self.monitor.watch_pool(getattr(connection, "pool", None))
+                try:
+                    with connection.wrap_database_errors:
+                        session = self.monitor.identify(driver)
+                    if not session.is_obsolete:
+                        yield connection
+                        return
+                except Exception as error:
+                    if is_read_only(error) or _has_lost(connection, driver, error):
+                        self.monitor.replace_connections()
+                    raise
+                if self.monitor.pool is not None:
+                    # Otherwise Django would return the connection to its pool.
+                    driver.close()
+                connection.close()
+
+    def _probe(self, examine: Callable[[Any], None]) -> None:
+        # Without Django's pool, which may be exhausted and has connections to the former server.
+        connection = connections.create_connection(self._using)
+        options = {"connect_timeout": CONNECT_TIMEOUT_S, **connection.get_connection_params()}
+        if connection.vendor == "mysql":
+            options["read_timeout"] = options["connect_timeout"]
+        with closing(connection.Database.connect(**options)) as driver:
+            examine(driver)
 
     def _idle_connection(self) -> Any:
         connection = connections[self._using]
@@ -179,6 +225,13 @@ class DjangoTransaction(SqlTransaction):
         if atomic is not None:
             self.handle.needs_rollback = True
             atomic.__exit__(None, None, None)
+
+
+def _has_lost(connection: Any, driver: Any, error: Exception) -> bool:
+    """Whether an error has ended a connection. Django closes it if the rollback fails."""
+    if connection.connection is not driver:
+        return True
+    return _classify(error) is ErrorClass.UNAVAILABLE and not connection.is_usable()
 
 
 def _classify(error: Exception) -> ErrorClass:

@@ -19,6 +19,7 @@ from sqlalchemy import Dialect, Table
 
 from trypact._database.compiled import Parameters, Schemas, compiled
 from trypact._database.errors import ErrorClass, driver_message, error_code
+from trypact._database.failover import FailoverMonitor
 from trypact._database.queries import Result, result_of
 from trypact._local_transactions.results import (
     ENDED_TRANSACTION,
@@ -285,10 +286,13 @@ class SqlTransaction(SqlConnection):
 
 
 class SqlDatabase(ABC):
-    """A SQL database, reached through one library."""
+    """A SQL database, reached through one library. SQLite has no `monitor`."""
 
-    def __init__(self, dialect: Dialect, schemas: Schemas = ()) -> None:
+    def __init__(
+        self, dialect: Dialect, monitor: FailoverMonitor | None, schemas: Schemas = ()
+    ) -> None:
         self.dialect = dialect
+        self.monitor = monitor
         self.schemas = schemas
         self._writer = threading.Lock()
 

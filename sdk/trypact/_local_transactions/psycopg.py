@@ -14,7 +14,14 @@ from sqlalchemy.schema import CreateColumn, CreateTable
 from sqlalchemy.util import await_only
 
 from trypact._database.compiled import Parameters, dialect_named
-from trypact._database.errors import BEGIN_FIRST, ErrorClass, classify, not_a_connection
+from trypact._database.errors import (
+    BEGIN_FIRST,
+    ErrorClass,
+    classify,
+    is_read_only,
+    not_a_connection,
+)
+from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
 from trypact._database.poolers import disable_prepared_statements
 from trypact._database.queries import Result, result_of
 from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
@@ -40,7 +47,8 @@ class PsycopgDatabase(SqlDatabase):
     """The database of the connections that a function provides."""
 
     def __init__(self, connect: Connect) -> None:
-        super().__init__(dialect_named("postgresql", "psycopg"))
+        self._monitor = FailoverMonitor("postgresql")
+        super().__init__(dialect_named("postgresql", "psycopg"), self._monitor)
         self._connect = connect
 
     @contextmanager
@@ -60,11 +68,7 @@ class PsycopgDatabase(SqlDatabase):
 
     @contextmanager
     def _connection(self, *, autocommit: bool) -> Iterator["Connection[Any]"]:
-        with self._connect() as connection:
-            if connection.info.transaction_status is not TransactionStatus.IDLE:
-                raise ParticipantError("the fence got a connection with an open transaction")
-            if connection.info.encoding == "ascii":
-                raise ParticipantError(_SQL_ASCII)
+        with self._monitor.watching(self._probe), self._current_connection() as connection:
             before, connection.autocommit = connection.autocommit, autocommit
             try:
                 disable_prepared_statements(connection)
@@ -73,6 +77,37 @@ class PsycopgDatabase(SqlDatabase):
                 if not connection.closed:
                     connection.rollback()
                     connection.autocommit = before
+
+    @contextmanager
+    def _current_connection(self) -> Iterator["Connection[Any]"]:
+        """Provide an idle connection, and skip those that a failover has made obsolete."""
+        while True:
+            with self._connect() as connection:
+                self._monitor.watch_pool(getattr(connection, "_pool", None))
+                if connection.info.transaction_status is not TransactionStatus.IDLE:
+                    raise ParticipantError("the fence got a connection with an open transaction")
+                if connection.info.encoding == "ascii":
+                    raise ParticipantError(_SQL_ASCII)
+                try:
+                    if not self._monitor.identify(connection).is_obsolete:
+                        yield connection
+                        return
+                except Exception as error:
+                    if connection.broken or is_read_only(error):
+                        self._monitor.replace_connections()
+                    raise
+                connection.close()
+
+    def _probe(self, examine: Callable[[Any], None]) -> None:
+        if (pool := self._monitor.pool) is None:
+            connecting = self._connect()
+        else:
+            # The pool may be exhausted, and has connections to the former server.
+            url, options = (one() if callable(one) else one for one in (pool.conninfo, pool.kwargs))
+            options = {"connect_timeout": CONNECT_TIMEOUT_S, **(options or {})}
+            connecting = pool.connection_class.connect(url, **options)
+        with connecting as connection:
+            examine(connection)
 
     def join(self, handle: Any) -> SqlTransaction:
         if not isinstance(handle, Connection):

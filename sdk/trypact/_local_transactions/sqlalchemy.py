@@ -11,15 +11,14 @@ from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from trypact._database.compiled import Schemas
+from trypact._database.engine_connections import EngineConnections
 from trypact._database.errors import (
     AUTOCOMMIT,
     BEGIN_FIRST,
     ErrorClass,
     classify,
-    driver_message,
     not_a_connection,
 )
-from trypact._database.poolers import watch_engine
 from trypact._database.schema import create_table, lacking
 from trypact._database.transactions import is_autocommit
 from trypact._local_transactions.guard import (
@@ -31,7 +30,7 @@ from trypact._local_transactions.guard import (
 )
 from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact._local_transactions.session_events import defer_commit_events
-from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
+from trypact.errors import InvalidRequest, ParticipantError
 
 # Keys in the `info` of a pooled connection to SQLite: settings that need no further check.
 DURABLE = "trypact.durable"
@@ -56,12 +55,13 @@ class SqlAlchemyDatabase(SqlDatabase):
             )
         if is_autocommit(engine):
             raise ValueError(f"engine: {AUTOCOMMIT}; allowed: one without AUTOCOMMIT")
-        watch_engine(engine)
+        connections = EngineConnections(engine)
+        self._connect = connections.connect
         if not is_sync_psycopg(engine.dialect):
             # The guard watches a sync psycopg itself, and listeners slow down every statement.
             event.listen(engine, "commit", _reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
-        super().__init__(engine.dialect, _schemas(engine))
+        super().__init__(engine.dialect, connections.monitor, _schemas(engine))
         self.engine = engine
 
     @contextmanager
@@ -101,13 +101,6 @@ class SqlAlchemyDatabase(SqlDatabase):
                     driver.autocommit = False
                 elif not connection.invalidated:
                     connection.invalidate()
-
-    def _connect(self) -> Connection:
-        try:
-            return self.engine.connect()
-        except OSError as error:
-            # Some drivers do not wrap it.
-            raise FenceUnavailable(driver_message(error)) from error
 
     def join(self, handle: Any) -> SqlTransaction:
         if not isinstance(handle, Connection):

@@ -13,7 +13,7 @@ import logging
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from redis import Redis, exceptions
@@ -23,7 +23,7 @@ from trypact._database.errors import ErrorClass
 from trypact._local_transactions.results import ENDED_TRANSACTION, require_finished
 from trypact.call import FenceRequest
 from trypact.clock import now_us
-from trypact.errors import ParticipantError
+from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
 from trypact.fence.rules import ExpiredPage, ExpiredRow, FenceRow, Key, Row, RowFilter, Status
@@ -41,7 +41,7 @@ _PAGE_ROWS: Final = 200
 _UNAVAILABLE = (
     exceptions.ConnectionError,
     exceptions.TimeoutError,
-    exceptions.ReadOnlyError,
+    exceptions.ClusterDownError,
     exceptions.OutOfMemoryError,
 )
 
@@ -93,6 +93,24 @@ class RedisFence(LocalFence):
         # `Event.wait` sleeps, since the event is never set.
         super().__init__(self._database, now=now, sleep=threading.Event().wait)
 
+    def run_with_retries(
+        self, attempt: Callable[[], ResultT], call: FenceRequest | None = None
+    ) -> ResultT:
+        """Run a local transaction; close the idle connections if the server may have changed."""
+
+        def attempt_or_disconnect() -> ResultT:
+            try:
+                return attempt()
+            except exceptions.ReadOnlyError as error:
+                self._database.disconnect()
+                # The error's own message contains the command with its data.
+                raise FenceUnavailable("Redis is a read-only replica") from error
+            except exceptions.TimeoutError:
+                self._database.disconnect()
+                raise
+
+        return super().run_with_retries(attempt_or_disconnect, call)
+
     def create_tables(self) -> None:
         """Log a warning unless Redis persists writes. The fence needs no tables."""
         self._database.check_durability()
@@ -138,6 +156,11 @@ class _Database:
         self._client = client
         self._prefix = prefix
         self._commands: frozenset[str] = frozenset()
+
+    def disconnect(self) -> None:
+        # Before version 7, a BlockingConnectionPool can only close all its connections.
+        with suppress(TypeError):
+            self._client.connection_pool.disconnect(inuse_connections=False)
 
     def check_durability(self) -> None:
         persistence: Any = self._client.info("persistence")

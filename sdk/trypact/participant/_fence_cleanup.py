@@ -11,6 +11,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from inspect import iscoroutinefunction
 
+from trypact._database.outage_log import OutageLog
 from trypact.client.async_client import Client
 from trypact.client.sync_client import SyncClient
 from trypact.errors import CoordinatorUnavailable, FenceUnavailable
@@ -28,6 +29,8 @@ RUNS_IN_RETENTION = 24
 IDLE_FACTOR = 9.0
 # Without this limit, each longer pause would leave more rows for the next run under heavy load.
 PAUSE_INTERVALS_MAX = 6
+# The pause after a run that found the database unavailable, unless the run itself took longer.
+OUTAGE_DELAY_S = 4.0
 
 
 class FenceCleanupTask:
@@ -66,6 +69,7 @@ class FenceCleanupTask:
         self._clock = clock
         self._sleep = sleep
         self._installation = installation
+        self._outage_log = OutageLog(logger)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -90,7 +94,11 @@ class FenceCleanupTask:
                 result = await self._clean_up()
                 self._log(result)
                 self._report(started_at, result.orphaned)
-            except (CoordinatorUnavailable, FenceUnavailable) as error:
+            except FenceUnavailable as error:
+                self._outage_log.warn(f"{self._name}: fence cleanup failed", str(error))
+                pause_s = max(OUTAGE_DELAY_S, loop.time() - started_at)
+                continue
+            except CoordinatorUnavailable as error:
                 logger.warning("%s: fence cleanup failed: %s", self._name, error)
             except Exception:
                 logger.exception("%s: fence cleanup failed", self._name)

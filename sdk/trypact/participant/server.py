@@ -21,6 +21,7 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from trypact._database.outage_log import OutageLog
 from trypact._result_encoding import decode_result
 from trypact._validation import require_target
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
@@ -345,6 +346,7 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         self._executor = executor
         # Without a coordinator, the clocks count as equal.
         self._clock = clock or CoordinatorClock()
+        self._outage_log = OutageLog(logger)
         self._call_key = call_key or CallKey(is_registering=False)
         # Each stream with the key that its caller has sent.
         self._streams: dict[CallStreamHandler, bytes] = {}
@@ -433,9 +435,12 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
             missing = "xid, branch_id, kind or action is missing"
             reply(error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, missing))
         else:
-            self._executor.submit(
-                incoming, lambda result: reply(_to_wire(result, incoming, self._clock))
-            )
+            self._executor.submit(incoming, lambda result: reply(self._reply(result, incoming)))
+
+    def _reply(self, result: Answer | BaseException, call: IncomingCall) -> transaction_pb2.Answer:
+        if isinstance(result, FenceUnavailable):
+            self._outage_log.warn(_describe(call.fenced), str(result))
+        return _to_wire(result, call, self._clock)
 
 
 def _from_wire(
@@ -515,7 +520,6 @@ def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answ
         case TryTooLate():
             return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")
         case FenceUnavailable():
-            logger.warning("%s: %s", _describe(call), error)
             return error_answer(transaction_pb2.FAILURE_DATABASE_UNAVAILABLE, f"{subject}: {error}")
         case asyncio.CancelledError():
             stopped = f"{subject}: the participant has stopped"

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 from sqlalchemy import Engine, create_engine, event, make_url
+from trypact._database.failover import FailoverMonitor
 from trypact.call import Ok, Refused
 from trypact.enums import Operation
 from trypact.fence import SqlAlchemyFence
@@ -60,6 +61,14 @@ class CommitGate:
 
     def open(self) -> None:
         self._open.set()
+
+
+def test_galera_node_does_not_replace_another_node(shops: tuple[Shop, Shop]) -> None:
+    with shops[0].engine.connect() as connection:
+        session = FailoverMonitor("mariadb").identify(connection.connection.dbapi_connection)
+
+    assert session.server != "unknown"
+    assert not session.is_primary
 
 
 def test_galera_fence_commits_one_of_concurrent_tries(shops: tuple[Shop, Shop]) -> None:

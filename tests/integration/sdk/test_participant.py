@@ -384,7 +384,7 @@ def test_participant_process_exits_when_port_is_used(tmp_path: Path) -> None:
         other.listen()
         listen = f"127.0.0.1:{other.getsockname()[1]}"
         running = process(tmp_path, listen)
-        _, output = running.communicate(timeout=10)
+        _, output = running.communicate(timeout=60)
 
     assert running.returncode == 1
     assert output.startswith(

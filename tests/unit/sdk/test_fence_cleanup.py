@@ -21,7 +21,7 @@ from trypact.fence import (
 )
 from trypact.participant import _fence_cleanup
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._fence_cleanup import FenceCleanupTask
+from trypact.participant._fence_cleanup import OUTAGE_DELAY_S, FenceCleanupTask
 
 OLDER_THAN_S = 60.0
 
@@ -59,15 +59,17 @@ def _must_not_run(handle: Any) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("fence_of", "message"),
+    ("fence_of", "message", "is_outage"),
     [
         (
             lambda folder: SqlAlchemyFence(sqlite_engine(folder / "a.db"), now=lambda: 1 // 0),
             "ZeroDivisionError",
+            False,
         ),
         (
             lambda folder: SqlAlchemyFence(create_engine("postgresql+psycopg://n@127.0.0.1:1/n")),
             "shop: fence cleanup failed: OperationalError",
+            True,
         ),
     ],
     ids=["a bug", "no database"],
@@ -77,6 +79,7 @@ async def test_cleanup_task_logs_errors_and_continues(
     caplog: pytest.LogCaptureFixture,
     fence_of: Callable[[Path], SqlAlchemyFence],
     message: str,
+    is_outage: bool,
 ) -> None:
     sleeps = Sleeps(2)
     cleanup = FenceCleanupTask(
@@ -94,11 +97,12 @@ async def test_cleanup_task_logs_errors_and_continues(
             await sleeps.exhausted.wait()
             await cleanup.stop()
 
-    assert caplog.text.count(message) == 2
     first, second, third = sleeps.seconds
     interval_s = OLDER_THAN_S / 24
     assert 0 <= first <= interval_s
-    assert all(interval_s / 2 <= each <= interval_s * 6 for each in (second, third))
+    assert caplog.text.count(message) == (1 if is_outage else 2)
+    shortest, longest = (OUTAGE_DELAY_S, 10) if is_outage else (interval_s / 2, interval_s * 6)
+    assert all(shortest <= each <= longest for each in (second, third))
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
