@@ -10,11 +10,17 @@ With `nats-server --jetstream` running:
 import asyncio
 import sys
 
-import nats
 from sqlalchemy import Connection, text
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Inbox
-from trypact.outbox import JetStreamDelivery, JetStreamPublisher, Message, Outbox, Relay
+from trypact.outbox import (
+    JetStreamDelivery,
+    JetStreamPublisher,
+    Message,
+    Outbox,
+    Relay,
+    connect_nats,
+)
 
 orders, outbox = sqlite_engine("outbox_nats_orders.db"), Outbox()
 warehouse, inbox = sqlite_engine("outbox_nats_warehouse.db"), Inbox("warehouse")
@@ -42,7 +48,7 @@ async def main(url: str) -> None:
         inbox.create_tables(connection)
         connection.execute(text("CREATE TABLE IF NOT EXISTS parcels (id INTEGER)"))
     consumer = Consumer(warehouse, inbox, ship)
-    async with await nats.connect(url) as connected:
+    async with await connect_nats(url) as connected:
         jetstream = connected.jetstream()
         # JetStream detects duplicates for this many seconds, the inbox without a limit.
         await jetstream.add_stream(

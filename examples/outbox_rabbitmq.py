@@ -10,11 +10,17 @@ With a RabbitMQ server:
 import asyncio
 import sys
 
-import aio_pika
 from sqlalchemy import Connection, text
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Inbox
-from trypact.outbox import Message, Outbox, RabbitPublisher, RabbitSubscription, Relay
+from trypact.outbox import (
+    Message,
+    Outbox,
+    RabbitPublisher,
+    RabbitSubscription,
+    Relay,
+    connect_rabbitmq,
+)
 
 orders, outbox = sqlite_engine("outbox_rabbitmq_orders.db"), Outbox()
 warehouse, inbox = sqlite_engine("outbox_rabbitmq_warehouse.db"), Inbox("warehouse")
@@ -42,7 +48,7 @@ async def main(url: str) -> None:
         inbox.create_tables(connection)
         connection.execute(text("CREATE TABLE IF NOT EXISTS parcels (id INTEGER)"))
     consumer = Consumer(warehouse, inbox, ship)
-    async with await aio_pika.connect_robust(url) as connected:
+    async with await connect_rabbitmq(url) as connected:
         channel = await connected.channel()
         exchange = await channel.declare_exchange("orders", "topic", durable=True)
         queue = await channel.declare_queue("warehouse", durable=True)

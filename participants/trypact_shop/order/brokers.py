@@ -5,7 +5,6 @@ libraries for NATS and RabbitMQ.
 """
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
@@ -17,8 +16,6 @@ from trypact_shop.contracts.errors import Invalid
 if TYPE_CHECKING:
     from aio_pika.abc import AbstractConnection
     from nats.aio.client import Client
-
-logger = logging.getLogger(__name__)
 
 # NATS stores the events in this stream, unless another stream has their subjects.
 STREAM = "shop-orders"
@@ -101,14 +98,11 @@ async def _connecting(
 
 def _nats(url: str) -> AbstractAsyncContextManager[Publisher]:
     try:
-        import nats
+        from trypact.outbox import connect_nats
     except ImportError:
         raise Invalid("events", "NATS needs `pip install trypact[nats]`", _ALLOWED) from None
 
-    async def log(error: Exception) -> None:
-        logger.warning("NATS: %s", error)
-
-    return _connecting(nats.connect(url, max_reconnect_attempts=-1, error_cb=log), _open_stream)
+    return _connecting(connect_nats(url), _open_stream)
 
 
 async def _open_stream(client: "Client") -> Publisher:
@@ -128,13 +122,13 @@ async def _open_stream(client: "Client") -> Publisher:
 
 def _rabbitmq(url: str) -> AbstractAsyncContextManager[Publisher]:
     try:
-        import aio_pika
+        from trypact.outbox import connect_rabbitmq
     except ImportError:
         needs = "RabbitMQ needs `pip install trypact[rabbitmq]`"
         raise Invalid("events", needs, _ALLOWED) from None
 
     # Without `fail_fast`, it retries the first attempt too.
-    return _connecting(aio_pika.connect_robust(url, fail_fast=0), _open_exchange)
+    return _connecting(connect_rabbitmq(url, fail_fast=0), _open_exchange)
 
 
 async def _open_exchange(connection: "AbstractConnection") -> Publisher:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from sqlalchemy import Connection, Engine
 from sqlalchemy.util import greenlet_spawn
 
+from trypact._database.errors import driver_message, is_outage
+from trypact._database.outage_log import OutageLog
 from trypact._database.transactions import LocalDatabase
 from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
@@ -26,6 +28,8 @@ _PURGE_INTERVAL_S = 60.0
 # Rows are kept this part of the retention longer, because the clocks of publishers and consumers
 # differ, and because a row must not disappear between the check of a message's age and its commit.
 _PURGE_MARGIN = 0.1
+# The pause before a message is handled again while the database is unavailable.
+OUTAGE_DELAY_S = 1.0
 
 Handler = Callable[[Message, Connection], object]
 AsyncHandler = Callable[[Message, "AsyncConnection"], Awaitable[object]]
@@ -111,6 +115,7 @@ class Consumer:
         )
         self._inbox = inbox
         self._handler = handler
+        self._outage_log = OutageLog(logger)
         self._purge_at = self._purged_at = time.monotonic()
         self._purge_lag = 0.0
 
@@ -120,19 +125,30 @@ class Consumer:
         return self._purge_lag
 
     async def run(self, deliveries: AsyncIterable[Delivery]) -> None:
-        """Handle deliveries one after another, until the iterator ends or raises."""
+        """Handle deliveries one after another, until the iterator ends or raises.
+
+        While the database is unavailable, the consumer keeps its delivery and takes no others.
+        """
         async for delivery in deliveries:
             try:
-                await self.handle(delivery)
+                is_repeated = delivery.redelivered
+                while await self._handle(delivery, is_repeated=is_repeated) is None:
+                    # Counts the attempts, in case the handler itself ends its connection.
+                    is_repeated = True
+                    await asyncio.sleep(OUTAGE_DELAY_S)
             except Exception as error:
                 # The broker delivers it again, and the inbox detects the duplicate.
                 logger.warning("acknowledging message %s failed: %s", delivery.message.id, error)
 
     async def handle(self, delivery: Delivery) -> bool:
         """Handle a delivery; return whether it is done and acknowledged. Raises errors of `ack`."""
+        return bool(await self._handle(delivery, is_repeated=delivery.redelivered))
+
+    async def _handle(self, delivery: Delivery, *, is_repeated: bool) -> bool | None:
+        """Return whether a delivery is done; None if the database is unavailable."""
         message = delivery.message
         try:
-            may_be_duplicate = delivery.redelivered or self._inbox.is_expired(message)
+            may_be_duplicate = is_repeated or self._inbox.is_expired(message)
             state = await self._begin(message) if may_be_duplicate else State.PROCESSING
             if state is State.DEAD:
                 logger.error(
@@ -145,6 +161,9 @@ class Consumer:
             if state is State.PROCESSING:
                 await self._process(message)
         except Exception as error:
+            if is_outage(error):
+                self._outage_log.warn("inbox database error", driver_message(error))
+                return None
             logger.warning(
                 "message %s (%s) failed: %s", message.id, message.topic, error, exc_info=True
             )
@@ -197,4 +216,4 @@ class Consumer:
             await self._database.run(lambda one: self._inbox.fail(one, message, reason))
         except Exception as error:
             # The broker delivers the message again anyway.
-            logger.warning("inbox database error: %s: %s", type(error).__name__, error)
+            self._outage_log.warn("inbox database error", driver_message(error))

@@ -22,9 +22,14 @@ from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult
 
 if TYPE_CHECKING:
     from trypact.outbox.branches import BranchPublisher
-    from trypact.outbox.jetstream import JetStreamDelivery, JetStreamPublisher
+    from trypact.outbox.jetstream import JetStreamDelivery, JetStreamPublisher, connect_nats
     from trypact.outbox.outbox import Count, Entry, Outbox
-    from trypact.outbox.rabbitmq import RabbitDelivery, RabbitPublisher, RabbitSubscription
+    from trypact.outbox.rabbitmq import (
+        RabbitDelivery,
+        RabbitPublisher,
+        RabbitSubscription,
+        connect_rabbitmq,
+    )
     from trypact.outbox.redis_streams import RedisDelivery, RedisPublisher, RedisSubscription
     from trypact.outbox.relay import Relay, RelayConfig
     from trypact.outbox.tables import outbox_table
@@ -53,6 +58,8 @@ __all__ = [
     "Sent",
     "State",
     "Unknown",
+    "connect_nats",
+    "connect_rabbitmq",
     "outbox_table",
     "transaction_message",
 ]
@@ -74,6 +81,8 @@ __getattr__ = lazy_exports(
         "RedisPublisher": "redis_streams",
         "RedisSubscription": "redis_streams",
         "Relay": "relay",
+        "connect_nats": "jetstream",
+        "connect_rabbitmq": "rabbitmq",
         "outbox_table": "tables",
         "transaction_message": "transactions",
     },

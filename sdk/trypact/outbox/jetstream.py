@@ -1,13 +1,17 @@
-"""Publisher and delivery for NATS JetStream. Needs the extra `trypact[nats]`."""
+"""Connection, publisher and delivery for NATS JetStream. Needs the extra `trypact[nats]`."""
 
 import asyncio
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+import logging
+from collections.abc import Callable, Sequence
+from ssl import SSLContext
+from typing import TYPE_CHECKING, Any
 
+from nats.aio.client import Client
 from nats.errors import BadHeaderError, BadSubjectError, MaxPayloadError
 from nats.errors import Error as NatsError
 from nats.js.errors import APIError, NoStreamResponseError, ServerError, ServiceUnavailableError
 
+from trypact._database.outage_log import OutageLog
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
@@ -15,9 +19,52 @@ if TYPE_CHECKING:
     from nats.aio.msg import Msg
     from nats.js import JetStreamContext
 
+logger = logging.getLogger("trypact.outbox")
+
 _ID = "Nats-Msg-Id"
 _CREATED_AT = "Trypact-Created-At"
 _HEADERS = {"key": "Trypact-Key", "tag": "Trypact-Tag", "group": "Trypact-Group"}
+# By default, nats-py closes its client after 60 attempts, and waits 6 minutes for a server that
+# hangs.
+_OPTIONS = {"max_reconnect_attempts": -1, "ping_interval": 2, "reconnect_time_wait": 1}
+
+
+async def connect_nats(
+    servers: str | list[str], *, tls: Callable[[], SSLContext] | None = None, **options: Any
+) -> Client:
+    """Return a client of nats-py that reconnects after any outage, and logs its cause.
+
+    Waits until a server is available. The client leaves a server that has not answered for 6 s.
+
+    Args:
+        servers: one or several URLs.
+        tls: returns an `ssl.SSLContext`. It is called again after each failed attempt to connect,
+            so that new certificate files take effect.
+        options: passed to `nats.connect`; they replace those of this function.
+
+        >>> from trypact.outbox import connect_nats
+        >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
+        ...     connection.is_connected
+        True
+    """
+    client, outage_log = Client(), OutageLog(logger)
+
+    async def on_error(error: Exception) -> None:
+        outage_log.warn("NATS", f"{type(error).__name__}: {error}")
+        if tls is not None and not client.is_connected:
+            try:
+                client.options["tls"] = tls()
+            except OSError as unreadable:
+                # An exception would end the client's attempts.
+                outage_log.warn("NATS keeps its previous certificates", str(unreadable))
+
+    async def on_disconnect() -> None:
+        if client.is_reconnecting:
+            outage_log.warn("NATS", "the server has closed the connection or does not answer")
+
+    own: dict[str, Any] = {**_OPTIONS, "error_cb": on_error, "disconnected_cb": on_disconnect}
+    await client.connect(servers, tls=tls() if tls else None, **(own | options))
+    return client
 
 
 class JetStreamPublisher:
@@ -30,8 +77,8 @@ class JetStreamPublisher:
         jetstream: the result of `nats.jetstream()`.
         prefix: the part of the subject before the topic.
 
-        >>> import nats
-        >>> async with await nats.connect("nats://127.0.0.1:4222") as connection:
+        >>> from trypact.outbox import connect_nats
+        >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
         ...     jetstream = connection.jetstream()
         ...     _ = await jetstream.add_stream(name="payments", subjects=["order.paid"])
         ...     await JetStreamPublisher(jetstream).publish([Message("order.paid", {"order": 17})])
@@ -81,8 +128,8 @@ class JetStreamDelivery:
 
     Raises InvalidRequest for a message from a different publisher, such as a message without an id.
 
-    >>> import nats
-    >>> async with await nats.connect("nats://127.0.0.1:4222") as connection:
+    >>> from trypact.outbox import connect_nats
+    >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
     ...     jetstream = connection.jetstream()
     ...     _ = await jetstream.add_stream(name="parcels", subjects=["order.sent"])
     ...     _ = await JetStreamPublisher(jetstream).publish([Message("order.sent", {"order": 17})])

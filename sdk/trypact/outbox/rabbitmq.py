@@ -1,4 +1,4 @@
-"""Publisher and subscription for RabbitMQ. Needs the extra `trypact[rabbitmq]`.
+"""Connection, publisher and subscription for RabbitMQ. Needs the extra `trypact[rabbitmq]`.
 
 RabbitMQ does not detect duplicates. Consumers need an inbox, which detects them by the message id.
 """
@@ -6,26 +6,69 @@ RabbitMQ does not detect duplicates. Consumers need an inbox, which detects them
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qs, urlsplit
 
 import aio_pika
 from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ChannelInvalidStateError, PublishError
 from aiormq.abc import DeliveredMessage
 
+from trypact._database.outage_log import OutageLog
 from trypact._validation import require_number
 from trypact.errors import TrypactError
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
 if TYPE_CHECKING:
-    from aio_pika.abc import AbstractExchange, AbstractIncomingMessage, AbstractQueue
+    from aio_pika.abc import (
+        AbstractExchange,
+        AbstractIncomingMessage,
+        AbstractQueue,
+        AbstractRobustConnection,
+    )
 
 logger = logging.getLogger("trypact.outbox")
 
 _CREATED_AT = "trypact-created-at"
 _HEADERS = {"key": "trypact-key", "tag": "trypact-tag", "group": "trypact-group"}
 _DAY_S = 86_400
+# By default, aio-pika waits 3 minutes for a server that hangs, and for ever if it hangs during the
+# login. It leaves a server after 3 * (heartbeat + 1) seconds.
+_OPTIONS = {"heartbeat": 2, "reconnect_interval": 1, "timeout": 3}
+
+
+async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnection":
+    """Return a connection of aio-pika that reconnects after any outage, and logs its cause.
+
+    The connection leaves a server that has not answered for 9 s. RabbitMQ closes it if the event
+    loop is blocked for 4 s; a larger `heartbeat` lengthens both times.
+
+    Args:
+        url: such as "amqps://HOST/?cafile=ca.pem". Its files are read again for each attempt.
+        options: passed to `aio_pika.connect_robust`. They and the parameters of the URL replace
+            those of this function. With `fail_fast=0`, the first attempt is retried too.
+
+        >>> from trypact.outbox import connect_rabbitmq
+        >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
+        ...     connection.is_closed
+        False
+    """
+    given = parse_qs(urlsplit(url).query)
+    own: dict[str, Any] = {name: value for name, value in _OPTIONS.items() if name not in given}
+    connection: AbstractRobustConnection = await aio_pika.connect_robust(url, **(own | options))
+    outage_log = OutageLog(logger)
+
+    def on_close(sender: object, error: BaseException | None) -> None:
+        if not connection.close_called:
+            is_silent = isinstance(error, asyncio.CancelledError)
+            cause = (
+                "the server does not answer" if is_silent else f"{type(error).__name__}: {error}"
+            )
+            outage_log.warn("the connection to RabbitMQ is closed", cause)
+
+    connection.close_callbacks.add(on_close)
+    return connection
 
 
 class RabbitPublisher:
@@ -38,8 +81,8 @@ class RabbitPublisher:
         exchange: a durable topic exchange of aio-pika.
         timeout: seconds to wait for the confirmation of a message.
 
-        >>> import aio_pika
-        >>> async with await aio_pika.connect_robust("amqp://127.0.0.1:5672") as connection:
+        >>> from trypact.outbox import connect_rabbitmq
+        >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
         ...     channel = await connection.channel()
         ...     exchange = await channel.declare_exchange("payments", "topic", durable=True)
         ...     queue = await channel.declare_queue("billing", durable=True)
@@ -62,7 +105,8 @@ class RabbitPublisher:
             return NOT_FOR_BROKERS
         try:
             async with asyncio.timeout(self._timeout):
-                confirmation = await self._exchange.publish(_outgoing(message), message.topic)
+                with _lost_connection_as_error():
+                    confirmation = await self._exchange.publish(_outgoing(message), message.topic)
         except PublishError:
             return self._unroutable(message)
         except ChannelInvalidStateError:
@@ -81,6 +125,17 @@ class RabbitPublisher:
             f"no queue of the exchange {self._exchange.name!r} has a binding for"
             f" {message.topic!r}; add one"
         )
+
+
+@contextlib.contextmanager
+def _lost_connection_as_error() -> Iterator[None]:
+    """Raise ConnectionError where aio-pika cancels a wait because the server does not answer."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is None or task.cancelling():
+            raise
+        raise ConnectionError("RabbitMQ does not answer") from None
 
 
 def _outgoing(message: Message) -> aio_pika.Message:
@@ -106,8 +161,8 @@ class RabbitDelivery:
 
     Raises InvalidRequest for a message from a different publisher, such as a message without an id.
 
-    >>> import aio_pika
-    >>> async with await aio_pika.connect_robust("amqp://127.0.0.1:5672") as connection:
+    >>> from trypact.outbox import connect_rabbitmq
+    >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
     ...     channel = await connection.channel()
     ...     exchange = await channel.declare_exchange("parcels", "topic", durable=True)
     ...     queue = await channel.declare_queue("mail", durable=True)
@@ -132,7 +187,8 @@ class RabbitDelivery:
 
     async def ack(self) -> None:
         """Acknowledge the message. Call it after your own commit."""
-        await self._received.ack()
+        with _lost_connection_as_error():
+            await self._received.ack()
 
 
 class RabbitSubscription:
@@ -150,8 +206,8 @@ class RabbitSubscription:
             unacknowledged messages.
         idle: seconds after which an unacknowledged message returns to the queue.
 
-        >>> import aio_pika
-        >>> async with await aio_pika.connect_robust("amqp://127.0.0.1:5672") as connection:
+        >>> from trypact.outbox import connect_rabbitmq
+        >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
         ...     channel = await connection.channel()
         ...     exchange = await channel.declare_exchange("losses", "topic", durable=True)
         ...     queue = await channel.declare_queue("insurance", durable=True)
@@ -179,7 +235,9 @@ class RabbitSubscription:
                     delivery = RabbitDelivery(received)
                 except TrypactError as error:
                     logger.error("a message of %s is rejected: %s", self._queue.name, error)
-                    await received.reject()
+                    # After a lost connection, the message is delivered again.
+                    with contextlib.suppress(*CONNECTION_EXCEPTIONS), _lost_connection_as_error():
+                        await received.reject()
                     continue
                 yield delivery
                 if not received.processed:

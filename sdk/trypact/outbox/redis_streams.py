@@ -22,6 +22,7 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as NoConnection
 from redis.exceptions import TimeoutError as TimedOut
 
+from trypact._database.outage_log import OutageLog
 from trypact._validation import require_number
 from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
@@ -80,14 +81,20 @@ _SERVER_ERRORS = (
     TryAgainError,
     OSError,
 )
-# The same, without a class in redis-py: too few replicas, a full disk, a long-running script.
-_SERVER_ERROR_CODES = ("NOREPLICAS", "MISCONF", "BUSY")
+# The same, without a class in redis-py: too few replicas, a full disk, a long-running script,
+# and a blocking read on a server that has become a replica.
+_SERVER_ERROR_CODES = ("NOREPLICAS", "MISCONF", "BUSY ", "UNBLOCKED")
 DAY_S = 86_400
 _FIELDS = ("id", "topic", "key", "tag", "group", "payload")
 # First entry id; as the cursor of XAUTOCLAIM it marks the start and the end of a scan.
 _FIRST = b"0-0"
+# Instead of an id: the entries that no consumer of the group has received.
+_NEW = b">"
 # A blocking read must return before the client's `socket_timeout`, 5 s by default.
 _BLOCK_S_MAX = 2.0
+# For a client without a `socket_timeout`.
+_REPLY_TIMEOUT_S = 5.0
+_RETRY_DELAY_MAX_S = 1.0
 
 
 def stream_of(topic: str, prefix: str = "trypact:") -> str:
@@ -153,12 +160,14 @@ class RedisPublisher:
                 keys = [stream, f"{stream}:{message.id}"]
                 await self._add(keys=keys, args=[*self._limits, *fields], client=pipeline)
             trimmed = await self._queue_trimming(added, pipeline)
-            replies = await _cancellable(pipeline.execute(raise_on_error=False))
+            replies = await _reply(self._redis, pipeline.execute(raise_on_error=False))
         for stream, lag_ms in zip(trimmed, replies[len(added) :], strict=True):
             if not isinstance(lag_ms, Exception):
                 self._lags_ms[stream] = lag_ms
             elif not any(isinstance(reply, Exception) for reply in replies[: len(added)]):
                 logger.warning("%s cannot be trimmed: %s", stream, lag_ms)
+        if any(isinstance(reply, ReadOnlyError) for reply in replies):
+            await _disconnect(self._redis)
         results = map(_publish_result, replies)
         return [
             NOT_FOR_BROKERS if message.topic == TRANSACTION_TOPIC else next(results)
@@ -185,9 +194,11 @@ def _publish_result(reply: Any) -> PublishResult:
     if not isinstance(reply, Exception):
         return Delivered()
     reason = f"{type(reply).__name__}: {reply}"
-    if isinstance(reply, _SERVER_ERRORS) or str(reply).startswith(_SERVER_ERROR_CODES):
-        return Unknown(reason)
-    return Failed(reason)
+    return Unknown(reason) if _is_server_error(reply) else Failed(reason)
+
+
+def _is_server_error(error: Exception) -> bool:
+    return isinstance(error, _SERVER_ERRORS) or str(error).startswith(_SERVER_ERROR_CODES)
 
 
 class RedisDelivery:
@@ -280,21 +291,26 @@ class RedisSubscription:
 
     async def ack(self, entry: bytes) -> None:
         """Acknowledge an entry for this group."""
-        await _cancellable(self._redis.xack(self._stream, self._group, entry))
+        await _reply(self._redis, self._redis.xack(self._stream, self._group, entry))
 
     async def __aiter__(self) -> AsyncIterator[RedisDelivery]:
         """Yield deliveries. Retries while Redis is unavailable; raises other errors of redis-py."""
+        outage_log, has_logged_in = OutageLog(logger), False
         while True:
             try:
                 await self._create_group()
+                if has_logged_in:
+                    async for delivery in self._read_own_pending():
+                        yield delivery
+                has_logged_in = True
                 while True:
                     async for delivery in self._read_round():
                         yield delivery
             except (NoConnection, TimedOut, ResponseError) as error:
-                if not _is_temporary(error):
+                if not _is_temporary(error, has_logged_in=has_logged_in):
                     raise
-                logger.warning("%s cannot be read: %s", self._stream, error)
-                await asyncio.sleep(self._block_s)
+                outage_log.warn(f"{self._stream} cannot be read", str(error))
+                await asyncio.sleep(min(self._block_s, _RETRY_DELAY_MAX_S))
 
     async def _read_round(self) -> AsyncIterator[RedisDelivery]:
         """Yield idle entries of other consumers, then new entries for `_block_s` seconds."""
@@ -303,13 +319,13 @@ class RedisSubscription:
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._block_s
         while (left := ends_at - loop.time()) > 0:
-            for delivery in self._deliveries(await self._read_new(left), redelivered=False):
+            for delivery in self._deliveries(await self._read(_NEW, left), redelivered=False):
                 yield delivery
 
     async def _create_group(self) -> None:
         creation = self._redis.xgroup_create(self._stream, self._group, id="0", mkstream=True)
         try:
-            await _cancellable(creation)
+            await _reply(self._redis, creation)
         except ResponseError as error:
             if not str(error).startswith("BUSYGROUP"):
                 raise
@@ -321,22 +337,31 @@ class RedisSubscription:
             claim = self._redis.xautoclaim(
                 self._stream, self._group, self._consumer, self._idle_ms, start, count=self._batch
             )
-            start, entries, *_ = await _cancellable(claim)
+            start, entries, *_ = await _reply(self._redis, claim)
             for delivery in self._deliveries(entries, redelivered=True):
                 yield delivery
             if start == _FIRST:
                 return
 
-    async def _read_new(self, seconds: float) -> list[Any]:
-        """Return entries that are new to the group; wait for them up to `seconds`."""
+    async def _read_own_pending(self) -> AsyncIterator[RedisDelivery]:
+        """Yield this consumer's unacknowledged entries, which a lost reply may have contained."""
+        after = _FIRST
+        while entries := await self._read(after):
+            # An entry that was trimmed from the stream has no fields.
+            for delivery in self._deliveries([one for one in entries if one[1]], redelivered=True):
+                yield delivery
+            after = entries[-1][0]
+
+    async def _read(self, after: bytes, seconds: float = 0.0) -> list[Any]:
+        """Return this consumer's entries after an id, or wait up to `seconds` for `_NEW` ones."""
         read = self._redis.xreadgroup(
             self._group,
             self._consumer,
-            {self._stream: ">"},
+            {self._stream: after},
             count=self._batch,
             block=max(1, round(seconds * 1000)),
         )
-        found = await _cancellable(read)
+        found = await _reply(self._redis, read)
         streams = found.values() if isinstance(found, dict) else [one[1] for one in found or ()]
         return [entry for stream in streams for entry in _flat(stream)]
 
@@ -353,25 +378,46 @@ class RedisSubscription:
                 yield RedisDelivery(self, entry, message, redelivered)
 
 
-def _is_temporary(error: Exception) -> bool:
+def _is_temporary(error: Exception, *, has_logged_in: bool) -> bool:
     """Whether a retry can help. NOGROUP: Redis lost its data, and the group is created again."""
-    if isinstance(error, ResponseError):
-        return str(error).startswith("NOGROUP")
-    return not isinstance(error, AuthenticationError | AuthorizationError)
+    if isinstance(error, AuthenticationError | AuthorizationError):
+        # The same password has worked before, so the address may lead to another server for now.
+        return has_logged_in
+    return _is_server_error(error) or str(error).startswith("NOGROUP")
 
 
-async def _cancellable(reply: Awaitable[Any]) -> Any:
-    """Await a reply of redis-py, and raise CancelledError if the task was cancelled meanwhile.
+async def _reply(redis: "Redis", reply: Awaitable[Any]) -> Any:
+    """Await a reply of redis-py, and close the idle connections if the server may have changed.
 
-    redis-py sends through `asyncio.wait_for`, which before Python 3.12 can swallow a cancellation.
-    An endless reader would then never stop.
+    Raises CancelledError if the task was cancelled meanwhile. redis-py sends through
+    `asyncio.wait_for`, which before Python 3.12 can swallow a cancellation. An endless reader would
+    then never stop.
     """
     task = asyncio.current_task()
     before = task.cancelling() if task else 0
-    result = await reply
+    has_timeout = redis.connection_pool.connection_kwargs.get("socket_timeout")
+    try:
+        try:
+            async with asyncio.timeout(None if has_timeout else _REPLY_TIMEOUT_S):
+                result = await reply
+        except TimeoutError:
+            raise TimedOut(f"Timeout: no reply within {_REPLY_TIMEOUT_S:g} s") from None
+    except (NoConnection, TimedOut, ReadOnlyError):
+        await _disconnect(redis)
+        raise
     if task and task.cancelling() > before:
         raise asyncio.CancelledError
     return result
+
+
+async def _disconnect(redis: "Redis") -> None:
+    """Close the idle connections, so that their next use resolves the name and reads TLS files."""
+    # The pool's own `disconnect` waits for a server that hangs, and each connection keeps the
+    # certificates that it has loaded.
+    for connection in list(getattr(redis.connection_pool, "_available_connections", ())):
+        if certificates := getattr(connection, "ssl_context", None):
+            certificates.context = None
+        await connection.disconnect(nowait=True)
 
 
 def _flat(entries: Any) -> Any:

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from sqlalchemy import Connection, Engine
 
+from trypact._database.errors import driver_message, is_outage
+from trypact._database.outage_log import OutageLog
 from trypact._database.transactions import LocalDatabase
 from trypact._validation import require_number
 from trypact.ids import new_xid
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("trypact.outbox")
 
 BATCH_MAX = 1_000
+# The longest back-off while the database or the destination is unavailable.
+OUTAGE_DELAY_MAX_S = 2.0
 _DAY_S = 86_400.0
 
 
@@ -54,7 +58,7 @@ class RelayConfig:
     # Time limit of one call of the publisher. A claim lasts twice as long.
     publish_timeout: float = 30.0
     # Delay before a message is published again: doubles with each attempt, up to `retry_max`.
-    # A random part of up to half is subtracted.
+    # A random part of up to half is subtracted. During an outage, the delay is at most 2 s.
     retry_initial: float = 1.0
     retry_max: float = 300.0
     # Failures after which a message is dead: it is kept, and only `resend` publishes it again.
@@ -131,6 +135,9 @@ class Relay:
         self._publisher = publisher
         self._config = config or RelayConfig()
         self._jitter = jitter
+        self._outage_log = OutageLog(logger)
+        # By claim: the results that an outage of the database has kept from being written.
+        self._unwritten: dict[str, list[tuple[ClaimedMessage, PublishResult]]] = {}
         self._notified = asyncio.Event()
         self._stopping = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
@@ -180,13 +187,13 @@ class Relay:
                         await self._purge()
                         purge_at = loop.time() + self._config.purge_interval
                 except Exception as error:
-                    logger.warning("outbox database error: %s: %s", type(error).__name__, error)
+                    self._outage_log.warn("outbox database error", driver_message(error))
                     results = [Unknown("")]
                 if results and all(isinstance(result, Unknown) for result in results):
                     # The destination is down: back off instead of trying further messages.
                     unknown_batches += 1
                     delay = self._config.backoff(unknown_batches, self._jitter())
-                    await _wait(self._stopping, delay)
+                    await _wait(self._stopping, min(delay, OUTAGE_DELAY_MAX_S))
                 else:
                     unknown_batches = 0
                     if not results:
@@ -201,14 +208,34 @@ class Relay:
 
     async def publish_batch(self) -> list[PublishResult]:
         """Publish one batch of due messages; return its results, empty if none is due."""
+        while self._unwritten:
+            await self._write(*self._unwritten.popitem())
         claim = new_xid()
-        claimed = await self._database.run(lambda connection: self._claim(connection, claim))
+        claimed: list[ClaimedMessage] = []
+        try:
+            await self._database.run(lambda one: claimed.extend(self._claim(one, claim)))
+        except Exception as error:
+            if claimed:
+                # The claim may have been committed, and would delay its messages until it expires.
+                self._unwritten[claim] = [(one, Unknown(driver_message(error))) for one in claimed]
+            raise
         if not claimed:
             return []
         results = await self._publish([each.message for each in claimed])
-        pairs = list(zip(claimed, results, strict=True))
-        await self._database.run(lambda connection: self._write_results(connection, claim, pairs))
+        if unknown := [result for result in results if isinstance(result, Unknown)]:
+            subject = f"delivery of {len(unknown)} messages is unknown"
+            self._outage_log.warn(subject, unknown[0].reason)
+        await self._write(claim, list(zip(claimed, results, strict=True)))
         return results
+
+    async def _write(self, claim: str, results: list[tuple[ClaimedMessage, PublishResult]]) -> None:
+        try:
+            await self._database.run(lambda one: self._write_results(one, claim, results))
+        except Exception as error:
+            # After another error, the claim expires, so that these results block no others.
+            if is_outage(error):
+                self._unwritten[claim] = results
+            raise
 
     # ------------------------------------------------------------ publishing
 
@@ -223,7 +250,6 @@ class Relay:
             reason = f"the publisher did not answer within {self._config.publish_timeout} s"
         except Exception as error:
             reason = f"{type(error).__name__}: {error}"
-        logger.warning("delivery of %d messages is unknown: %s", len(messages), reason)
         return [Unknown(reason)] * len(messages)
 
     # ------------------------------------------------------------ the table
@@ -264,7 +290,11 @@ class Relay:
         self, claimed: ClaimedMessage, result: Sent | Failed | Unknown, now: int
     ) -> dict[str, Any]:
         failures, last_error, state = claimed.failures, "", State.SENT
-        delay = self._config.backoff(claimed.attempts, self._jitter())
+        attempts = claimed.attempts
+        delay = self._config.backoff(attempts, self._jitter())
+        if isinstance(result, Unknown):
+            # An outage must not lengthen the delays after it.
+            attempts, delay = max(1, attempts - 1), min(delay, OUTAGE_DELAY_MAX_S)
         due_at: int | None = now + round(delay * 1_000_000)
         match result:
             case Sent(reason):
@@ -284,6 +314,7 @@ class Relay:
                     )
         return {
             "state": state.value,
+            "attempts": attempts,
             "failures": failures,
             "last_error": shorten(last_error),
             "due_at": due_at,

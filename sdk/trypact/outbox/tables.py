@@ -173,6 +173,7 @@ class Statements:
             .values(
                 claim="",
                 state=bindparam("state"),
+                attempts=bindparam("attempts"),
                 failures=bindparam("failures"),
                 last_error=bindparam("last_error"),
                 updated_at=bindparam("now"),

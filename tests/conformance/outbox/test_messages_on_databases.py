@@ -11,11 +11,12 @@ import trypact
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import MetaData, create_engine, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from trypact.inbox import Inbox, inbox_table
 from trypact.outbox import (
+    Delivered,
     Failed,
     Message,
     Outbox,
@@ -27,8 +28,10 @@ from trypact.outbox import (
     Unknown,
     outbox_table,
 )
+from trypact.outbox.relay import OUTAGE_DELAY_MAX_S
 
 from tests.conformance.outbox.conftest import CONFIG, RecordingPublisher, Shop
+from tests.servers.postgres import PostgresServer
 
 
 async def test_relay_publishes_a_message_after_its_commit(shop: Shop) -> None:
@@ -284,6 +287,35 @@ async def test_sent_message_is_published_again_until_it_is_delivered(shop: Shop)
     await relay.drain()
     assert (shop.state("order.paid"), shop.row("order.paid").last_error) == (State.DELIVERED, "")
     assert shop.row("order.paid").attempts == 3
+
+
+async def test_outage_of_the_destination_lengthens_no_later_delay(shop: Shop) -> None:
+    shop.order("order.paid")
+    publisher, relay = shop.publisher, shop.relay()
+    for result in [*[Unknown("the broker is away")] * 5, Sent(), Delivered()]:
+        publisher.result = lambda message, result=result: result
+        assert await relay.drain() == 1
+        shop.pass_time(OUTAGE_DELAY_MAX_S)
+
+    assert shop.state("order.paid") is State.DELIVERED
+
+
+@pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+async def test_relay_writes_its_results_after_an_outage_of_the_database(
+    shop: Shop, postgres_server: PostgresServer
+) -> None:
+    def end_sessions(message: Message) -> Delivered:
+        sessions = f"pg_stat_activity WHERE datname = '{shop.engine.url.database}'"
+        postgres_server.execute(f"SELECT pg_terminate_backend(pid, 20000) FROM {sessions}")
+        return Delivered()
+
+    shop.order("order.paid")
+    shop.publisher.result, relay = end_sessions, shop.relay()
+    with pytest.raises(OperationalError):
+        await relay.drain()
+
+    assert await relay.drain() == 0
+    assert shop.state("order.paid") is State.DELIVERED
 
 
 async def test_message_with_unknown_result_never_becomes_dead(shop: Shop) -> None:
