@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.connections.table import Connection, Fault, Row, rows_of
+from tests.servers import process
 
 RESULT_FILE = "result.json"
 # Far above the intended 10 s, because the machine may be busy. The table shows the measured time.
@@ -125,6 +126,8 @@ async def _run(row: Row, fault: Fault, folder: Path) -> None:
 def main(module: str, name: str, fault: str, folder: str) -> None:
     """Run a cell, and end the process even if a thread still waits for a server."""
     (row,) = (row for row in rows_of(module) if row.name == name)
+    # Many cells start their servers at once.
+    process.SECONDS_MAX = 150.0
     code = 0
     try:
         asyncio.new_event_loop().run_until_complete(_run(row, Fault(fault), Path(folder)))

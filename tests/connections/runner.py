@@ -23,6 +23,8 @@ RECORDS = ROOT / "build" / "connections"
 CONCURRENT_CELLS = 6
 CELL_MAX_S = 400
 _OUTPUT_CHARACTERS_MAX = 6_000
+# PyMySQL loads all trusted authorities for each connection.
+_ONE_AUTHORITY = ROOT / "tests" / "servers" / "authority.pem"
 
 
 def run_cells(cells: Sequence[Cell], concurrency: int = CONCURRENT_CELLS) -> list[str]:
@@ -47,7 +49,7 @@ def _run_cell(cell: Cell) -> str:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 cwd=ROOT,
-                env={**os.environ, "TMPDIR": name},
+                env={**os.environ, "TMPDIR": name, "SSL_CERT_FILE": str(_ONE_AUTHORITY)},
             )
         with suppress(subprocess.TimeoutExpired):
             process.wait(CELL_MAX_S)

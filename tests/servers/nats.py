@@ -13,9 +13,10 @@ from tests.servers.programs import require
 
 
 class NatsServer:
-    """A server with its own data folder."""
+    """A server with its own data folder. `options` are added to its command line."""
 
-    def __init__(self) -> None:
+    def __init__(self, *options: str | Path) -> None:
+        self._options = options
         (self._program,) = require("nats")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-nats-"))
         self._process: ServerProcess | None = None
@@ -33,7 +34,8 @@ class NatsServer:
 
     def _command(self, port: int) -> list[str | Path]:
         address = ["--addr", "127.0.0.1", "--port", str(port)]
-        return [self._program, "--jetstream", "--store_dir", self._folder, *address]
+        storage = ["--jetstream", "--store_dir", self._folder]
+        return [self._program, *storage, *address, *self._options]
 
     def kill(self) -> None:
         """Kill the server, as in a crash."""

@@ -36,6 +36,7 @@ class Proxy:
         self.cuts = 0
         # Drop all data in both directions, as if the network or the server had stopped.
         self.is_silent = False
+        self._abandoned: set[asyncio.StreamWriter] = set()
         self.host = host
         self.port = own_port
 
@@ -61,6 +62,10 @@ class Proxy:
         for writer in self._writers:
             writer.transport.abort()
 
+    def abandon_connections(self) -> None:
+        """Drop all data of the open connections, and never close them. New connections work."""
+        self._abandoned.update(self._writers)
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self.target)
@@ -72,7 +77,7 @@ class Proxy:
             (self._forward_requests(reader, writer, server_writer), server_writer),
             (self._forward_reply(server_reader, writer), writer),
         ):
-            task = asyncio.create_task(_until_reset(pump, target))
+            task = asyncio.create_task(self._until_reset(pump, target))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
@@ -83,7 +88,7 @@ class Proxy:
         server: asyncio.StreamWriter,
     ) -> None:
         while data := await client.read(1 << 16):
-            if self.is_silent:
+            if self.is_silent or server in self._abandoned:
                 continue
             cut = Cut.NOTHING
             if self.marker in data:
@@ -101,14 +106,17 @@ class Proxy:
         self, server: asyncio.StreamReader, client: asyncio.StreamWriter
     ) -> None:
         while data := await server.read(1 << 16):
-            if not client.is_closing() and not self.is_silent:
+            if not client.is_closing() and not self.is_silent and client not in self._abandoned:
                 client.write(data)
-        client.close()
+        if client not in self._abandoned:
+            client.close()
 
-
-async def _until_reset(pump: Coroutine[Any, Any, None], target: asyncio.StreamWriter) -> None:
-    """Forward data to the target, and reset its connection too if the other one is reset."""
-    try:
-        await pump
-    except ConnectionError:
-        target.transport.abort()
+    async def _until_reset(
+        self, pump: Coroutine[Any, Any, None], target: asyncio.StreamWriter
+    ) -> None:
+        """Forward data to the target, and reset its connection too if the other one is reset."""
+        try:
+            await pump
+        except ConnectionError:
+            if target not in self._abandoned:
+                target.transport.abort()

@@ -13,11 +13,16 @@ from tests.servers.programs import require
 
 
 class RabbitMqServer:
-    """A server with its own data folder and its own Erlang port mapper (epmd)."""
+    """A server with its own data folder and its own Erlang port mapper (epmd).
 
-    def __init__(self) -> None:
+    Args:
+        configuration: the text of `rabbitmq.conf`.
+    """
+
+    def __init__(self, configuration: str = "") -> None:
         (self._program,) = require("rabbitmq")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-rabbitmq-"))
+        (self._folder / "rabbitmq.conf").write_text(configuration)
         # Otherwise the server starts a port mapper that outlives it.
         self._mapper, self._mapper_port = start_on_port(
             lambda port: ["epmd", "-d", "-address", "127.0.0.1", "-port", str(port)],
@@ -44,7 +49,7 @@ class RabbitMqServer:
             # The program replaces its shell, as under systemd, so that a kill ends the server.
             "NOTIFY_SOCKET": "/dev/null",
             "RABBITMQ_CONF_ENV_FILE": "/dev/null",
-            "RABBITMQ_CONFIG_FILE": self._folder / "none",
+            "RABBITMQ_CONFIG_FILE": self._folder / "rabbitmq.conf",
             "RABBITMQ_DIST_PORT": free_port(),
             "RABBITMQ_ENABLED_PLUGINS_FILE": self._folder / "plugins",
             "RABBITMQ_LOGS": "-",
