@@ -18,11 +18,11 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from psycopg_pool import ConnectionPool
 import sqlalchemy as sa
 import structlog
 import trypact
 from django.db import connections
+from psycopg_pool import ConnectionPool
 from redis import Redis
 from redis.asyncio import Redis as AsyncRedis
 from sqlalchemy import Connection, Engine
@@ -576,7 +576,7 @@ async def test_fences_page_cleanup_fragment_removes_rows(rows: SqlAlchemyFence) 
     names = {**NAMES, "fence": rows}
     await run(automatic, names)
     with trypact.SyncClient("127.0.0.1:1") as names["client"]:
-        await run(manual, names)
+        await asyncio.to_thread(exec, manual, names)
 
     assert names["result"] == fence.CleanupResult(removed=0, kept=0, unknown=0)
 
