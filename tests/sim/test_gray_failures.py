@@ -88,6 +88,9 @@ class GrayFailure(ClusterSimulation):
     def connect(self, process: ClusterProcess) -> Any:
         """Connect to another coordinator if one rejects requests, as a client does."""
         ready = [each for each in self.processes if each.is_ready and each.database.is_open]
+        if not self.table.is_open:
+            # The other coordinators stay idle, so that their heartbeats continue.
+            return super().connect(self.processes[BUSY])
         return super().connect(process if process in ready or not ready else ready[0])
 
     def on(self, host: int) -> ClusterProcess | None:

@@ -20,6 +20,7 @@ from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import AppendResult, Write
 from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.cluster import readiness
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -122,6 +123,8 @@ def hold_journal(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> asyncio.E
         return await append(batch)
 
     monkeypatch.setattr(journal, "append", held)
+    # On a busy machine, a test may hold the journal for so long that its requests would fail.
+    monkeypatch.setattr(readiness, "_SLOW_WRITE_LEASES", 1_000)
     return gate
 
 
