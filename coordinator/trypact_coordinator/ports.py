@@ -122,6 +122,14 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         return bool(self.name)
 
 
+class DatabaseStatus(msgspec.Struct, frozen=True, gc=False):
+    """The state of the server of a shared journal."""
+
+    time: int
+    # The names of its standbys if commits wait for none of them, so that a failover can lose some.
+    asynchronous_standbys: tuple[str, ...] = ()
+
+
 class DueTransaction(msgspec.Struct, frozen=True, gc=False):
     """An open transaction whose timer is due. (due_at, xid) is the cursor for the next page."""
 
@@ -398,6 +406,10 @@ class Cluster(Protocol):
 
     async def read_members(self) -> Sequence[Member]:
         """Return all members like `renew`, without a write."""
+        ...
+
+    async def read_status(self) -> DatabaseStatus:
+        """Return the state of the database's server."""
         ...
 
     async def confirm_history(self) -> None:

@@ -40,6 +40,12 @@ def cluster(output: Format, server: str, timeout: int) -> None:
         ("STATE", _state),
     ]
     print_rows(output, response.coordinators, _view, columns, id_of=lambda row: str(row.name))
+    if standbys := ", ".join(response.asynchronous_standbys):
+        click.echo(
+            "warning: a failover can lose decisions, because no standby of the journal is "
+            f"synchronous ({standbys}). Set synchronous_standby_names on the primary.",
+            err=True,
+        )
 
 
 def _is_counted(row: Any) -> bool:

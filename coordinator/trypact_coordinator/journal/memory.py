@@ -30,6 +30,7 @@ from trypact_coordinator.ports import (
     PRUNE_SLICE_US,
     AppendResult,
     Backlog,
+    DatabaseStatus,
     DecisionStatus,
     DueTransaction,
     Health,
@@ -355,6 +356,9 @@ class MemoryCluster:
         members = [*store.members.values(), *(Member(epoch, "", "", "", 0, 0) for epoch in ended)]
         members.sort(key=lambda member: member.epoch)
         return [replace(each, shards=len(store.shards_of(each.epoch))) for each in members]
+
+    async def read_status(self) -> DatabaseStatus:
+        return DatabaseStatus(self._store.now_us())
 
     async def confirm_history(self) -> None:
         self._journal.require_lease()

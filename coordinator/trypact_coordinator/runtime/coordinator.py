@@ -69,6 +69,7 @@ from trypact_coordinator.core.validation import (
 )
 from trypact_coordinator.ports import (
     Backlog,
+    Cluster,
     DecisionStatus,
     Health,
     Ids,
@@ -145,6 +146,7 @@ class Coordinator:
 
     Attributes:
         starter: starts transactions.
+        asynchronous_standbys: of the journal, as of the last exchange; see `DatabaseStatus`.
         readiness: whether requests may be served; the server of the requests runs it.
         fatal: set to the error with which this coordinator must stop. After NotReady, a new
             coordinator can replace it.
@@ -166,6 +168,7 @@ class Coordinator:
         self.stats = stats = RuntimeStats()
         self.fatal: asyncio.Future[CoordinatorError] = loop.create_future()
         self.term: Term | None = None
+        self.asynchronous_standbys: tuple[str, ...] = ()
         self._journal = journal
         self._transport = transport
         self._load = load = Load()
@@ -310,6 +313,8 @@ class Coordinator:
         self.pruner.start()
         instances = await self.registry.load()
         await self.tokens.load()
+        if cluster := self._journal.cluster:
+            await self._read_database_status(cluster)
         self.history.start(term, term_id, instances)
         self.writer.start()
         self._renewing = asyncio.create_task(self.membership.run(), name="membership")
@@ -391,8 +396,19 @@ class Coordinator:
                 # The other coordinators may not have saved their heartbeats yet.
                 self._postpone_expiry(self._exchanged_at - last_at)
             await self.tokens.load()
+            await self._read_database_status(cluster)
             coordinators = sum(1 for member in self.membership.members if member.name)
             self._dispatcher.share_concurrency(max(coordinators, 1))
+
+    async def _read_database_status(self, cluster: Cluster) -> None:
+        status = await cluster.read_status()
+        if status.asynchronous_standbys and not self.asynchronous_standbys:
+            log.warning(
+                "a failover can lose decisions, because no standby of the journal is synchronous",
+                standbys=", ".join(status.asynchronous_standbys),
+                remedy="set synchronous_standby_names; see docs/how-to/postgresql-standby.md",
+            )
+        self.asynchronous_standbys = status.asynchronous_standbys
 
     async def exchange(self) -> bool:
         """Load the participants and tokens that other coordinators have changed.

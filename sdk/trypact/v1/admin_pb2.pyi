@@ -832,6 +832,7 @@ class GetActivityResponse(_message.Message):
     MEDIAN_DURATION_US_FIELD_NUMBER: _builtins.int
     P99_DURATION_US_FIELD_NUMBER: _builtins.int
     PARTICIPANTS_FIELD_NUMBER: _builtins.int
+    ASYNCHRONOUS_STANDBYS_FIELD_NUMBER: _builtins.int
     open_transactions: _builtins.int
     """Unset while the journal cannot be read. Updated every 2 seconds or less often."""
     stuck_transactions: _builtins.int
@@ -845,6 +846,10 @@ class GetActivityResponse(_message.Message):
 
     @_builtins.property
     def participants(self) -> _containers.RepeatedCompositeFieldContainer[Global___ParticipantActivity]: ...
+    @_builtins.property
+    def asynchronous_standbys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in ListCoordinatorsResponse."""
+
     def __init__(
         self,
         *,
@@ -855,10 +860,11 @@ class GetActivityResponse(_message.Message):
         median_duration_us: _builtins.int = ...,
         p99_duration_us: _builtins.int = ...,
         participants: _abc.Iterable[Global___ParticipantActivity] | None = ...,
+        asynchronous_standbys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "open_transactions", b"open_transactions", "stuck_transactions", b"stuck_transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "asynchronous_standbys", b"asynchronous_standbys", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__open_transactions: _TypeAlias = _typing.Literal["open_transactions"]  # noqa: Y015
     _WhichOneofArgType__open_transactions: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions"]  # noqa: Y015
@@ -1137,16 +1143,22 @@ class ListCoordinatorsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COORDINATORS_FIELD_NUMBER: _builtins.int
+    ASYNCHRONOUS_STANDBYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def coordinators(self) -> _containers.RepeatedCompositeFieldContainer[Global___Coordinator]: ...
+    @_builtins.property
+    def asynchronous_standbys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the journal's standbys if none is synchronous: a failover can lose decisions."""
+
     def __init__(
         self,
         *,
         coordinators: _abc.Iterable[Global___Coordinator] | None = ...,
+        asynchronous_standbys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinators", b"coordinators"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asynchronous_standbys", b"asynchronous_standbys", "coordinators", b"coordinators"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

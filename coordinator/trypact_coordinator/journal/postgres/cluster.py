@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from trypact_coordinator.journal.postgres.connection import WriterConnection
 from trypact_coordinator.ports import (
+    DatabaseStatus,
     Health,
     Heartbeat,
     Instance,
@@ -52,6 +53,10 @@ class PostgresCluster:
 
     async def read_members(self) -> Sequence[Member]:
         return [_member(row) for row in await self._fetch("read_members", {})]
+
+    async def read_status(self) -> DatabaseStatus:
+        ((time, standbys),) = await self._fetch("read_status", {})
+        return DatabaseStatus(time, tuple(standbys))
 
     async def confirm_history(self) -> None:
         await self._run_with_lease("confirm_history", {})

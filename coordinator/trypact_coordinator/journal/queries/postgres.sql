@@ -185,6 +185,20 @@ WHERE l.database = (SELECT oid FROM pg_database WHERE datname = current_database
     AND l.locktype = 'relation'
 ORDER BY 1;
 
+-- name: read_status
+-- Any role can read these columns, unlike `sync_state`. The writer sets `synchronous_commit`,
+-- so its commits wait for a standby whenever `synchronous_standby_names` is set. A slot without a
+-- connection belongs to a standby that is not replicating. Backups and logical replication use the
+-- same protocol as standbys.
+SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, ARRAY(
+    SELECT coalesce(nullif(r.application_name, ''), s.slot_name::text, 'unnamed')
+    FROM pg_stat_replication r FULL JOIN pg_replication_slots s ON s.active_pid = r.pid
+    WHERE current_setting('synchronous_standby_names') = ''
+        AND s.slot_type IS DISTINCT FROM 'logical'
+        AND coalesce(r.application_name, '') !~ '^(pg_basebackup|pg_receivewal|barman_)'
+    ORDER BY 1
+);
+
 -- name: end_lease
 -- A locked row has a batch that is being written.
 WITH lease AS (

@@ -186,7 +186,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     ) -> admin_pb2.ListCoordinatorsResponse:
         """Return the coordinators that use the journal."""
         found = [await self._status.own()] if request.local else await self._status.all(context)
-        return admin_pb2.ListCoordinatorsResponse(coordinators=found)
+        return admin_pb2.ListCoordinatorsResponse(
+            coordinators=found, asynchronous_standbys=self._coordinator.asynchronous_standbys
+        )
 
     async def ListCauses(
         self, request: admin_pb2.ListCausesRequest, context: object
@@ -204,6 +206,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     ) -> admin_pb2.GetActivityResponse:
         """Return the number of open and stuck transactions, and the latest traffic."""
         response = self._activity.response()
+        response.asynchronous_standbys[:] = self._coordinator.asynchronous_standbys
         backlog = await self._backlog.latest()
         if backlog is not None:
             response.open_transactions = sum(group.count for group in backlog.open)
