@@ -88,6 +88,7 @@ class Chaos:
         self.run.note(f"the database's clock jumps by {jump / 1e6:g} s")
         self.run.clock_offset += jump
         self.run.oracle.clock_set_back_us += max(0, -jump)
+        self.run.oracle.clock_set_forward_us += max(0, jump)
 
     async def _operate(self) -> None:
         xid = self.run.rng.choice(self.run.jobs).spec.xid

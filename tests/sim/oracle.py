@@ -65,8 +65,9 @@ class Oracle:
         self.cancel_causes: dict[str, set[str]] = {}
         # Transactions that were reported as closed.
         self.closed: set[str] = set()
-        # The sum of all backward jumps of the journal's clock.
+        # The sums of all backward and of all forward jumps of the journal's clock.
         self.clock_set_back_us = 0
+        self.clock_set_forward_us = 0
         self.failures: list[str] = []
 
     def check(self, holds: bool, invariant: str, message: str) -> None:
@@ -225,13 +226,16 @@ class Oracle:
             self.check(not late, "budget", f"{tx.xid}/{spec.id} schedules a call too late")
 
     def _check_deadline(self, tx: Transaction) -> None:
-        """Check that the deadline is the initiator's or the end of a reservation."""
+        """Check that the deadline is the initiator's, plus jumps, or the end of a reservation."""
         requested = deadline(tx.created_at, tx.spec.timeout_ms)
         ends = {
             b.spec.id: self.reservation_ends_at.get((tx.xid, b.spec.id), NEVER) for b in tx.branches
         }
         pivot = any(branch.role is Role.PIVOT for branch in tx.branches)
-        valid = tx.deadline_at in (requested, *ends.values()) and (tx.deadline_at < NEVER or pivot)
+        # A coordinator measures a jump with the latency of replies.
+        is_extended = 0 < tx.deadline_at - requested <= 1.5 * self.clock_set_forward_us
+        valid = is_extended or tx.deadline_at in (requested, *ends.values())
+        valid = valid and (tx.deadline_at < NEVER or pivot)
         self.check(valid, "expiry", f"{tx.xid} has an unexplained deadline")
         if tx.decided or tx.pivot_sent:
             return

@@ -11,6 +11,7 @@ from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core import answers
 from trypact_coordinator.core.errors import ShuttingDown
 from trypact_coordinator.core.events import Answer, Ok, Pending, Unknown
+from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
     AnswerKind,
@@ -39,7 +40,8 @@ class Setup:
     """One coordinator, and one participant with answers set by the test."""
 
     def __init__(self, loop: VirtualLoop) -> None:
-        self.store = MemoryStore(lambda: 1_000_000_000 + loop.now_us, shared=True)
+        self.clock_offset_us = 1_000_000_000
+        self.store = MemoryStore(lambda: self.clock_offset_us + loop.now_us, shared=True)
         self.store.put(Instance("shop", "i", "shop", (("do", tuple(Kind)),), 0))
         self.answers: dict[tuple[Operation, str], Answer] = {}
         self.calls: list[tuple[Operation, str]] = []
@@ -276,3 +278,64 @@ def test_scenario_detects_pending_polls_without_back_off(monkeypatch: pytest.Mon
     )
     with pytest.raises(AssertionError, match="the Confirm was called too often"):
         run_scenario(keep_confirm_pending)
+
+
+HOUR_US = 3_600_000_000
+
+
+@pytest.mark.parametrize("idle_s", [0, 3])
+@pytest.mark.parametrize("step_us", [HOUR_US, 59_990_000, -100_000_000])
+def test_new_transaction_is_confirmed_when_the_clock_has_stepped(step_us: int, idle_s: int):
+    """Without an idle time, the reply to its first record reveals the step."""
+
+    async def scene(setup: Setup) -> None:
+        coordinator = setup.coordinator
+        setup.clock_offset_us += step_us
+        await asyncio.sleep(idle_s)
+        branches = (replace(tcc("a"), attempts_max=1), tcc("b", "a"))
+        for xid in ("first", "second"):
+            spec = Spec(xid, "order", 60_000, fingerprint("order", 60_000, branches))
+            tx = await coordinator.execute(spec, branches, WaitUntil.SETTLED)
+            assert tx.state is State.CONFIRMED, cancel_reason(tx)
+
+    run_scenario(scene)
+
+
+def test_idle_coordinator_follows_a_step_of_the_clock():
+    """Otherwise the heartbeats that it receives are expired for all other coordinators."""
+
+    async def scene(setup: Setup) -> None:
+        setup.clock_offset_us += HOUR_US
+        await asyncio.sleep(3)
+        assert setup.coordinator.clock.now() == setup.store.now_us()
+
+    run_scenario(scene)
+
+
+def test_transaction_keeps_its_timeout_when_the_clock_steps_before_its_first_try():
+    async def scene(setup: Setup) -> None:
+        report_positions(setup.coordinator)
+        await setup.coordinator.begin(INTERACTIVE)
+        began_us = setup.loop.now_us
+        setup.clock_offset_us += HOUR_US
+        tx = await setup.coordinator.wait("x", WaitUntil.SETTLED)
+        assert setup.loop.now_us - began_us == pytest.approx(60_000_000, abs=1_000_000)
+        assert cancel_reason(tx) == "the deadline passed"
+
+    run_scenario(scene)
+
+
+def test_cancel_names_the_clock_when_its_step_skips_the_deadline():
+    """The reservation ends after the deadline, but may have ended during the step."""
+
+    async def scene(setup: Setup) -> None:
+        coordinator = setup.coordinator
+        report_positions(coordinator)
+        ends_at = coordinator.clock.now() + 120_000_000
+        setup.answers[Operation.TRY, "a"] = Ok(b"", expires_at_us=ends_at)
+        await coordinator.try_branch("x", INTERACTIVE, tcc("a"))
+        setup.clock_offset_us += HOUR_US
+        tx = await coordinator.wait("x", WaitUntil.SETTLED)
+        assert cancel_reason(tx) == "the journal's clock was set forward beyond the deadline"
+
+    run_scenario(scene)

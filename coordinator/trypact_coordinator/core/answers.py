@@ -133,7 +133,10 @@ def _retry(draft: Draft, index: int, branch: Branch, operation: Operation, answe
     wait_us = min(after_ms, RETRY_AFTER_MS_MAX) * MILLISECOND
     if wait_us and answer.is_from_participant:
         branch = replace(branch, retry_after_at=draft.now + wait_us)
-    _schedule_retry(draft, index, branch, operation, wait_us=wait_us)
+    # A Try is not executed after its timeout. That is no failure if the clock has skipped it.
+    is_skipped = branch.role in CANCELLABLE and draft.policy.clock_step.has_skipped(branch.due_at)
+    failed = not (operation is TRY and is_skipped)
+    _schedule_retry(draft, index, branch, operation, wait_us=wait_us, failed=failed)
 
 
 def _pending(

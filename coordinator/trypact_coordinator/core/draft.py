@@ -20,7 +20,7 @@ from trypact_coordinator.core.enum_members import (
 )
 from trypact_coordinator.core.errors import UnknownBranch, invariant
 from trypact_coordinator.core.events import OperatorCommand
-from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
+from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy, deadline
 from trypact_coordinator.core.state_machine import (
     STATE_AFTER_SEND,
     BranchTrigger,
@@ -207,6 +207,19 @@ class Draft:
 
     # ------------------------------------------------------------ the protocol
 
+    def extend_deadline_by_clock_step(self) -> None:
+        """Give a new transaction the time back that a step of the journal's clock has taken.
+
+        The deadline stays after a Try was OK, because its reservation may have ended: the clock
+        also steps when its machine was paused.
+        """
+        tx, step = self.tx, self.policy.clock_step
+        is_unchanged = tx.deadline_at == deadline(tx.created_at, tx.spec.timeout_ms)
+        is_new = not tx.decided and not any(branch.tried for branch in self.branches)
+        if is_unchanged and is_new and tx.created_at <= step.before < tx.deadline_at:
+            self.update(deadline_at=tx.deadline_at + step.after - step.before)
+            self.write_lazily()
+
     def advance(self) -> StepResult:
         """Decide, send the calls that are due, and settle, each if the protocol allows it now."""
         if self.tx.frozen:
@@ -241,6 +254,9 @@ class Draft:
 
     def _cancel_at_deadline(self) -> None:
         """Decide Cancel, with the last error of a Try. An error takes precedence over PENDING."""
+        if self.policy.clock_step.has_skipped(self.tx.deadline_at):
+            self.decide(Decision.CANCEL, Cancellation(CancelCause.CLOCK_STEP))
+            return
         cancellation = Cancellation(CancelCause.DEADLINE)
         trying = [branch for branch in self.branches if branch.state is TRYING]
         if trying:

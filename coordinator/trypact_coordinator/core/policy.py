@@ -14,6 +14,20 @@ PENDING_POLL_FACTOR_MAX = 60
 REPORT_TIMEOUT_US = 3_600 * SECOND
 
 
+class ClockStep(msgspec.Struct, frozen=True):
+    """A forward step of the journal's clock, from one instant to a later one."""
+
+    before: int
+    after: int
+
+    def has_skipped(self, instant: int) -> bool:
+        """Return whether an instant has passed only because of the step."""
+        return self.before < instant <= self.after
+
+
+NO_CLOCK_STEP = ClockStep(-1, -1)
+
+
 class Policy(msgspec.Struct, frozen=True):
     """The durations and budgets of a coordinator."""
 
@@ -37,6 +51,8 @@ class Policy(msgspec.Struct, frozen=True):
     # Transactions that began before this instant get no Try and no decision after their deadline.
     # Neither failed calls nor a spent budget cancel them. Set while decisions may be lost.
     deadlines_suspended_before: int = 0
+    # The latest step that this coordinator has observed.
+    clock_step: ClockStep = NO_CLOCK_STEP
 
     def call_timeout_us(self, action: str) -> int:
         """Return the timeout of a call of an action, in microseconds."""

@@ -31,6 +31,8 @@ def cancel_reason(tx: Transaction) -> str:
             return f"by {why.actor}: {why.detail}"
         case CancelCause.NEVER_STARTED:
             return "GetDecision cancelled it before it was started"
+        case CancelCause.CLOCK_STEP:
+            return "the journal's clock was set forward beyond the deadline"
         case CancelCause.GIVEN_UP:
             calls = "1 call" if why.calls == 1 else f"{why.calls} calls"
             last_error = why.detail or "the participant returned RETRY"

@@ -144,6 +144,8 @@ def step_together(
     if transaction.frozen:
         _reject_requests(transaction, events)
     else:
+        if transaction.created_at <= policy.clock_step.before:
+            draft.extend_deadline_by_clock_step()
         for event in events:
             _HANDLERS[type(event)](draft, event)
     return draft.advance()

@@ -305,6 +305,7 @@ class CancelCause(IntEnum):
     ROLLBACK = 5
     OPERATOR = 6
     NEVER_STARTED = 7
+    CLOCK_STEP = 8
 
 
 class Cancellation(

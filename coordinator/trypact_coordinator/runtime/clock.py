@@ -4,9 +4,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from trypact_coordinator.core.policy import SECOND, ClockStep
+
 # On Linux, CLOCK_MONOTONIC stands still while the machine is suspended.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _monotonic_ns = partial(time.clock_gettime_ns, _CLOCK)
+# Smaller differences are also caused by the latency of replies.
+_STEP_US_MIN = 1 * SECOND
 
 
 class JournalClock:
@@ -28,9 +32,14 @@ class JournalClock:
         self._synchronous_at = 0
         self._synchronous_offset = 0
 
-    def observe(self, at: int) -> None:
-        """Update the offset with the database's time from a reply that has just arrived."""
+    def observe(self, at: int) -> ClockStep | None:
+        """Update the offset with the database's time from a reply that has just arrived.
+
+        Returns the step if this clock is set forward by more than a second.
+        """
+        before = self.now()
         self._offset = at - self._monotonic_ns() // 1000
+        return ClockStep(before, at) if at - before > _STEP_US_MIN else None
 
     def elapsed(self) -> float:
         """Return the local monotonic time in seconds, for measuring durations."""

@@ -195,7 +195,7 @@ class Coordinator:
         self._admission = AdmissionController(
             load, settings, stats, clock.elapsed, self._dispatcher.queue_status
         )
-        self.writer = GroupCommit(journal, clock.observe, settings, stats, load, clock.elapsed)
+        self.writer = GroupCommit(journal, self._observe_time, settings, stats, load, clock.elapsed)
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
         self.pruner = Pruner(journal, clock, settings, self._position)
@@ -400,8 +400,17 @@ class Coordinator:
             coordinators = sum(1 for member in self.membership.members if member.name)
             self._dispatcher.share_concurrency(max(coordinators, 1))
 
+    def _observe_time(self, database_time: int) -> None:
+        if step := self.clock.observe(database_time):
+            step_us = step.after - step.before
+            log.warning("the journal's clock was set forward", seconds=round(step_us / SECOND, 1))
+            self._driver.on_clock_step(step)
+            self.registry.postpone_expiry(step_us)
+
     async def _read_database_status(self, cluster: Cluster) -> None:
         status = await cluster.read_status()
+        # An idle coordinator writes no batch, but compares the times of heartbeats with its clock.
+        self._observe_time(status.time)
         if status.asynchronous_standbys and not self.asynchronous_standbys:
             log.warning(
                 "a failover can lose decisions, because no standby of the journal is synchronous",

@@ -34,7 +34,7 @@ from trypact_coordinator.core.events import (
     Refused,
     TimerFired,
 )
-from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
+from trypact_coordinator.core.policy import MILLISECOND, SECOND, ClockStep, Policy
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import freeze, step_together
 from trypact_coordinator.core.step_result import Call, Record, StepResult
@@ -127,6 +127,10 @@ class Driver:
     def suspend_deadlines(self, before: int) -> None:
         """Do not cancel transactions by deadline that began before an instant; 0 ends this."""
         self._policy = replace(self._policy, deadlines_suspended_before=before)
+
+    def on_clock_step(self, step: ClockStep) -> None:
+        """Let the core distinguish a step of the journal's clock from time that has passed."""
+        self._policy = replace(self._policy, clock_step=step)
 
     # ------------------------------------------------------------ requests
 

@@ -174,6 +174,8 @@ class _CancelCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CancelCau
     CANCEL_CAUSE_OPERATOR: _CancelCause.ValueType  # 6
     CANCEL_CAUSE_NEVER_STARTED: _CancelCause.ValueType  # 7
     """GetDecision cancelled its xid before any request started it."""
+    CANCEL_CAUSE_CLOCK_STEP: _CancelCause.ValueType  # 8
+    """The journal's clock was set forward beyond the deadline."""
 
 class CancelCause(_CancelCause, metaclass=_CancelCauseEnumTypeWrapper):
     """Why a transaction was cancelled."""
@@ -191,6 +193,8 @@ CANCEL_CAUSE_ROLLBACK: CancelCause.ValueType  # 5
 CANCEL_CAUSE_OPERATOR: CancelCause.ValueType  # 6
 CANCEL_CAUSE_NEVER_STARTED: CancelCause.ValueType  # 7
 """GetDecision cancelled its xid before any request started it."""
+CANCEL_CAUSE_CLOCK_STEP: CancelCause.ValueType  # 8
+"""The journal's clock was set forward beyond the deadline."""
 Global___CancelCause: _TypeAlias = CancelCause  # noqa: Y015
 
 class _CommandKind:
