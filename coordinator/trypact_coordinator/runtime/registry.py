@@ -45,6 +45,7 @@ from trypact_coordinator.ports import (
     Endpoint,
     Heartbeat,
     Instance,
+    InstanceChanges,
     ObjectStore,
     Page,
     Query,
@@ -229,6 +230,11 @@ class Registry:
         self._on_reconnect = on_reconnect
         # The last heartbeats since the last exchange, by participant and instance.
         self._received: dict[tuple[str, str], Heartbeat] = {}
+        # The times of the heartbeats in the journal, and the earliest time at which a coordinator
+        # can have received a heartbeat that it has saved since the last exchange.
+        self._saved_times: dict[tuple[str, str], int] = {}
+        self._new_since = 0
+        self._exchange_interval_us = settings.registry_exchange_interval_ms * MILLISECOND
         # Action -> its participant, and the kinds of branches that it serves.
         self._served: dict[str, tuple[_Participant, tuple[Kind, ...]]] = {}
         # Action -> the timeout of its calls, if it has one of its own; see `Policy`.
@@ -258,7 +264,7 @@ class Registry:
             except JournalError:
                 self._received = received | self._received
                 raise
-            heartbeats = {(each.participant, each.instance): each for each in changes.heartbeats}
+            heartbeats = self._in_own_time(changes)
             for instance in sorted(changes.instances, key=lambda i: i.registered_at):
                 self._merge(
                     instance, heartbeats.pop((instance.participant, instance.instance), None)
@@ -269,6 +275,23 @@ class Registry:
             if not changes.is_complete:
                 return []
             return self._remove_all_but({(i.participant, i.instance) for i in changes.instances})
+
+    def _in_own_time(self, changes: InstanceChanges) -> dict[tuple[str, str], Heartbeat]:
+        """Return the heartbeats by participant and instance, with a recent time for new ones.
+
+        After the journal's clock was set back, a coordinator that has started since then is behind
+        this one for hours, and the heartbeats that it receives would count as expired.
+        """
+        previous, heartbeats = self._saved_times, {}
+        if changes.is_complete:
+            self._saved_times = {}
+        for each in changes.heartbeats:
+            key = (each.participant, each.instance)
+            is_behind = each.received_at < self._new_since and each.received_at != previous.get(key)
+            heartbeats[key] = replace(each, received_at=self._new_since) if is_behind else each
+            self._saved_times[key] = each.received_at
+        self._new_since = self._clock.now() - self._exchange_interval_us
+        return heartbeats
 
     def _merge(self, stored: Instance, heartbeat: Heartbeat | None) -> None:
         """Update an instance with its row in the journal, and with a heartbeat."""

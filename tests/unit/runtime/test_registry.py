@@ -439,3 +439,30 @@ async def test_registry_rejects_call_timeout_outside_limits(
 
     with pytest.raises(InvalidArgument, match=r"actions\[1\]\.call_timeout_ms.*100 to 3600000"):
         await fixture.registry.register(replace(instance, call_timeouts_ms=(("pay", timeout_ms),)))
+
+
+async def test_registry_accepts_heartbeats_from_a_coordinator_whose_clock_is_behind() -> None:
+    store = MemoryStore(shared=True)
+    instance = Instance("inventory", "one", "127.0.0.1:1", (("reserve", (Kind.TCC,)),), 0)
+    clocks, journals = [HandClock(), HandClock()], [MemoryJournal(store), MemoryJournal(store)]
+    for name, journal in zip("ab", journals, strict=True):
+        await journal.open(name)
+    behind, ahead = (
+        Registry(journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None)
+        for journal, clock in zip(journals, clocks, strict=True)
+    )
+    clocks[1].us += 3600 * SECOND
+    await behind.register(instance)
+
+    live = []
+    for number in range(20):
+        if number < 12 and number % 2 == 0:
+            await behind.renew("inventory", "one")
+        for registry, journal, clock in zip((behind, ahead), journals, clocks, strict=True):
+            assert journal.cluster is not None
+            await registry.exchange(journal.cluster)
+            clock.us += 5 * SECOND // 2
+        live.append(bool(ahead.overview()[0].live))
+
+    assert all(live[2:12])
+    assert not any(live[16:])
