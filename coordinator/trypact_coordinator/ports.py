@@ -199,9 +199,10 @@ ALL_ROWS = PruneScope()
 
 
 class Pruned(msgspec.Struct, frozen=True, gc=False):
-    """The number of rows in a pruned page, and the time of its last row."""
+    """The number of rows in a pruned page, and the times of its first and last rows."""
 
     count: int = 0
+    first_at: int = 0
     last_at: int = 0
 
 

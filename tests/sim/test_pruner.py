@@ -23,8 +23,7 @@ from tests.conformance.journal.sample_transactions import (
     write,
 )
 
-# Pages of four rows.
-SETTINGS = RuntimeSettings(retention_ms=2_000, outcome_retention_ms=2_000, sweep_page_size=1)
+SETTINGS = RuntimeSettings(retention_ms=2_000, outcome_retention_ms=2_000, sweep_page_size=4)
 
 
 class Clock:
@@ -73,19 +72,19 @@ async def opened(store: MemoryStore, name: str = "a") -> SlowJournal:
     return journal
 
 
-def test_pruners_share_a_load_that_needs_more_than_their_share_of_the_time() -> None:
+def test_pruners_share_a_load_that_needs_more_time_and_larger_pages() -> None:
     async def run() -> None:
         store = MemoryStore(shared=True)
         a, b = await opened(store, "a"), await opened(store, "b")
         async with pruning(a, 0, 2) as pruner, pruning(b, 1, 2):
-            # 50 a second. Each can delete 40 a second, or 10 in a quarter of its time.
+            # 100 a second. With pages of four, each can delete 40 a second in all of its time.
             for number in range(1_000):
                 await a.add(f"x{number}", Clock().now())
-                await asyncio.sleep(0.02)
-            assert len(store.transactions) < 200
-            assert len(store.outcomes) < 200
+                await asyncio.sleep(0.01)
+            assert len(store.transactions) < 350
+            assert len(store.outcomes) < 350
             assert pruner.lag_us()["transactions"] < 2 * SECOND
-        assert min(a.pruned, b.pruned) > 350
+        assert min(a.pruned, b.pruned) > 300
 
     run_virtual(run())
 

@@ -47,4 +47,4 @@ def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]
 
 def pruned_page(times: Sequence[int]) -> Pruned:
     """Return the result of pruning the rows with these times."""
-    return Pruned(len(times), max(times, default=0))
+    return Pruned(len(times), min(times, default=0), max(times, default=0))

@@ -18,9 +18,9 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 _TIME_SHARE = 0.25
 # The minimum speed: the rows of so many seconds are deleted in each second.
 _SPEED_MIN = 2
-# The size of a page, in pages of the sweeper. Under full load, each page waits for a few batches of
-# records, so it must contain more transactions than they do.
-_PAGE_FACTOR = 4
+# The largest page, in pages of the sweeper. Pages grow while pruning is too slow, because under
+# full load each page waits for batches of records with up to 3,000 transactions.
+_PAGE_FACTOR_MAX = 32
 # A short retention is checked this many times within its duration.
 _RESTARTS_IN_RETENTION = 10
 # A backlog in one table delays the other tables for this time at most.
@@ -66,6 +66,7 @@ class Pruner:
             "outcomes": _Table(journal.delete_outcomes, outcome_ms),
         }
         self._restart_at = 0
+        self._page_size = settings.sweep_page_size
         # Whether the last round has deleted rows or has failed.
         self._is_active = False
         # Table -> the rows whose retention ended before this instant are deleted.
@@ -90,44 +91,54 @@ class Pruner:
         elif not self._is_active:
             return
         self._is_active = True
-        self._is_active = await self._delete_pages(now, restarts=restarts)
+        self._is_active = await self._delete_pages(restarts=restarts)
         if restarts:
+            now = self._clock.now()
             # Its chains are deleted in order, so the audit log is not divided.
             if self._position()[0] == 0:
                 await self._journal.audit.prune(now - settings.audit_retention_ms * MILLISECOND)
             self._pruned_until["audit"] = now
 
-    async def _delete_pages(self, now: int, *, restarts: bool) -> bool:
-        """Delete the rows whose retention ended before an instant; return whether there were any.
+    async def _delete_pages(self, *, restarts: bool) -> bool:
+        """Delete the rows whose retention has ended; return whether there were any.
 
         A failed restart keeps the positions, because the oldest rows can be too slow to read while
         a backup holds back vacuum.
         """
         loop = asyncio.get_running_loop()
         stop_at = loop.time() + _ROUND_SECONDS_MAX
-        remaining = {name: 0 if restarts else each.since for name, each in self._tables.items()}
+        starts = {name: 0 if restarts else each.since for name, each in self._tables.items()}
         has_deleted = False
         while True:
-            began_at, starts = loop.time(), remaining
-            remaining = {
-                name: self._tables[name].since
-                for name, since in starts.items()
-                if await self._delete_page(name, since, now)
-            }
-            has_deleted = has_deleted or bool(remaining)
-            if not remaining or loop.time() >= stop_at:
+            began_at = loop.time()
+            pages = {name: await self._delete_page(name, since) for name, since in starts.items()}
+            has_deleted = has_deleted or any(page.count for page, _ in pages.values())
+            unfinished = {name: page for name, (page, has_more) in pages.items() if has_more}
+            if not unfinished:
+                self._resize_pages(is_too_slow=False)
                 return has_deleted
             duration_s = loop.time() - began_at
-            advanced_s = min(since - starts[name] for name, since in remaining.items()) / SECOND
-            period_s = min(duration_s / _TIME_SHARE, advanced_s / _SPEED_MIN)
-            await asyncio.sleep(max(0.0, period_s - duration_s))
+            covered_s = min(page.last_at - page.first_at for page in unfinished.values()) / SECOND
+            pause_s = min(duration_s / _TIME_SHARE, covered_s / _SPEED_MIN) - duration_s
+            self._resize_pages(is_too_slow=pause_s < 0)
+            await asyncio.sleep(max(0.0, pause_s))
+            if loop.time() >= stop_at:
+                return has_deleted
+            starts = {name: page.last_at for name, page in unfinished.items()}
 
-    async def _delete_page(self, name: str, since: int, now: int) -> bool:
-        """Delete one page of a table; return whether it had rows."""
-        table, limit = self._tables[name], _PAGE_FACTOR * self._settings.sweep_page_size
-        scope = PruneScope(since, *self._position())
-        page = await table.delete(now - table.retention_us, limit, scope)
+    def _resize_pages(self, *, is_too_slow: bool) -> None:
+        smallest = self._settings.sweep_page_size
+        size = self._page_size * 4 if is_too_slow else self._page_size * 3 // 4
+        self._page_size = min(max(size, smallest), smallest * _PAGE_FACTOR_MAX)
+
+    async def _delete_page(self, name: str, since: int) -> tuple[Pruned, bool]:
+        """Delete one page of a table; return it, and whether more may follow."""
+        table, now = self._tables[name], self._clock.now()
+        before, scope = now - table.retention_us, PruneScope(since, *self._position())
+        page = await table.delete(before, self._page_size, scope)
         if page.count:
             table.since = page.last_at
-        self._pruned_until[name] = page.last_at + table.retention_us if page.count else now
-        return page.count > 0
+        # A page of large transactions is not full, and ends long before the retention does.
+        has_more = page.count == self._page_size or 0 < page.last_at < before - SECOND
+        self._pruned_until[name] = page.last_at + table.retention_us if has_more else now
+        return page, has_more

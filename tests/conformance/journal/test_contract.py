@@ -392,11 +392,11 @@ async def test_prune_and_delete_outcomes_keep_rows_outside_of_their_scope(journa
             await store(journal, record)
     later_odd = PruneScope(since=times[2], part=1, parts=2)
 
-    assert await journal.prune(2 * T0, 10, later_odd) == Pruned(2, times[5])
+    assert await journal.prune(2 * T0, 10, later_odd) == Pruned(2, times[3], times[5])
     kept = (await journal.find(Query(), "", 10)).transactions
     assert [tx.xid for tx in kept] == ["x4", "x2", "x1", "x0"]
-    assert await journal.prune(2 * T0, 10) == Pruned(4, times[4])
-    assert await journal.delete_outcomes(2 * T0, 1, later_odd) == Pruned(1, times[3])
+    assert await journal.prune(2 * T0, 10) == Pruned(4, times[0], times[4])
+    assert await journal.delete_outcomes(2 * T0, 1, later_odd) == Pruned(1, times[3], times[3])
     assert await journal.existing_xids(["x1", "x2", "x3", "x5"]) == {"x1", "x2", "x5"}
 
 
