@@ -591,6 +591,21 @@ async def test_batch_uses_index_without_table_statistics(
     assert b"Hash" not in plan
 
 
+async def test_batch_looks_outcomes_up_by_key_when_statistics_show_none(
+    journal: PostgresJournal, database: Database
+) -> None:
+    await database.execute("ANALYZE outcomes")
+    session = journal._writer._connection
+    assert session is not None
+    statement, values = journal._statement([row_of(write(created("x")))], lazy=False)
+    explained = PreparedStatement("explained", b"EXPLAIN (FORMAT JSON) " + statement.query)
+    explained.names = statement.names
+    await explained.prepare(session)
+    (plan,) = await explained.run(session, values)
+    assert plan is not None
+    assert b'"Index Cond": "(xid = b.xid' in plan
+
+
 async def pages_read_to_check_lease(journal: PostgresJournal, xid: str) -> int:
     """Write a batch; return how many pages it read to check the lease."""
     session = journal._writer._connection

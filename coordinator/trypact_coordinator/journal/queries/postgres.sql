@@ -30,7 +30,8 @@ inserted AS (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
         created_at, spec, name, participants, labels
     )
-    WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid)
+    -- OFFSET forces a lookup by key, even if the statistics show an empty table.
+    WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid OFFSET 0)
     ON CONFLICT (xid) DO NOTHING
     RETURNING 1
 );

@@ -78,7 +78,8 @@ CREATE TABLE outcomes (
     spec bytea NOT NULL,
     progress bytea NOT NULL
 );
-CREATE INDEX outcomes_settled ON outcomes (settled_at, xid);
+-- Without the xid, because the planner would scan this index for an xid while the table is small.
+CREATE INDEX outcomes_settled ON outcomes (settled_at);
 
 -- A single row: where the journal was last opened, to detect a copy.
 CREATE TABLE location (
