@@ -38,6 +38,7 @@ CONNECT_TIMEOUT_S = 3
 # With psycopg's default timeout of 130 s, this many probes can wait for a connection.
 _PROBES_MAX = 65
 _CHECK_INTERVAL_S = 0.5
+_FIRST_ANSWER_MAX_S = 30.0
 
 # Each statement returns a text that identifies the running server, whether it is the only server
 # that accepts writes, and the id of the session. Any node of a Galera cluster accepts writes, so
@@ -212,11 +213,11 @@ class FailoverMonitor:
         with self._lock:
             sessions, tables = list(self._sessions.values()), list(self._fence_tables)
         # A younger session may have reached a newer primary than the probe did.
-        former = [
-            session
-            for session in sessions
-            if session.server != current.server and session.opened_at <= started_at - SLOW_S
-        ]
+        older = [each for each in sessions if each.opened_at <= started_at - SLOW_S]
+        former = [each for each in older if each.server not in ("", current.server)]
+        # Without a sign of a failover, a session that awaits its first answer may only be slow.
+        limit = started_at if former else started_at - _FIRST_ANSWER_MAX_S
+        former += [each for each in older if not each.server and each.opened_at <= limit]
         if sum(map(_shut_down, former)):
             self._log.warn(
                 "the database does not answer",
