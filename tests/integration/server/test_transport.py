@@ -1,6 +1,7 @@
 """GrpcTransport with a scripted participant, over CallStream and unary calls."""
 
 import asyncio
+import itertools
 import socket
 from collections.abc import AsyncIterator
 from typing import Any
@@ -28,6 +29,7 @@ from tests.integration.server.scripted_participant import (
     retries,
     says,
 )
+from tests.servers.proxy import Proxy
 
 
 @pytest_asyncio.fixture(params=["call_stream", "unary"])
@@ -245,6 +247,26 @@ async def test_call_is_unknown_when_participant_dies(
     answer = await sent
     assert isinstance(answer, Unknown)
     assert answer.failure in (Failure.UNREACHABLE, Failure.NO_ANSWER)
+
+
+@pytest.mark.long
+async def test_silent_connection_is_replaced(
+    transport: GrpcTransport, participant: ScriptedParticipant
+) -> None:
+    async with Proxy(participant.port) as proxy, asyncio.timeout(60):
+        endpoint, attempts = f"127.0.0.1:{proxy.port}", itertools.count(1)
+
+        async def until_answered() -> None:
+            while (
+                await send(transport, endpoint, a_call(Operation.TRY, 2_500, next(attempts)))
+                != Ok()
+            ):
+                pass
+
+        await until_answered()
+        proxy.abandon_connections()
+
+        await until_answered()
 
 
 async def test_refused_connection_is_unknown_at_once(transport: GrpcTransport) -> None:
