@@ -39,7 +39,8 @@ from tests.sim.process import POLICY, SETTINGS
 class Setup:
     """One coordinator, and one participant with answers set by the test."""
 
-    def __init__(self, loop: VirtualLoop) -> None:
+    def __init__(self, loop: VirtualLoop, heartbeat_timeout_ms: int) -> None:
+        self._heartbeat_timeout_ms = heartbeat_timeout_ms
         self.clock_offset_us = 1_000_000_000
         self.store = MemoryStore(lambda: self.clock_offset_us + loop.now_us, shared=True)
         self.store.put(Instance("shop", "i", "shop", (("do", tuple(Kind)),), 0))
@@ -57,7 +58,9 @@ class Setup:
             SequentialIds(),
             JournalClock(lambda: self.loop.now_us * 1000),
             replace(POLICY, pending_poll_interval_ms=5_000),
-            replace(SETTINGS, breaker_open_ms=10_000),
+            replace(
+                SETTINGS, breaker_open_ms=10_000, heartbeat_timeout_ms=self._heartbeat_timeout_ms
+            ),
         )
 
     async def restart(self) -> None:
@@ -76,11 +79,11 @@ class Setup:
         return self.answers.get(key, Ok(b"done"))
 
 
-def run_scenario(scene: Any) -> None:
+def run_scenario(scene: Any, heartbeat_timeout_ms: int = SETTINGS.heartbeat_timeout_ms) -> None:
     loop = VirtualLoop(random.Random(1), lambda: None)
 
     async def main() -> None:
-        setup = Setup(loop)
+        setup = Setup(loop, heartbeat_timeout_ms)
         await setup.coordinator.start("test")
         await scene(setup)
         await setup.coordinator.stop(0)
@@ -298,7 +301,7 @@ def test_new_transaction_is_confirmed_when_the_clock_has_stepped(step_us: int, i
             tx = await coordinator.execute(spec, branches, WaitUntil.SETTLED)
             assert tx.state is State.CONFIRMED, cancel_reason(tx)
 
-    run_scenario(scene)
+    run_scenario(scene, heartbeat_timeout_ms=15_000)
 
 
 def test_idle_coordinator_follows_a_step_of_the_clock():
