@@ -50,6 +50,8 @@ async def test_orders_are_atomic_and_continue_when_patroni_replaces_the_primary(
         for _ in range(COORDINATORS):
             process, address = await to_thread(start_coordinator, patroni.url)
             stack.callback(process.kill)
+            # pytest shows the output if the test fails.
+            stack.callback(lambda process: print(process.output), process)
             coordinators[address] = process
         orders = Orders(tmp_path, ",".join(coordinators), BUYERS)
         await stack.enter_async_context(orders.running())
@@ -69,8 +71,13 @@ async def test_orders_are_atomic_and_continue_when_patroni_replaces_the_primary(
             primary.signal(signal.SIGSTOP)
             await recover(patroni, primary, orders, "hang", since)
             await orders.pause(since + HANG_SECONDS - time.monotonic())
-            # It accepts writes until its Patroni has noticed the failover.
+            # Only PostgreSQL continues, as a second primary. Without a watchdog, a Patroni that
+            # continues can make its stale server the primary again, which loses commits.
+            await to_thread(primary.patroni.kill)
             primary.signal(signal.SIGCONT)
+            await orders.progress()
+            await to_thread(primary.kill)
+            primary.start()
             await to_thread(patroni.wait_until_healthy)
             await orders.progress()
         await to_thread(wait_until_closed, patroni.url)
