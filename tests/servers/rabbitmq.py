@@ -22,7 +22,10 @@ class RabbitMqServer:
     def __init__(self, configuration: str = "") -> None:
         (self._program,) = require("rabbitmq")
         self._folder = Path(tempfile.mkdtemp(prefix="trypact-rabbitmq-"))
-        (self._folder / "rabbitmq.conf").write_text(configuration)
+        # Even an empty file would make the server load the schemas of all settings.
+        self._configuration = self._folder / ("rabbitmq.conf" if configuration else "none")
+        if configuration:
+            self._configuration.write_text(configuration)
         # Otherwise the server starts a port mapper that outlives it.
         self._mapper, self._mapper_port = start_on_port(
             lambda port: ["epmd", "-d", "-address", "127.0.0.1", "-port", str(port)],
@@ -49,7 +52,7 @@ class RabbitMqServer:
             # The program replaces its shell, as under systemd, so that a kill ends the server.
             "NOTIFY_SOCKET": "/dev/null",
             "RABBITMQ_CONF_ENV_FILE": "/dev/null",
-            "RABBITMQ_CONFIG_FILE": self._folder / "rabbitmq.conf",
+            "RABBITMQ_CONFIG_FILE": self._configuration,
             "RABBITMQ_DIST_PORT": free_port(),
             "RABBITMQ_ENABLED_PLUGINS_FILE": self._folder / "plugins",
             "RABBITMQ_LOGS": "-",
