@@ -4,6 +4,7 @@ import random
 import signal
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from tests.cluster.coordinators import Coordinator
@@ -11,9 +12,10 @@ from tests.cluster.database import ReplicatedDatabase
 from tests.cluster.load import Load
 from tests.servers.proxy import Cut
 
-# Shorter and longer than a lease.
+# Shorter than a lease.
 _SHORT_SECONDS = 1.0
-_LONG_SECONDS = 4.0
+# Silent faults outlast every timeout, so that their end does not hide a missing recovery.
+_SILENT_SECONDS = 60.0
 
 
 class Injected(NamedTuple):
@@ -49,13 +51,15 @@ class Faults:
         self.injected: dict[str, list[Injected]] = defaultdict(list)
 
     async def inject(self, name: str) -> Injected:
-        """Inject a fault, and wait until orders are answered again."""
-        first = len(self.orders.seconds)
+        """Inject a fault, wait until orders are answered again, and check the clients' errors."""
+        first, errors = len(self.orders.seconds), self.orders.errors.copy()
         takeover_seconds = await FAULTS[name](self)
         await self.orders.progress()
         for coordinator in self.coordinators:
             coordinator.require_running()
         longest = max(self.orders.seconds[first:])
+        seen = self.orders.errors - errors
+        assert name == DATABASE_FROZEN or not seen, f"{name}: clients received {dict(seen)}"
         injected = Injected(takeover_seconds, longest)
         self.injected[name].append(injected)
         return injected
@@ -94,11 +98,13 @@ class Faults:
         coordinator.signal(signal.SIGCONT)
         return 0.0
 
-    async def pause_beyond_lease(self) -> float:
+    async def pause_beyond_lease(self, further_seconds: float = 0.0) -> float:
         """Pause a coordinator until it has lost its lease. It must stop when it continues."""
         coordinator = self._choose()
         coordinator.signal(signal.SIGSTOP)
         takeover_seconds = await coordinator.taken_over()
+        if further_seconds:
+            await self.orders.serve_all_for(further_seconds)
         coordinator.signal(signal.SIGCONT)
         await coordinator.restart_after_end()
         return takeover_seconds
@@ -116,10 +122,11 @@ class Faults:
         return 0.0
 
     async def isolate(self) -> float:
-        """Drop all data between a coordinator and the database until it has lost its lease."""
+        """Drop all data between a coordinator and the database. Its clients must move."""
         coordinator = self._choose()
         coordinator.proxy.is_silent = True
         takeover_seconds = await coordinator.taken_over()
+        await self.orders.serve_all_for(_SILENT_SECONDS)
         coordinator.proxy.is_silent = False
         coordinator.proxy.close_connections()
         await coordinator.restart_after_end()
@@ -133,17 +140,33 @@ class Faults:
 
     async def freeze_database(self) -> float:
         with self.database.primary.frozen():
-            await self.orders.pause(_LONG_SECONDS)
+            await self.orders.pause(_SILENT_SECONDS)
+        return 0.0
+
+    async def hang_primary(self) -> float:
+        """Freeze the primary, whose connections stay open, and replace it with its standby."""
+        hung = self.database.primary
+        with hung.frozen():
+            await self.database.promote_standby()
+            self._redirect_to_primary()
+            await self.orders.serve_all_for(_SILENT_SECONDS)
+        await self.database.add_standby()
         return 0.0
 
     async def fail_over(self) -> float:
         """Replace the primary with its standby, as a virtual address or a proxy does."""
         await self.database.fail_over()
-        for coordinator in self.coordinators:
-            coordinator.proxy.target = self.database.primary.port
+        self._redirect_to_primary()
         await self.database.add_standby()
         return 0.0
 
+    def _redirect_to_primary(self) -> None:
+        for coordinator in self.coordinators:
+            coordinator.proxy.target = self.database.primary.port
+
+
+# The only fault that clients may notice as errors, because no coordinator can write.
+DATABASE_FROZEN = "database frozen for 60 s"
 
 FAULTS: dict[str, Callable[[Faults], Awaitable[float]]] = {
     "coordinator killed": Faults.kill,
@@ -151,10 +174,14 @@ FAULTS: dict[str, Callable[[Faults], Awaitable[float]]] = {
     "rolling restart": Faults.restart_all,
     "coordinator paused for 1 s": Faults.pause,
     "coordinator paused beyond its lease": Faults.pause_beyond_lease,
+    "coordinator frozen for 60 s": partial(
+        Faults.pause_beyond_lease, further_seconds=_SILENT_SECONDS
+    ),
     "database connections closed": Faults.disconnect,
     "replies of the database lost": Faults.lose_reply,
-    "coordinator isolated from the database": Faults.isolate,
+    "coordinator isolated from the database for 60 s": Faults.isolate,
     "database killed and restarted": Faults.restart_database,
-    "database frozen for 4 s": Faults.freeze_database,
+    DATABASE_FROZEN: Faults.freeze_database,
+    "primary hangs for 60 s, standby promoted": Faults.hang_primary,
     "database failover": Faults.fail_over,
 }

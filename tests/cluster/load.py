@@ -27,6 +27,8 @@ class Load(ABC):
         self.seconds: list[float] = []
         # Errors that a buyer has received. It repeats the order.
         self.errors: Counter[str] = Counter()
+        # The number of answered orders of each buyer.
+        self._answered: Counter[int] = Counter()
         self._progressed = asyncio.Condition()
         self._ended = asyncio.Event()
 
@@ -60,6 +62,14 @@ class Load(ABC):
         async with asyncio.timeout(_PROGRESS_SECONDS_MAX), self._progressed:
             await self._progressed.wait_for(lambda: len(self.seconds) >= expected)
 
+    async def serve_all_for(self, seconds: float) -> None:
+        """Wait for some time, and require answers to each buyer in its second half."""
+        await self.pause(seconds / 2)
+        before = self._answered.copy()
+        await self.pause(seconds / 2)
+        served = len(self._answered - before)
+        assert served == self.buyers, f"only {served} of {self.buyers} buyers received answers"
+
     async def pause(self, seconds: float) -> None:
         """Wait, but not longer than the orders."""
         with contextlib.suppress(TimeoutError):
@@ -73,5 +83,6 @@ class Load(ABC):
             began = time.monotonic()
             await self.order(buyer, number)
             self.seconds.append(time.monotonic() - began)
+            self._answered[buyer] += 1
             async with self._progressed:
                 self._progressed.notify_all()

@@ -56,8 +56,8 @@ class Orders(Load):
         self._coordinators = coordinators
         self._accounts = {name: Account(folder / f"{name}.db", TOTAL) for name in NAMES}
         self._answers: list[Answer] = []
-        # Each buyer connects to a random coordinator.
-        self._clients = [trypact.Client(coordinators) for _ in range(buyers)]
+        # Each buyer connects to a random coordinator. A long pause shows in `seconds`.
+        self._clients = [trypact.Client(coordinators, request_timeout=90) for _ in range(buyers)]
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -95,6 +95,8 @@ class Orders(Load):
             try:
                 return (await client.execute("order", branches, xid=xid)).confirmed
             except trypact.TransactionCancelled:
+                if amount <= TOTAL:
+                    self.errors["cancelled without a refusal"] += 1
                 return False
             except _REPEATED as error:
                 self.errors[type(error).__name__] += 1
