@@ -46,6 +46,7 @@ class RabbitMqServer:
 
     def _command(self, port: int) -> list[str | Path]:
         settings = {
+            "ERL_CRASH_DUMP_SECONDS": 0,
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_EPMD_PORT": self._mapper_port,
             "HOME": self._folder,
