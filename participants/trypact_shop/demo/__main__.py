@@ -12,6 +12,7 @@ import grpc
 from rich.console import Console
 from rich.markup import escape
 
+from trypact_shop.contracts.errors import ShopError
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster
 from trypact_shop.demo.console import DemoConsole
 from trypact_shop.demo.processes import ChildFailed, Children
@@ -48,7 +49,7 @@ def demo(orders: int, buyers: int, keep: bool) -> None:
         code = _run(console, folder, orders, buyers)
         if code == 0:
             console.print("\nTo use the shop in a browser, run `.venv/bin/trypact shop up`.")
-    except (DemoFailed, ChildFailed) as error:
+    except (DemoFailed, ChildFailed, ShopError) as error:
         console.print(f"\n[bold red]The demo failed.[/] {escape(str(error))}")
     except grpc.RpcError as error:
         call: Any = error

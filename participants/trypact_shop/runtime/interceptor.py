@@ -4,6 +4,7 @@ A method therefore only raises a ShopError. The SDK creates the server, so the i
 each method when it is added, and does not apply to the SDK's own methods.
 """
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,6 +15,8 @@ from trypact.participant.server import AddServices
 
 from trypact_shop.contracts.errors import Invalid, NotAnswering, ShopError
 from trypact_shop.runtime.callers import Caller, acting_for
+
+logger = logging.getLogger(__name__)
 
 ERROR_DOMAIN = "shop.trypact"
 _PACKAGE = "trypact_shop.v1."
@@ -59,6 +62,7 @@ class _InterceptingServer:
             except ShopError as error:
                 await _abort(context, error)
             except self._database_error as error:
+                logger.warning("%s failed in the database: %s", name, getattr(error, "orig", error))
                 why = f"the database does not answer ({type(error).__name__})"
                 await _abort(context, NotAnswering(why))
             except grpc.aio.AioRpcError as error:
