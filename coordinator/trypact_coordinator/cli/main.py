@@ -68,6 +68,12 @@ class LazyCommands(click.Group):
             found = importlib.import_module(f"trypact_coordinator.cli.{module}")
             return getattr(found, attribute)  # type: ignore[no-any-return]
         plugin = plugins().get(cmd_name)
+        if plugin is None and cmd_name == "shop":
+            raise CommandError(
+                "the command shop cannot be used",
+                "It belongs to the sample application, which is not installed.",
+                "In a checkout of trypact, run `pip install . ./participants`.",
+            )
         if plugin is None:
             return None
         try:
