@@ -44,7 +44,7 @@ test: .venv/.dev ## Run the tests that need only Python
 	@echo "or Node, the tests that start or kill processes, and the long simulations."
 
 .PHONY: test-all
-test-all: .venv/.dev ## Run all tests; as root it installs the missing servers first
+test-all: .venv/.dev ## Run all tests except soak; as root it installs the servers first
 	@tools/servers.sh
 	@$(PYTEST) -m "not soak" $(ARGS)
 
@@ -88,7 +88,7 @@ bench: .venv/.dev ## Run the benchmarks; ARGS=--quick for a short run
 	@$(PYTHON_IN_VENV) -m tests.bench $(ARGS)
 
 .PHONY: soak
-soak: .venv/.dev ## Run the model, 4,000 seeds, and load and faults for ten minutes each
+soak: .venv/.dev ## Run the faults, loads and simulations that last minutes
 	@tools/servers.sh --soak
 	@$(PYTEST) -m soak
 	@$(PYTHON_IN_VENV) -m tests.model --branches 4
