@@ -10,7 +10,7 @@ from unittest import mock
 import httpx
 import trypact
 from sqlalchemy.util import await_only
-from trypact.client._rpc import RpcClient, SendRequest
+from trypact.client._rpc import REQUEST_TIMEOUT_S, RpcClient, SendRequest
 from trypact.testing import Environment
 from trypact_shop.runtime import rpc
 from trypact_shop.runtime.endpoints import ENDPOINTS
@@ -46,7 +46,9 @@ class Network:
         """Return an async channel to a participant."""
         return Channel(lambda: self._processes[name])
 
-    def client(self, endpoint: str = "", *, request_timeout: float | None = None) -> trypact.Client:
+    def client(
+        self, endpoint: str = "", *, request_timeout: float = REQUEST_TIMEOUT_S
+    ) -> trypact.Client:
         """Return a client of the coordinator."""
         return InProcessClient(self._env, request_timeout)
 
@@ -54,7 +56,7 @@ class Network:
 class InProcessClient(trypact.Client):
     """A client of the coordinator of an environment."""
 
-    def __init__(self, env: Environment, request_timeout: float | None) -> None:
+    def __init__(self, env: Environment, request_timeout: float) -> None:
         super().__init__("inproc:shop", request_timeout=request_timeout)
         clock = asyncio.get_running_loop().time
         self._rpc_client = RpcClient(self.endpoint, request_timeout, clock, random.random)
