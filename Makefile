@@ -56,7 +56,7 @@ test-jitter: ## Run tests with random delays, to find those that depend on timin
 lint: .venv/.dev ## Check style, types, layers, links, manifests and generated files
 	@$(MAKE) --no-print-directory -j 2 lint-code lint-docs
 
-lint-code:
+lint-code: .venv/.dev ## The part of lint that checks the code
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
@@ -65,7 +65,7 @@ lint-code:
 	cd proto && ../$(BIN)/buf lint
 	$(PYTHON_IN_VENV) tools/stubs.py --check
 
-lint-docs:
+lint-docs: .venv/.dev ## The part of lint that checks pages and other files
 	$(PYTHON_IN_VENV) tools/pages.py --check
 	$(PYTHON_IN_VENV) tools/docs_site.py build
 	$(BIN)/pytest -q -m lint
