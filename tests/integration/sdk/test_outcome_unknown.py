@@ -25,6 +25,7 @@ DECIDING: dict[str, Callable[[Any], Any]] = {
 OTHERS: dict[str, Callable[[Any], Any]] = {
     "get": lambda client: client.get(XID),
     "decision": lambda client: client.decision(XID),
+    "decisions": lambda client: client.decisions([XID]),
     "attempt": lambda client: client.attempt(XID),
     "report": lambda client: client.report(XID, "freeze", "try"),
     "ping": lambda client: client.ping(),
