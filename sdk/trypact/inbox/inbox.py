@@ -256,6 +256,9 @@ class Inbox:
             # `begin` has already counted the attempt of a message in PROCESSING.
             more = 0 if before is State.PROCESSING and state is not State.PROCESSING else 1
             after = self._limit(state, attempts, more)
+            if is_expired and before is State.DEAD:
+                # Only an operator knows whether it was handled before.
+                after = State.DEAD
             if before is State.DONE or before is after is State.DEAD:
                 return _RecordedState(before, changed=False)
             error = last_error

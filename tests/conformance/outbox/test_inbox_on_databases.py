@@ -261,7 +261,8 @@ async def test_consumer_does_not_handle_a_duplicate_whose_row_was_purged(
     assert await consumer.handle(Delivery(message))
 
     replayed = Delivery(message)
-    assert not await consumer.handle(replayed)
+    for _ in range(3):
+        assert not await consumer.handle(replayed)
     assert (shop.orders, replayed.acked) == (1, 0)
     state, _, error = row_of(shop, inbox)
     assert (state, "older than the retention" in error) == (State.DEAD, True)
