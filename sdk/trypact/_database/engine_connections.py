@@ -46,7 +46,8 @@ class EngineConnections:
             probe = partial(_on_loop, probe, asyncio.get_running_loop())
         with self.monitor.watching(probe), _checkout(self._engine.connect) as connection:
             try:
-                yield connection
+                with self.monitor.identify(connection.connection.dbapi_connection).taken():
+                    yield connection
             except Exception as error:
                 # After a lost connection, SQLAlchemy itself replaces the others.
                 if is_read_only(error):

@@ -63,7 +63,10 @@ def is_lock_wait(error: Exception) -> bool:
 
 def is_read_only(error: Exception) -> bool:
     """Whether a server has rejected a write, as a former primary does after a failover."""
-    return error_code(error) in _READ_ONLY
+    code = error_code(error)
+    # A handler's own exception can have any number as its argument, as in KeyError(1290).
+    is_of_driver = any(each.__name__ == "DatabaseError" for each in type(_original(error)).__mro__)
+    return code in _READ_ONLY and (is_of_driver or isinstance(code, str))
 
 
 def is_outage(error: Exception) -> bool:
@@ -74,12 +77,16 @@ def is_outage(error: Exception) -> bool:
 
 def error_code(error: Exception) -> str | int:
     """Return MySQL's error number, PostgreSQL's SQLSTATE or SQLite's error name; else ""."""
-    # SQLAlchemy keeps the driver's error in `orig`, Django in `__cause__`.
-    original = getattr(error, "orig", None) or error.__cause__ or error
+    original = _original(error)
     if original.args and isinstance(number := original.args[0], int) and number:
         return number
     names = ("sqlstate", "pgcode", "sqlite_errorname")
     return next(filter(None, (getattr(original, name, None) for name in names)), "")
+
+
+def _original(error: Exception) -> BaseException:
+    """Return the driver's error, which SQLAlchemy keeps in `orig` and Django in `__cause__`."""
+    return getattr(error, "orig", None) or error.__cause__ or error
 
 
 def driver_message(error: Exception) -> str:

@@ -13,6 +13,7 @@ trip.
 """
 
 import logging
+import math
 import os
 import socket
 import threading
@@ -71,6 +72,28 @@ class Session:
     is_primary: bool = False
     id: int = 0
     is_obsolete: bool = False
+    # When the running ping or identification began; infinite while there is none.
+    asked_at: float = math.inf
+    # Whether trypact, and not the user, has taken the connection.
+    is_taken: bool = False
+
+    @contextmanager
+    def asking(self) -> Iterator[None]:
+        """Note that the block waits for the answer to a quick statement."""
+        self.asked_at = time.monotonic()
+        try:
+            yield
+        finally:
+            self.asked_at = math.inf
+
+    @contextmanager
+    def taken(self) -> Iterator[None]:
+        """Note that the block runs a local transaction of trypact."""
+        self.is_taken = True
+        try:
+            yield
+        finally:
+            self.is_taken = False
 
 
 # Opens a new DB-API connection, passes it to a function, and closes it. Blocks.
@@ -109,13 +132,18 @@ class FailoverMonitor:
         session = self._session_of(connection)
         if not session.server and not session.is_obsolete:
             try:
-                ((server, is_primary, session.id),) = _query(connection, self._statement)
+                with session.asking():
+                    ((server, is_primary, session.id),) = _query(connection, self._statement)
             except Exception:
                 # A server or a proxy that rejects the statement is usable. This fails if it is not.
                 connection.rollback()
                 server, is_primary = "unknown", False
             session.server, session.is_primary = str(server), bool(is_primary)
         return session
+
+    def knows(self, connection: Any) -> bool:
+        """Return whether a connection of a blocking driver was used before."""
+        return connection in self._sessions
 
     def _session_of(self, connection: Any) -> Session:
         # SQLAlchemy wraps the connections of async drivers.
@@ -133,9 +161,9 @@ class FailoverMonitor:
         """Return a pool's test of a connection, which a probe can end even before `identify`."""
 
         def watched(connection: Any) -> ResultT:
-            self._session_of(connection)
             try:
-                return ping(connection)
+                with self._session_of(connection).asking():
+                    return ping(connection)
             except Exception:
                 # The pool of psycopg would test one after the other, with growing pauses.
                 self.replace_connections()
@@ -214,16 +242,17 @@ class FailoverMonitor:
             sessions, tables = list(self._sessions.values()), list(self._fence_tables)
         # A younger session may have reached a newer primary than the probe did.
         older = [each for each in sessions if each.opened_at <= started_at - SLOW_S]
-        former = [each for each in older if each.server not in ("", current.server)]
+        former = [each for each in older if each.is_primary and each.server != current.server]
         # Without a sign of a failover, a session that awaits its first answer may only be slow.
         limit = started_at if former else started_at - _FIRST_ANSWER_MAX_S
-        former += [each for each in older if not each.server and each.opened_at <= limit]
+        former += [each for each in older if not each.server and each.asked_at <= limit]
         if sum(map(_shut_down, former)):
             self._log.warn(
                 "the database does not answer",
                 "new connections reach another primary, so those to the former one are closed",
             )
-        pids = ",".join(str(each.id) for each in sessions if each.server == current.server)
+        taken = [each for each in sessions if each.is_taken and each.server == current.server]
+        pids = ",".join(str(each.id) for each in taken)
         for table in tables:
             statement = _CANCEL_WAITS.format(table=table, pids=pids, seconds=SLOW_S)
             if cancelled := _query(connection, statement):
@@ -251,6 +280,8 @@ def _shut_down(session: Session) -> bool:
     """Wake the thread or task that waits for a session's socket; return whether it was open."""
     session.is_obsolete = True
     fingerprint, session.fingerprint = session.fingerprint, None
+    if fingerprint is None:
+        return False
     with suppress(OSError, ValueError), _duplicate(session.descriptor) as duplicate:
         if _fingerprint(duplicate) == fingerprint:
             duplicate.shutdown(socket.SHUT_RDWR)

@@ -88,7 +88,8 @@ class DjangoDatabase(SqlDatabase):
                     with connection.wrap_database_errors:
                         session = self.monitor.identify(driver)
                     if not session.is_obsolete:
-                        yield connection
+                        with session.taken():
+                            yield connection
                         return
                 except Exception as error:
                     if is_read_only(error) or _has_lost(connection, driver, error):

@@ -89,8 +89,10 @@ class PsycopgDatabase(SqlDatabase):
                 if connection.info.encoding == "ascii":
                     raise ParticipantError(_SQL_ASCII)
                 try:
-                    if not self._monitor.identify(connection).is_obsolete:
-                        yield connection
+                    session = self._monitor.identify(connection)
+                    if not session.is_obsolete:
+                        with session.taken():
+                            yield connection
                         return
                 except Exception as error:
                     if connection.broken or is_read_only(error):
@@ -107,7 +109,9 @@ class PsycopgDatabase(SqlDatabase):
             options = {"connect_timeout": CONNECT_TIMEOUT_S, **(options or {})}
             connecting = pool.connection_class.connect(url, **options)
         with connecting as connection:
-            examine(connection)
+            # The user's function may return the connection of the running handler.
+            if not self._monitor.knows(connection):
+                examine(connection)
 
     def join(self, handle: Any) -> SqlTransaction:
         if not isinstance(handle, Connection):

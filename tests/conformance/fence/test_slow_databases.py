@@ -4,16 +4,22 @@
 """
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import psycopg
+import pymysql
 import pytest
+from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, make_url
 from trypact._database import failover
-from trypact.call import Ok
+from trypact._database.errors import is_read_only
+from trypact.call import FenceRequest, Ok
+from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable
-from trypact.fence import SqlAlchemyFence
+from trypact.fence import PsycopgFence, SqlAlchemyFence
 
 from tests.conformance.fence.conftest import Shop, open_store
 from tests.conformance.fence.databases import execute
@@ -114,3 +120,68 @@ def test_engine_keeps_its_settings_for_connections_that_the_user_opens(postgres_
     engine.dispose()
 
     assert "connect_timeout" not in options
+
+
+TRY = FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY)
+
+
+def outlast_probes(connection: Any, try_result: bytes) -> bytes:
+    connection.execute("SELECT pg_sleep(1.5)")
+    return b""
+
+
+def test_probe_does_not_use_the_connection_of_the_running_handler(postgres_address: str) -> None:
+    def handler(connection: Any, try_result: bytes) -> bytes:
+        connection.execute("INSERT INTO payments VALUES (1)")
+        for _ in range(15):
+            connection.execute("SELECT pg_sleep(0.1)")
+        return b""
+
+    with psycopg.connect(postgres_address, autocommit=True) as only:
+        only.execute("CREATE TABLE payments (id int)")
+        fence = PsycopgFence(lambda: nullcontext(only))
+        fence.create_tables()
+
+        assert fence.run(TRY, handler) == Ok()
+        assert only.execute("SELECT id FROM payments").fetchall() == [(1,)]
+
+
+def test_probe_does_not_close_a_pooled_connection_that_only_the_user_has_taken(
+    postgres_address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failover, "_FIRST_ANSWER_MAX_S", 0.1)
+    check = ConnectionPool.check_connection
+    with ConnectionPool(postgres_address, min_size=1, max_size=3, check=check) as pool:
+        fence = PsycopgFence(pool.connection)
+        fence.create_tables()
+        # The first is the one that the fence has used.
+        with pool.connection() as first, pool.connection() as second:
+            assert fence.run(TRY, outlast_probes) == Ok()
+
+            assert [each.execute("SELECT 1").fetchone() for each in (first, second)] == [(1,)] * 2
+
+
+def test_probe_does_not_cancel_a_wait_of_the_user_for_the_fence_table(postgres_url: str) -> None:
+    engine = create_engine(make_url(postgres_url).set(drivername="postgresql+psycopg"))
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+
+    def report() -> object:
+        with engine.connect() as connection:
+            return connection.exec_driver_sql("SELECT count(*) FROM trypact_fence").scalar()
+
+    with ThreadPoolExecutor(1) as thread, psycopg.connect(postgres_url) as migration:
+        migration.execute("LOCK TABLE trypact_fence")
+        reported = thread.submit(report)
+        for _ in range(2):
+            with pytest.raises(FenceUnavailable, match="canceling statement"):
+                fence.run(TRY, lambda connection, try_result: b"")
+        migration.rollback()
+
+        assert reported.result() == 0
+    engine.dispose()
+
+
+def test_number_in_an_exception_of_a_handler_is_no_sign_of_a_read_only_server() -> None:
+    assert is_read_only(pymysql.OperationalError(1290, "running with --read-only"))
+    assert not is_read_only(KeyError(1290))
