@@ -198,7 +198,7 @@ def execute(database: SqlJournal, statement: str) -> None:
         with sqlite3.connect(database._path) as file:
             file.execute(statement)
     else:
-        with psycopg.connect(database._url, autocommit=True) as connection:
+        with psycopg.connect(database._database.url, autocommit=True) as connection:
             connection.execute(statement.encode())
 
 
