@@ -9,7 +9,7 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.sqlite.connection import SQL
 
 
@@ -54,6 +54,11 @@ class FileCheck:
         self._main.execute("PRAGMA writable_schema = ON")
         self._term = self._read_main()
         self._loss = ""
+
+    def require_no_loss(self) -> None:
+        """Raise OwnershipLost after a loss, because a write would fill the emptied log again."""
+        if self._loss:
+            raise OwnershipLost(self._loss)
 
     def is_unchanged(self) -> bool:
         """Return whether `find_loss` need not be called. It reads no file."""
