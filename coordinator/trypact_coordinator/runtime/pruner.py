@@ -21,6 +21,8 @@ _SPEED_MIN = 2
 # The largest page, in pages of the sweeper. Pages grow while pruning is too slow, because under
 # full load each page waits for batches of records with up to 3,000 transactions.
 _PAGE_FACTOR_MAX = 32
+# Pages that take longer than this part of a lease shrink, because heartbeats wait behind them.
+_LEASE_SHARE_MAX = 0.3
 # A short retention is checked this many times within its duration.
 _RESTARTS_IN_RETENTION = 10
 # A backlog in one table delays the other tables for this time at most.
@@ -115,20 +117,21 @@ class Pruner:
             has_deleted = has_deleted or any(page.count for page, _ in pages.values())
             unfinished = {name: page for name, (page, has_more) in pages.items() if has_more}
             if not unfinished:
-                self._resize_pages(is_too_slow=False)
+                self._resize_pages(grow=False)
                 return has_deleted
             duration_s = loop.time() - began_at
             covered_s = min(page.last_at - page.first_at for page in unfinished.values()) / SECOND
             pause_s = min(duration_s / _TIME_SHARE, covered_s / _SPEED_MIN) - duration_s
-            self._resize_pages(is_too_slow=pause_s < 0)
+            is_long = duration_s * 1000 > self._settings.lease_ms * _LEASE_SHARE_MAX
+            self._resize_pages(grow=pause_s < 0 and not is_long)
             await asyncio.sleep(max(0.0, pause_s))
             if loop.time() >= stop_at:
                 return has_deleted
             starts = {name: page.last_at for name, page in unfinished.items()}
 
-    def _resize_pages(self, *, is_too_slow: bool) -> None:
+    def _resize_pages(self, *, grow: bool) -> None:
         smallest = self._settings.sweep_page_size
-        size = self._page_size * 4 if is_too_slow else self._page_size * 3 // 4
+        size = self._page_size * 2 if grow else self._page_size * 3 // 4
         self._page_size = min(max(size, smallest), smallest * _PAGE_FACTOR_MAX)
 
     async def _delete_page(self, name: str, since: int) -> tuple[Pruned, bool]:

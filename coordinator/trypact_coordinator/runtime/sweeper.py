@@ -127,6 +127,7 @@ class Sweeper:
         after = ""
         while True:
             page = await self._journal.in_flight(shard, after, self._settings.sweep_page_size)
+            self.read_error = ""
             for transaction in page:
                 await self._resume(transaction)
             if len(page) < self._settings.sweep_page_size:
