@@ -44,7 +44,7 @@ def harness_of(
     def opens(setting: Fixture) -> ParticipantHarness:
         key = request.param, setting.name
         if key not in harnesses:
-            if request.param == "sqlite":
+            if request.param in ("sqlite", "browser"):
                 url = f"sqlite:///{tmp_path_factory.mktemp(setting.name)}/shop.db"
             else:
                 url = create_database(request, request.param)
@@ -80,14 +80,15 @@ def cluster(
     """The whole shop: a coordinator and all participants, each a process with its database.
 
     With "servers", the databases are on PostgreSQL and MariaDB in turn, and the carts in Redis.
-    With "swapped", each service has the other one of these two servers.
+    With "swapped", each service has the other one of these two servers. "browser" is a second shop
+    on SQLite, because pages with the goods and orders of all other tests are slow to check.
     """
     servers = itertools.cycle(("postgresql", "mariadb"))
     if request.param == "swapped":
         next(servers)
 
     def database_of(name: str) -> str:
-        if request.param == "sqlite":
+        if request.param in ("sqlite", "browser"):
             return ""
         if name == "checkout":
             redis_server: RedisServer = request.getfixturevalue("redis_server")

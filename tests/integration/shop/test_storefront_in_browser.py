@@ -24,7 +24,7 @@ from tests.integration.shop.storefront_user import (
 from tests.integration.shop.test_ratings import deliver
 from tests.servers.programs import require
 
-pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+pytestmark = pytest.mark.parametrize("cluster", ["browser"], indirect=True)
 
 WIDE = {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"}
 NARROW = {"viewport": {"width": 400, "height": 800}, "color_scheme": "dark"}
