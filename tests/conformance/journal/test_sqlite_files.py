@@ -83,13 +83,12 @@ async def test_journal_stops_and_is_rescued_when_its_file_is_gone(
 async def test_journal_writes_nothing_to_the_log_of_the_file_that_has_replaced_it(
     journal: SqliteJournal, path: Path, backup: Path
 ) -> None:
-    backup.rename(path)
+    os.rename(backup, path)
 
     # The first operation finds the loss, and further ones follow it.
     await require_stopped(journal, "was replaced")
 
-    log = Path(f"{path}-wal")
-    assert not log.exists() or log.stat().st_size == 0
+    assert os.stat(f"{path}-wal").st_size == 0
 
 
 @pytest.mark.parametrize("suffix", ["-wal", "-shm"])
