@@ -57,10 +57,12 @@ class Load(ABC):
                 self._ended.set()
 
     async def progress(self) -> None:
-        """Wait until some more orders are answered."""
+        """Wait until some more orders are answered, including all that are in flight now."""
         expected = len(self.seconds) + _ORDERS_PER_BUYER * self.buyers
+        before = self._answered.copy()
         async with asyncio.timeout(_PROGRESS_SECONDS_MAX), self._progressed:
             await self._progressed.wait_for(lambda: len(self.seconds) >= expected)
+            await self._progressed.wait_for(lambda: len(self._answered - before) == self.buyers)
 
     async def serve_all_for(self, seconds: float) -> None:
         """Wait for some time, and require answers to each buyer in its second half."""
