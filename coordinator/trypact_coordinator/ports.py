@@ -359,8 +359,8 @@ class AuditStorage(Protocol):
         """Return the last row of each chain that was deleted after its retention."""
         ...
 
-    async def prune(self, before: int) -> int:
-        """Delete the rows from before a time; return how many."""
+    async def prune(self, before: int, limit: int) -> Pruned:
+        """Delete the oldest `limit` rows from before a time, and earlier ones of their chains."""
         ...
 
 

@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncIterator, Coroutine
 
 from trypact.testing.virtual_loop import VirtualLoop
+from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import ALL_ROWS, Pruned, PruneScope
@@ -101,6 +102,49 @@ def test_pruner_deletes_an_old_backlog_in_a_quarter_of_the_time_and_reports_its_
             await asyncio.sleep(7)
             assert journal.pruned == 100
             assert pruner.lag_us()["transactions"] < SECOND
+
+    run_virtual(run())
+
+
+def test_pruner_pages_stay_shorter_than_a_lease_when_it_cannot_keep_up() -> None:
+    """Heartbeats wait behind a page. The largest one would take 6.4 s here."""
+    durations_s = []
+
+    class SlowRows(SlowJournal):
+        async def prune(self, before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
+            page = await super().prune(before, limit, scope)
+            durations_s.append(page.count * 0.05)
+            await asyncio.sleep(durations_s[-1])
+            return page
+
+    async def run() -> None:
+        journal = SlowRows(MemoryStore())
+        await journal.open("a")
+        for number in range(400):
+            await journal.add(f"x{number}", T0 - 10 * SECOND + number)
+        async with pruning(journal):
+            await asyncio.sleep(60)
+        assert journal.pruned == 400
+
+    run_virtual(run())
+    assert 4 * 0.05 < max(durations_s) < SETTINGS.lease_ms / 1000 * 0.6
+
+
+def test_pruner_deletes_the_audit_log_in_pages_and_reports_its_lag() -> None:
+    async def run() -> None:
+        journal = await opened(MemoryStore())
+        first_at = T0 - SETTINGS.audit_retention_ms * 1000 - 1_000 * SECOND
+        for number in range(100):
+            # Pages of transactions take time, so that the lag is visible between the pages.
+            await journal.add(f"x{number}", T0 - (1_000 - number) * SECOND)
+            await journal.audit.write(AuditEntry(first_at + number * SECOND, "ann", "retry"))
+        async with pruning(journal) as pruner:
+            await asyncio.sleep(3.9)
+            assert len(journal.store.audit) == 60
+            assert pruner.lag_us()["audit"] > 900 * SECOND
+            await asyncio.sleep(7)
+            assert not journal.store.audit
+            assert pruner.lag_us()["audit"] < SECOND
 
     run_virtual(run())
 

@@ -114,7 +114,7 @@ async def _copy_rows(source: str, old: Session, new: Session) -> None:
         await new.write("add_audit_row", [audit_parameters(audit_row(row)) for row in rows])
         position = rows[-1][:2]
     deleted = [asdict(AuditPosition(*row)) for row in await old.fetch("audit_deleted", {})]
-    await new.write("copy_audit_deleted", deleted)
+    await new.write("mark_audit_deleted", deleted)
 
 
 def _page_before(position: tuple[int, int]) -> dict[str, int]:

@@ -479,17 +479,15 @@ class MemoryAudit:
         self._journal.require_open()
         return sorted(self._store.deleted_audit.values(), key=_place)
 
-    async def prune(self, before: int) -> int:
+    async def prune(self, before: int, limit: int) -> Pruned:
         self._journal.require_lease()
         store = self._store
-        for row in store.audit:
-            if row.entry.at < before:
-                store.deleted_audit[row.chain] = AuditPosition(row.chain, row.number, row.hash)
+        old = sorted((r for r in store.audit if r.entry.at < before), key=lambda r: r.entry.at)
+        for row in sorted(old[:limit], key=_place):
+            store.deleted_audit[row.chain] = AuditPosition(row.chain, row.number, row.hash)
         last = {chain: position.number for chain, position in store.deleted_audit.items()}
-        kept = [row for row in store.audit if row.number > last.get(row.chain, 0)]
-        deleted = len(store.audit) - len(kept)
-        store.audit = kept
-        return deleted
+        store.audit = [row for row in store.audit if row.number > last.get(row.chain, 0)]
+        return pruned_page([row.entry.at for row in old[:limit]])
 
 
 def _is_in_scope(time: int, scope: PruneScope) -> bool:

@@ -1,6 +1,7 @@
 """The audit log in a database: the AuditStorage, and functions for writing its rows."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 import structlog
@@ -8,8 +9,9 @@ from msgspec.structs import asdict
 
 from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditQuery, AuditRow
 from trypact_coordinator.journal.named_queries import NamedQueries
+from trypact_coordinator.journal.outcome import pruned_page
 from trypact_coordinator.journal.row import Row
-from trypact_coordinator.ports import WriteStatus
+from trypact_coordinator.ports import Pruned, WriteStatus
 
 log = structlog.get_logger(__name__)
 
@@ -23,9 +25,13 @@ class SqlAudit:
     async def write(self, entry: AuditEntry) -> None:
         await self._database.commit([], entry)
 
-    async def prune(self, before: int) -> int:
-        statements = [("mark_audit_deleted", {"before": before}), ("delete_audit", {})]
-        return await self._database.commit(statements)
+    async def prune(self, before: int, limit: int) -> Pruned:
+        old = await self._database.fetch("audit_before", {"before": before, "limit": limit})
+        last = {row[1]: AuditPosition(*row[1:]) for row in sorted(old, key=itemgetter(1, 2))}
+        queries = ("mark_audit_deleted", "delete_audit")
+        if statements := [(query, asdict(row)) for row in last.values() for query in queries]:
+            await self._database.commit(statements)
+        return pruned_page([row[0] for row in old])
 
     async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int

@@ -41,7 +41,7 @@ from trypact_coordinator.ports import (
 _SCANS = frozenset(
     {
         *("closed_before", "outcomes_before", "decisions", "find_audit", "audit_rows_before"),
-        *("count_open", "count_open_by_coordinator", "count_stuck"),
+        *("audit_before", "count_open", "count_open_by_coordinator", "count_stuck"),
     }
 )
 
@@ -52,18 +52,11 @@ class SqlJournal(ABC):
     Args:
         sql: the database's named queries.
         dialect: the database's syntax for search conditions.
-        find_variants: the placeholders of the query `find` for each index hint.
     """
 
-    def __init__(
-        self,
-        sql: Mapping[str, str],
-        dialect: Dialect,
-        find_variants: Mapping[IndexHint, Mapping[str, str]],
-    ) -> None:
+    def __init__(self, sql: Mapping[str, str], dialect: Dialect) -> None:
         self._sql = sql
         self._dialect = dialect
-        self._find_variants = find_variants
         # The shards whose transactions this coordinator drives, where a journal has several.
         self._held_shards: list[int] = []
         self.audit = SqlAudit(self)
@@ -94,12 +87,11 @@ class SqlJournal(ABC):
         return decode(*rows[0]) if rows else None
 
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
-        parameters = {"xids": msgspec.json.encode(xids).decode()}
-        rows = await self.fetch("existing_xids", parameters)
+        rows = await self._read(self._sql["decisions"], _json_xids(xids))
         return frozenset(row[0] for row in rows)
 
     async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
-        rows = await self._read_flushed("decisions", {"xids": msgspec.json.encode(xids).decode()})
+        rows = await self._read_flushed("decisions", _json_xids(xids))
         return {xid: decision_status(state, is_closed) for xid, state, is_closed in rows}
 
     async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
@@ -117,8 +109,7 @@ class SqlJournal(ABC):
     ) -> Pruned:
         old = await self._oldest("outcomes_before", settled_before, limit, scope)
         if old:
-            xids = msgspec.json.encode([xid for _, xid in old]).decode()
-            await self._delete("delete_outcomes", {"xids": xids})
+            await self._delete("delete_outcomes", _json_xids([xid for _, xid in old]))
         return pruned_page([settled_at for settled_at, _ in old])
 
     async def _oldest(
@@ -173,17 +164,10 @@ class SqlJournal(ABC):
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
         where = to_sql(query, cursor, self._dialect)
-        if where.index_hint is IndexHint.GROUPS:
-            sql = self._sql["find_in_groups"].format(**asdict(where))
-        else:
-            variant = self._find_variants[where.index_hint]
-            sql = self._sql["find"].format(conditions=where.conditions, **variant)
+        sql = self._sql["find_in_groups" if where.index_hint is IndexHint.GROUPS else "find"]
+        sql = sql.format(source=self._dialect.sources.get(where.index_hint), **asdict(where))
         # One row more than the page shows whether there is a next page.
-        parameters = {
-            **where.parameters,
-            "held_shards": self._held_shards,
-            "limit": limit + 1,
-        }
+        parameters = {**where.parameters, "held_shards": self._held_shards, "limit": limit + 1}
         rows = await self._scan(sql, parameters)
         page = rows[:limit]
         transactions = []
@@ -201,3 +185,7 @@ class SqlJournal(ABC):
         rows = await self.fetch("count_open", {})
         ((stuck,),) = await self.fetch("count_stuck", {})
         return Backlog(tuple(OpenCount(State(state), *rest) for state, *rest in rows), stuck)
+
+
+def _json_xids(xids: Sequence[str]) -> dict[str, Any]:
+    return {"xids": msgspec.json.encode(xids).decode()}

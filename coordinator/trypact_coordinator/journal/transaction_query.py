@@ -3,9 +3,10 @@
 Results are sorted from the newest to the oldest. A cursor is the key of a page's last row, so every
 page costs the same, and inserted or deleted rows do not shift the next one.
 
-Closed transactions with the same name, participants and state form a group, and one index lists
-each group by time. A search for any of the three visits one row of each group, and then reads the
-newest rows of the groups that match. An index for each of them would cost more in every write, and
+Transactions with the same participants and state form a group, apart from those with calls in
+flight, whose number is limited. Open and closed ones are in different groups. One index lists each
+group by name and time. A search visits one row of each group, and then reads the newest rows of
+each name in the groups that match. An index for each filter would cost more in every write, and
 could not sort the transactions of a participant.
 """
 
@@ -21,8 +22,8 @@ from trypact_coordinator.journal.row import label_of, labels_of, participants_of
 from trypact_coordinator.ports import Query
 
 _CURSOR = re.compile(r"(\d{1,18}):([!-~]{1,128})")
-# With more groups, for example because names contain ids, a search reads the newest rows instead.
-GROUPS_MAX = 2_000
+# With more groups and matching names, a search reads all rows by time until its page is full.
+RANGES_MAX = 2_000
 
 
 def write_cursor(created_at: int, xid: str) -> str:
@@ -42,7 +43,6 @@ class IndexHint(Enum):
     """The index that leaves the fewest rows to read."""
 
     GROUPS = "groups"
-    OPEN = "open"
     DUE = "due"
     STUCK = "stuck"
     PAUSED = "paused"
@@ -61,17 +61,21 @@ class Dialect(msgspec.Struct, frozen=True):
     has_participant: str
     # This coordinator drives the transaction.
     is_held: str
+    # The FROM clause for each index, where the conditions alone do not select it.
+    sources: dict[IndexHint, str] = {}
 
 
 class SqlFilter(msgspec.Struct, frozen=True):
-    """A Query as a WHERE clause."""
+    """A Query as the parts of a WHERE clause."""
 
-    conditions: str
-    # Those that hold for all transactions of a group or for none, and the one on the name alone.
-    group_conditions: str
-    name_condition: str
-    parameters: dict[str, Any]
     index_hint: IndexHint
+    # The condition that selects this index.
+    index_condition: str
+    # All conditions. Only those on the time of creation can use an index.
+    conditions: str
+    # Those that hold for all transactions of a group or for none.
+    group_conditions: str
+    parameters: dict[str, Any]
 
 
 _UNSETTLED_STATES = frozenset({State.TRYING, State.CONFIRMING, State.CANCELLING})
@@ -80,72 +84,52 @@ _UNSETTLED_STATES = frozenset({State.TRYING, State.CONFIRMING, State.CANCELLING}
 def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     """Return the conditions for one page. Raises InvalidArgument for an invalid cursor."""
     conditions: list[str] = []
-    parameters: dict[str, Any] = {"with_open": query.open is not False}
+    indexed: dict[IndexHint, str] = {}
+    parameters: dict[str, Any] = {
+        "name": without_nul(query.name),
+        "with_open": query.open is not False,
+        "with_closed": not query.open and query.state not in _UNSETTLED_STATES,
+        "ranges_max": RANGES_MAX if query.name or query.participant or query.state else 0,
+    }
 
-    def add(condition: str, **values: Any) -> None:
-        placeholders = {name: dialect.parameter.format(name) for name in values}
-        conditions.append(condition.format(**placeholders))
+    def add(condition: str, index: IndexHint | None = None, **values: Any) -> None:
         parameters.update(values)
+        conditions.append(condition.format(**{n: dialect.parameter.format(n) for n in parameters}))
+        if index is not None:
+            indexed[index] = conditions[-1]
 
-    is_open = query.open or query.state in _UNSETTLED_STATES or query.due_before is not None
-    if query.name:
-        add("name = {name}", name=without_nul(query.name))
-    of_name = _all(conditions)
     if query.state is not None:
         add("state = {state}", state=query.state.value)
     if query.participant:
         add(dialect.has_participant, participant=query.participant)
-    of_group = _all(conditions)
-    parameters["groups_max"] = GROUPS_MAX if conditions else 0
+    if query.open is not None:
+        add("due_at IS NOT NULL" if query.open else "due_at IS NULL")
+    of_group = " AND ".join(conditions) or "true"
+    if query.name:
+        add("name = {name}")
+    # The first of these indexes is used.
     if query.label is not None:
-        add(dialect.has_label, label=label_of(*query.label))
+        add(dialect.has_label, IndexHint.LABEL, label=label_of(*query.label))
     if query.text:
         labels = msgspec.json.encode(_text_labels(query)).decode()
-        add(dialect.has_text, text=without_nul(query.text), text_labels=labels)
-    for column, is_set in (("stuck", query.stuck), ("paused", query.paused)):
+        add(dialect.has_text, IndexHint.XID, text=without_nul(query.text), text_labels=labels)
+    for flag, is_set in ((IndexHint.STUCK, query.stuck), (IndexHint.PAUSED, query.paused)):
         if is_set is not None:
-            add(column if is_set else f"NOT {column}")
-    if is_open:
-        add("due_at IS NOT NULL")
-    if query.open is False:
-        # Not `due_at IS NULL`, whose index the planner could prefer to that of the groups.
-        add("closed_group IS NOT NULL")
+            add(flag.value if is_set else f"NOT {flag.value}", flag if is_set else None)
+    if query.due_before is not None:
+        add("due_at < {due_before}", IndexHint.DUE, due_before=query.due_before)
     if query.held:
         add(dialect.is_held)
+    conditions[:] = [f"coalesce({condition}, false)" for condition in conditions]
     if query.created_before is not None:
         add("created_at < {created_before}", created_before=query.created_before)
     if query.created_after is not None:
         add("created_at > {created_after}", created_after=query.created_after)
-    if query.due_before is not None:
-        add("due_at < {due_before}", due_before=query.due_before)
     if cursor:
-        created_at, xid = read_cursor(cursor)
-        add(
-            "(created_at, xid) < ({last_created_at}, {last_xid})",
-            last_created_at=created_at,
-            last_xid=xid,
-        )
-    return SqlFilter(
-        _all(conditions), of_group, of_name, parameters, _index_hint(query, is_open=is_open)
-    )
-
-
-def _all(conditions: list[str]) -> str:
-    return " AND ".join(conditions) or "true"
-
-
-def _index_hint(query: Query, *, is_open: bool) -> IndexHint:
-    if query.label is not None:
-        return IndexHint.LABEL
-    if query.text:
-        return IndexHint.XID
-    if query.stuck:
-        return IndexHint.STUCK
-    if query.paused:
-        return IndexHint.PAUSED
-    if query.due_before is not None:
-        return IndexHint.DUE
-    return IndexHint.OPEN if is_open else IndexHint.GROUPS
+        at, xid = read_cursor(cursor)
+        add("(created_at, xid) < ({last_at}, {last_xid})", last_at=at, last_xid=xid)
+    index = next(iter(indexed.items()), (IndexHint.GROUPS, ""))
+    return SqlFilter(*index, " AND ".join(conditions) or "true", of_group, parameters)
 
 
 def _text_labels(query: Query) -> list[str]:

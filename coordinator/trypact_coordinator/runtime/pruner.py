@@ -10,6 +10,8 @@ or not old enough then, so the pruner starts from the oldest row again at a long
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import msgspec
+
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.ports import Clock, Journal, Pruned, PruneScope
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -29,16 +31,13 @@ _RESTARTS_IN_RETENTION = 10
 _ROUND_SECONDS_MAX = 10.0
 
 
-class _Table:
+class _Table(msgspec.Struct):
     """The progress of pruning in one table."""
 
-    def __init__(
-        self, delete: Callable[[int, int, PruneScope], Awaitable[Pruned]], retention_ms: int
-    ) -> None:
-        self.delete = delete
-        self.retention_us = retention_ms * MILLISECOND
-        # Where the next page begins.
-        self.since = 0
+    delete: Callable[[int, int, PruneScope], Awaitable[Pruned]]
+    retention_ms: int
+    # Where the next page begins.
+    since: int = 0
 
 
 class Pruner:
@@ -66,6 +65,7 @@ class Pruner:
         self._tables = {
             "transactions": _Table(journal.prune, settings.retention_ms),
             "outcomes": _Table(journal.delete_outcomes, outcome_ms),
+            "audit": _Table(self._prune_audit, settings.audit_retention_ms),
         }
         self._restart_at = 0
         self._page_size = settings.sweep_page_size
@@ -76,7 +76,7 @@ class Pruner:
 
     def start(self) -> None:
         """Begin to measure the lag, once the clock has the journal's time."""
-        self._pruned_until = dict.fromkeys((*self._tables, "audit"), self._clock.now())
+        self._pruned_until = dict.fromkeys(self._tables, self._clock.now())
 
     def lag_us(self) -> dict[str, int]:
         """Return for each table how long ago the retention of its oldest row may have ended."""
@@ -94,12 +94,12 @@ class Pruner:
             return
         self._is_active = True
         self._is_active = await self._delete_pages(restarts=restarts)
-        if restarts:
-            now = self._clock.now()
-            # Its chains are deleted in order, so the audit log is not divided.
-            if self._position()[0] == 0:
-                await self._journal.audit.prune(now - settings.audit_retention_ms * MILLISECOND)
-            self._pruned_until["audit"] = now
+
+    async def _prune_audit(self, before: int, limit: int, scope: PruneScope) -> Pruned:
+        # Its chains are deleted in order, so it is not divided. Each chain of a page costs two
+        # statements, so its pages do not grow.
+        limit = self._settings.sweep_page_size
+        return Pruned() if scope.part else await self._journal.audit.prune(before, limit)
 
     async def _delete_pages(self, *, restarts: bool) -> bool:
         """Delete the rows whose retention has ended; return whether there were any.
@@ -137,11 +137,11 @@ class Pruner:
     async def _delete_page(self, name: str, since: int) -> tuple[Pruned, bool]:
         """Delete one page of a table; return it, and whether more may follow."""
         table, now = self._tables[name], self._clock.now()
-        before, scope = now - table.retention_us, PruneScope(since, *self._position())
-        page = await table.delete(before, self._page_size, scope)
+        before = now - table.retention_ms * MILLISECOND
+        page = await table.delete(before, self._page_size, PruneScope(since, *self._position()))
         if page.count:
             table.since = page.last_at
         # A page of large transactions is not full, and ends long before the retention does.
         has_more = page.count == self._page_size or 0 < page.last_at < before - SECOND
-        self._pruned_until[name] = page.last_at + table.retention_us if has_more else now
+        self._pruned_until[name] = now - (before - page.last_at) if has_more else now
         return page, has_more

@@ -15,7 +15,7 @@ from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.sqlite.journal import SqliteJournal
-from trypact_coordinator.ports import Alert, Instance, Journal, Token, Write, WriteStatus
+from trypact_coordinator.ports import Alert, Instance, Journal, Pruned, Token, Write, WriteStatus
 
 from tests.conformance.journal.conftest import Opener
 from tests.conformance.journal.sample_transactions import T0, after_events, created, write
@@ -171,12 +171,14 @@ async def test_old_audit_rows_are_deleted_and_the_rest_stays_verifiable(
         if term == 0:
             await journal.close()
 
-    assert await journal.audit.prune(0) == 0
-    assert await journal.audit.prune(2) == 2
+    assert await journal.audit.prune(0, 9) == Pruned()
+    assert await journal.audit.prune(2, 9) == Pruned(2, 0, 1)
     assert await targets(journal) == ["1.2", "1.1", "1.0", "0.2"]
     assert await verified(journal) == 4
-    assert await journal.audit.prune(6) == 4
-    assert await journal.audit.prune(6) == 0
+    assert await journal.audit.prune(6, 3) == Pruned(3, 2, 4)
+    assert await verified(journal) == 1
+    assert await journal.audit.prune(6, 3) == Pruned(1, 5, 5)
+    assert await journal.audit.prune(6, 3) == Pruned()
     await journal.audit.write(entry())
     assert await verified(journal) == 1
     assert [position.number for position in await journal.audit.last_deleted()] == [3, 3]

@@ -14,9 +14,11 @@ from trypact_coordinator.ports import Journal, Query, WriteStatus
 
 from tests.conformance.journal.sample_transactions import (
     BRANCHES,
+    SECOND,
     T0,
     after_events,
     answers,
+    backing_off,
     closed,
     created,
     decided,
@@ -136,17 +138,19 @@ async def test_find_pages_contain_every_match_once(
     assert xids == [tx.xid for tx in all_matches.transactions]
 
 
-@pytest.mark.parametrize("groups_max", [2_000, 1], ids=["by groups", "too many groups"])
-async def test_find_merges_groups_of_closed_transactions_with_open_ones(
-    journal: Journal, groups_max: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("ranges_max", [2_000, 1], ids=["by groups", "too many groups"])
+async def test_find_merges_closed_and_waiting_transactions_with_those_in_flight(
+    journal: Journal, ranges_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transaction_query, "GROUPS_MAX", groups_max)
+    monkeypatch.setattr(transaction_query, "RANGES_MAX", ranges_max)
     stored = []
     for number in range(24):
         name, branches = "abc"[number % 3], (BRANCHES, BRANCHES[:1])[number % 2]
         records = [created(f"x{number}", at=T0 + number // 2, name=name, branches=branches)]
         if number % 5 == 1:
             records.append(after_events(records[0], *answers(records[0], TRY, Refused("no"))))
+        elif number % 5 == 2:
+            records.append(backing_off(records[0], T0 + SECOND))
         elif number % 5:
             records += [decided(records[0]), closed(decided(records[0]))]
         for version, record in enumerate(records, 1):
@@ -155,7 +159,7 @@ async def test_find_merges_groups_of_closed_transactions_with_open_ones(
     stored.sort(key=lambda tx: (tx.created_at, tx.xid), reverse=True)
 
     for name, participant, state, is_open in product(
-        ("", "b"), ("", "balance"), (None, State.CANCELLED), (None, False)
+        ("", "b"), ("", "balance"), (None, State.CANCELLED, State.TRYING), (None, False, True)
     ):
         query = Query(name=name, participant=participant, state=state, open=is_open)
         page = await journal.find(query, "", 3)
@@ -164,7 +168,8 @@ async def test_find_merges_groups_of_closed_transactions_with_open_ones(
             page = await journal.find(query, page.next_cursor, 3)
             found += page.transactions
         expected = [tx.xid for tx in stored if transaction_query.matches(tx, query)]
-        assert [tx.xid for tx in found] == expected != [], query
+        assert [tx.xid for tx in found] == expected, query
+        assert expected or (state, is_open) in ((State.CANCELLED, True), (State.TRYING, False))
 
 
 async def test_find_pages_equal_creation_times_by_xid(journal: Journal) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from psycopg import AsyncConnection
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
@@ -31,18 +32,18 @@ SELECT
     epoch, write_id, settled_at, stuck, paused, labels, participants, spec, progress{{shard}}
 FROM transactions, numbers
 """
-# Searches that read no open transactions, with a full page, a single result or none.
-SEARCHES = (
-    Query(),
-    Query(name="order.submit"),
-    Query(name="refund", open=False),
-    Query(participant="inventory"),
-    Query(participant="gone", open=False),
-    Query(state=State.CONFIRMED),
-    Query(state=State.CANCELLED, open=False),
-    Query(name="order.submit", participant="inventory", state=State.CANCELLED, open=False),
-    Query(paused=True),
-    Query(open=True),
+# Each combination of a common and a rare name and participant with the other filters.
+SEARCHES = tuple(
+    replace(query, name=name, participant=participant)
+    for name in ("", "order.submit", "refund")
+    for participant in ("", "inventory", "gone")
+    for query in (
+        *(Query(state=state) for state in (None, State.CONFIRMED, State.CANCELLED, State.TRYING)),
+        *(Query(open=is_open, paused=p) for is_open in (True, False) for p in (None, True)),
+        Query(stuck=True),
+        Query(text="7", text_labels=("order",)),
+        Query(created_before=T0 + 5),
+    )
 )
 
 Journal = PostgresJournal | SqliteJournal
@@ -102,8 +103,17 @@ async def test_searches_and_pruning_read_few_rows_of_a_large_journal(large: Jour
     scope = PruneScope(T0 - 3 * ROWS)
     assert 0 < await work_of(large, partial(large.prune, 2 * T0, 5, scope)) < ROWS / 10
 
+    names_with_ids = f"UPDATE transactions SET name = xid WHERE created_at > {T0 - 1.3 * ROWS}"
+    if isinstance(large, SqliteJournal):
+        assert large._writer is not None
+        large._writer.execute(names_with_ids)
+    else:
+        await large._writer.run(names_with_ids.encode(), None)
+    for query in (Query(participant="gone"), Query(state=State.CANCELLED), Query(name="x19000")):
+        assert await work_of(large, partial(large.find, query, "", 5)) < ROWS / 10, query
 
-async def test_search_for_recent_timers_skips_those_that_a_backup_keeps(postgres_url: str) -> None:
+
+async def test_searches_skip_the_old_rows_that_a_backup_keeps(postgres_url: str) -> None:
     journal = PostgresJournal(postgres_url)
     await journal.open("me")
     first = created("x")
@@ -123,14 +133,18 @@ async def test_search_for_recent_timers_skips_those_that_a_backup_keeps(postgres
     ):
         await database.execute(FILL.format(shard=", shard").encode())
         await backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        journal._read = journal._scan = explain  # type: ignore[method-assign]
+        await database.execute("DELETE FROM transactions WHERE due_at IS NULL AND xid <> 'x'")
+        await journal.find(Query(participant="gone"), "", 5)
         await database.execute("DELETE FROM transactions")
-        journal._read = explain  # type: ignore[method-assign]
         for since in (0, 2 * T0 + 1):
             await journal.due(3 * T0, (since, ""), 5)
     await journal.close()
 
-    assert pages[0] > 100
-    assert pages[1] < 10
+    of_search, of_all_timers, of_recent_timers = pages
+    assert of_search < 50
+    assert of_all_timers > 100
+    assert of_recent_timers < 10
 
 
 async def test_load_and_sweeper_queries_do_not_wait_for_searches(
@@ -141,7 +155,7 @@ async def test_load_and_sweeper_queries_do_not_wait_for_searches(
         assert large._scanner is not None
         large._scanner.set_progress_handler(lambda: not released.wait(60), 1)
     else:
-        monkeypatch.setitem(large._sql, "find", "SELECT pg_sleep(60)")
+        monkeypatch.setitem(large._sql, "find_in_groups", "SELECT pg_sleep(60)")
     searches = [asyncio.create_task(large.find(Query(open=True), "", 5)) for _ in range(4)]
     await asyncio.sleep(0)
     try:

@@ -210,7 +210,7 @@ async def test_copy_has_same_content_as_journal(
     await journal.objects.save(Token("t1", "ada", ("admin",), b"hash", 1, "test"))
     for at in range(3):
         await journal.audit.write(AuditEntry(at, "ada", "pause"))
-    await journal.audit.prune(1)
+    await journal.audit.prune(1, 10)
     await journal.objects.compare_and_set(None, Alert("bank.pay", "bank.pay fails", 1))
     await journal.share_loss("batch 7 is missing")
     # One transaction is reduced to its outcome.

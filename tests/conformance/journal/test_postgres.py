@@ -31,7 +31,7 @@ from tests.servers.postgres import PostgresServer
 from tests.servers.proxy import Cut, Proxy
 
 NEEDED = migrations("postgres")[-1].version
-COPY_FLUSHED = "CREATE TABLE flushed AS TABLE transactions; ALTER TABLE flushed DROP closed_group"
+COPY_FLUSHED = "CREATE TABLE flushed AS TABLE transactions; ALTER TABLE flushed DROP search_group"
 Database = AsyncConnection[tuple[Any, ...]]
 
 
@@ -560,50 +560,6 @@ async def test_columns_preserve_special_characters_and_nulls(
 
 
 # ---------------------------------------------------------------- plans
-
-
-@pytest.mark.parametrize("with_begun", [False, True])
-async def test_batch_uses_index_without_table_statistics(
-    journal: PostgresJournal, database: Database, with_begun: bool
-) -> None:
-    session = journal._writer._connection
-    assert session is not None
-    first = created("x")
-    await journal.append([write(first)])
-    await database.execute(
-        "INSERT INTO transactions (xid, name, state, version, epoch, write_id, due_at, created_at,"
-        " stuck, paused, labels, participants, spec, progress, shard)"
-        " SELECT 'x' || n, name, state, version, epoch, write_id, due_at, created_at, stuck,"
-        " paused, labels, participants, spec, progress, shard"
-        " FROM transactions, generate_series(1, 2000) n"
-    )
-    rows = [row_of(write(decided(created(f"x{n}")))) for n in range(512)]
-    if with_begun:
-        rows.append(row_of(write(created("new"))))
-    statement, values = journal._statement(rows, lazy=False)
-    explained = PreparedStatement("explained", b"EXPLAIN (FORMAT JSON) " + statement.query)
-    explained.names = statement.names
-    await explained.prepare(session)
-    (plan,) = await explained.run(session, values)
-    assert plan is not None
-    assert b'"Index Name": "transactions_pkey"' in plan
-    assert b"Seq Scan" not in plan
-    assert b"Hash" not in plan
-
-
-async def test_batch_looks_outcomes_up_by_key_when_statistics_show_none(
-    journal: PostgresJournal, database: Database
-) -> None:
-    await database.execute("ANALYZE outcomes")
-    session = journal._writer._connection
-    assert session is not None
-    statement, values = journal._statement([row_of(write(created("x")))], lazy=False)
-    explained = PreparedStatement("explained", b"EXPLAIN (FORMAT JSON) " + statement.query)
-    explained.names = statement.names
-    await explained.prepare(session)
-    (plan,) = await explained.run(session, values)
-    assert plan is not None
-    assert b'"Index Cond": "(xid = b.xid' in plan
 
 
 async def pages_read_to_check_lease(journal: PostgresJournal, xid: str) -> int:

@@ -8,7 +8,7 @@ from trypact_coordinator.core.errors import OwnershipLost
 from trypact_coordinator.core.events import Ok, Refused
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.transaction import Decision, Operation, State, Transaction
-from trypact_coordinator.ports import DueTransaction
+from trypact_coordinator.ports import DueTransaction, Pruned
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
@@ -91,10 +91,10 @@ async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
     deleting, swept = asyncio.Event(), asyncio.Event()
     sweeps = 0
 
-    async def prune(before: int) -> int:
+    async def prune(before: int, limit: int) -> Pruned:
         deleting.set()
         await asyncio.Event().wait()
-        return 0
+        return Pruned()
 
     async def due(now: int, after: tuple[int, str], limit: int) -> Sequence[DueTransaction]:
         nonlocal sweeps

@@ -47,14 +47,15 @@ _CONNECT: dict[str, Any] = {
 }
 # The defaults of the role and the database must not change the meaning of data, nor end the session
 # that holds the journal's lock. PostgreSQL 13 has no `idle_session_timeout`.
-# Always use the indexes: without current statistics a fast-growing table would be scanned for every
-# batch. JIT compilation costs more than these queries take.
+# Plans must not depend on statistics: see queries/postgres.sql. JIT compilation costs more than
+# these queries take.
 # The server ends an abandoned statement, if its version and its operating system support that.
 _SETTINGS = b"""
 SET datestyle = 'ISO'; SET timezone = 'UTC'; SET client_encoding = 'UTF8'; SET array_nulls = on;
 SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout';
 SET enable_seqscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;
-SET plan_cache_mode = force_generic_plan; SET jit = off; SET max_parallel_workers_per_gather = 0;
+SET enable_sort = off; SET plan_cache_mode = force_generic_plan;
+SET jit = off; SET max_parallel_workers_per_gather = 0;
 SET statement_timeout = '60s'; SET idle_in_transaction_session_timeout = '60s';
 SET default_transaction_isolation = 'read committed'; SET bytea_output = 'hex';
 DO $$ BEGIN SET client_connection_check_interval = '1s'; EXCEPTION WHEN others THEN END $$;

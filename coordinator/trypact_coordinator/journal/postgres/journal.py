@@ -44,7 +44,7 @@ from trypact_coordinator.journal.sql_audit import (
     log_audit,
 )
 from trypact_coordinator.journal.sql_journal import SqlJournal
-from trypact_coordinator.journal.transaction_query import Dialect, IndexHint
+from trypact_coordinator.journal.transaction_query import Dialect
 from trypact_coordinator.ports import (
     AppendResult,
     Term,
@@ -66,17 +66,6 @@ _DIALECT = Dialect(
     has_participant="participants @> ARRAY[{participant}]::text[]",
     is_held="shard = ANY (%(held_shards)s::bigint[])",
 )
-_BY_INDEX = {"newest_first": "created_at DESC, xid DESC"}
-# The sum prevents the planner from scanning the index on created_at for a few matching rows.
-_BY_SORT = {"newest_first": "created_at + 0 DESC, xid DESC"}
-_FIND_VARIANTS = {
-    IndexHint.OPEN: _BY_INDEX,
-    IndexHint.STUCK: _BY_INDEX,
-    IndexHint.PAUSED: _BY_INDEX,
-    IndexHint.DUE: _BY_SORT,
-    IndexHint.LABEL: _BY_SORT,
-    IndexHint.XID: _BY_SORT,
-}
 
 log = structlog.get_logger(__name__)
 
@@ -116,7 +105,7 @@ class PostgresJournal(SqlJournal):
     """
 
     def __init__(self, url: str, *, moved: bool = False, exclusive: bool = False) -> None:
-        super().__init__(load_queries("postgres"), _DIALECT, _FIND_VARIANTS)
+        super().__init__(load_queries("postgres"), _DIALECT)
         self._database = Database(url)
         self._writer = WriterConnection(self._database, moved=moved, exclusive=exclusive)
         self._readers = ReaderPool(self._database)

@@ -1,3 +1,9 @@
+-- Statistics can show an empty table that has grown since, and all plans then cost the same. So
+-- each statement leaves the planner one way to read a table:
+-- * Sessions avoid sequential scans and sorts, so ORDER BY selects an index.
+-- * A join compares with `= ANY (ARRAY[key])`. With `=`, it could scan a whole index for its order.
+-- * A condition in `coalesce` selects no index, and a subquery with OFFSET does not become a join.
+
 -- A batch is one statement, so one round trip and one commit. It consists of up to three common
 -- table expressions: `lease` locks the coordinator's lease, `inserted` adds new transactions,
 -- `updated` changes existing ones. The last two join `lease`, so nothing is written without one.
@@ -30,7 +36,6 @@ inserted AS (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
         created_at, spec, name, participants, labels
     )
-    -- OFFSET forces a lookup by key, even if the statistics show an empty table.
     WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid OFFSET 0)
     ON CONFLICT (xid) DO NOTHING
     RETURNING 1
@@ -52,7 +57,7 @@ updated AS (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
         participants
     )
-    WHERE t.xid = n.xid AND t.version = n.version - 1
+    WHERE t.xid = ANY (ARRAY[n.xid]) AND t.version = n.version - 1
     RETURNING 1
 );
 
@@ -241,7 +246,7 @@ WITH lease AS (
 )
 DELETE FROM shards s USING lease
 WHERE s.holder = lease.epoch AND s.id <> ALL (%(new)s::bigint[])
-    AND NOT EXISTS (SELECT FROM transactions t WHERE t.shard = s.id AND t.due_at IS NOT NULL)
+    AND (SELECT min(due_at) FROM transactions WHERE shard = s.id) IS NULL
 RETURNING s.id;
 
 -- name: new_incarnation
@@ -263,14 +268,9 @@ VALUES (1, '', 0, gen_random_uuid()::text, 0) ON CONFLICT (id) DO NOTHING;
 -- The holder is NULL for an outcome, and for a closed transaction whose shard was deleted.
 SELECT t.xid, t.spec, t.progress, s.holder, c.address
 FROM transactions t
-LEFT JOIN shards s ON s.id = t.shard LEFT JOIN coordinators c ON c.epoch = s.holder
+LEFT JOIN shards s ON s.id = ANY (ARRAY[t.shard]) LEFT JOIN coordinators c ON c.epoch = s.holder
 WHERE t.xid = %(xid)s
 UNION ALL SELECT xid, spec, progress, NULL, NULL FROM outcomes WHERE xid = %(xid)s;
-
--- name: existing_xids
-WITH wanted AS (SELECT jsonb_array_elements_text(%(xids)s::jsonb) AS xid)
-SELECT xid FROM transactions WHERE xid IN (SELECT xid FROM wanted)
-UNION ALL SELECT xid FROM outcomes WHERE xid IN (SELECT xid FROM wanted);
 
 -- name: decisions
 WITH wanted AS (SELECT ARRAY(SELECT json_array_elements_text(%(xids)s::json)) AS xids)
@@ -287,69 +287,80 @@ SELECT found.* FROM lease LEFT JOIN ({query}) AS found ON true;
 
 -- name: in_flight
 SELECT xid, spec, progress FROM transactions
-WHERE shard = %(shard)s AND due_at = 0 AND xid > %(after)s
-ORDER BY shard, due_at, xid LIMIT %(limit)s;
+WHERE shard = %(shard)s AND due_at <= 0 AND (due_at, xid) > (0, %(after)s)
+ORDER BY due_at, xid LIMIT %(limit)s;
 
 -- name: due
--- The sum prevents the planner from searching the index of each shard.
 SELECT xid, spec, progress, due_at FROM transactions
 WHERE due_at > 0 AND due_at <= %(now)s AND (due_at, xid) > (%(after_due_at)s, %(after_xid)s)
-    AND shard + 0 = ANY (%(held_shards)s::bigint[])
+    AND coalesce(shard = ANY (%(held_shards)s::bigint[]), false)
 ORDER BY due_at, xid LIMIT %(limit)s;
 
 -- name: find
-SELECT xid, spec, progress, created_at FROM transactions
-WHERE {conditions} ORDER BY {newest_first} LIMIT %(limit)s;
+SELECT xid, spec, progress, created_at FROM transactions WHERE {index_condition} AND {conditions}
+ORDER BY created_at DESC, xid DESC LIMIT %(limit)s;
 
 -- name: find_in_groups
--- `walked` has one row of each group, and is evaluated only as far as `groups` reads it. Open
--- transactions are read back to the oldest closed one of a full page.
+-- `walked` has one row of each group, and `named` the names in the groups that match. Both are
+-- evaluated only as far as `ranges` reads them, and backwards, because the index keeps the entries
+-- of pruned rows until a vacuum. Transactions with calls in flight are in no group, and are read
+-- back to the oldest other one of a full page.
 WITH RECURSIVE walked AS (
     (
-        SELECT name, closed_group, state, participants FROM transactions
-        WHERE closed_group IS NOT NULL AND {name_condition}
-        ORDER BY name DESC, closed_group DESC LIMIT 1
+        SELECT search_group, name, state, participants, due_at FROM transactions
+        WHERE search_group IS NOT NULL ORDER BY search_group DESC, name DESC LIMIT 1
     )
-    UNION ALL
-    SELECT next.* FROM walked AS last (last_name, last_group), LATERAL (
-        SELECT name, closed_group, state, participants FROM transactions
-        WHERE closed_group IS NOT NULL AND (name, closed_group) < (last_name, last_group)
-        ORDER BY name DESC, closed_group DESC LIMIT 1
-    ) AS next WHERE {name_condition}
-), groups AS (
-    SELECT * FROM walked LIMIT %(groups_max)s + 1
-), closed AS (
-    SELECT newest.* FROM groups g, LATERAL (
+    UNION ALL SELECT next.* FROM walked, LATERAL (
+        SELECT search_group, name, state, participants, due_at FROM transactions
+        WHERE search_group < walked.search_group ORDER BY search_group DESC, name DESC LIMIT 1
+    ) AS next
+), named (search_group, name) AS (
+    SELECT search_group, CASE WHEN {group_conditions} THEN coalesce(nullif(%(name)s, ''), name) END
+    FROM walked
+    UNION ALL SELECT search_group, next.name FROM named, LATERAL (
+        SELECT name FROM transactions
+        WHERE search_group = named.search_group AND name < named.name ORDER BY name DESC LIMIT 1
+    ) AS next WHERE %(name)s = ''
+), ranges AS (
+    SELECT * FROM named LIMIT %(ranges_max)s + 1
+), plan AS (
+    SELECT count(*) > %(ranges_max)s AS by_time FROM ranges
+), found AS (
+    SELECT newest.* FROM ranges, LATERAL (
         SELECT xid, created_at FROM transactions
-        WHERE name = g.name AND closed_group = g.closed_group AND {conditions}
+        WHERE search_group = ranges.search_group AND name = ranges.name AND {conditions}
         ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
-    ) AS newest
-    WHERE (SELECT count(*) FROM groups) <= %(groups_max)s AND {group_conditions}
+    ) AS newest WHERE NOT (TABLE plan)
     UNION ALL (
         SELECT xid, created_at FROM transactions
-        WHERE (SELECT count(*) FROM groups) > %(groups_max)s AND due_at IS NULL AND {conditions}
+        WHERE (TABLE plan) AND %(with_closed)s AND due_at IS NULL AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
+    )
+    UNION ALL (
+        SELECT xid, created_at FROM transactions
+        WHERE (TABLE plan) AND %(with_open)s AND due_at > 0 AND {conditions}
         ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
     )
 ), page AS (
-    SELECT xid, created_at FROM closed
+    SELECT xid, created_at FROM found
     UNION ALL (
         SELECT xid, created_at FROM transactions
-        WHERE %(with_open)s AND due_at IS NOT NULL AND {conditions} AND created_at >= coalesce(
-            (SELECT created_at FROM closed ORDER BY 1 DESC LIMIT 1 OFFSET %(limit)s - 1), 0
+        WHERE %(with_open)s AND due_at = 0 AND {conditions} AND created_at >= coalesce(
+            (SELECT created_at FROM found ORDER BY 1 DESC LIMIT 1 OFFSET %(limit)s - 1), 0
         )
         ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
     )
     ORDER BY created_at DESC, xid DESC LIMIT %(limit)s
 )
-SELECT xid, spec, progress, page.created_at FROM page JOIN transactions USING (xid)
-ORDER BY page.created_at DESC, xid DESC;
+SELECT t.xid, spec, progress, t.created_at FROM page, transactions t
+WHERE t.xid = ANY (ARRAY[page.xid]) ORDER BY page.created_at DESC, page.xid DESC;
 
 -- name: count_open
 SELECT state, count(*), min(created_at) FROM transactions
 WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
 
 -- name: count_open_by_coordinator
-SELECT s.holder, count(*) FROM transactions t JOIN shards s ON s.id = t.shard
+SELECT s.holder, count(*) FROM transactions t JOIN shards s ON s.id = ANY (ARRAY[t.shard])
 WHERE t.due_at IS NOT NULL GROUP BY s.holder;
 
 -- name: count_stuck
@@ -389,12 +400,11 @@ SELECT o.* FROM lease, unnest(
 ON CONFLICT (xid) DO NOTHING;
 
 -- name: prune
--- With `due_at IS NULL`, the planner could scan the whole index of the closed transactions.
 WITH lease AS (
     SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 ), deleted AS (
     DELETE FROM transactions t USING lease
-    WHERE t.xid = ANY(%(xids)s::text[]) AND coalesce(t.due_at, -1) = -1
+    WHERE t.xid = ANY(%(xids)s::text[]) AND coalesce(t.due_at IS NULL, false)
 )
 SELECT count(*) FROM lease;
 
@@ -414,18 +424,19 @@ WITH lease AS (
 SELECT count(*) FROM lease;
 
 -- name: save_heartbeats
--- SKIP LOCKED, because two coordinators may have received heartbeats of the same instances.
+-- Updates locked rows, and inserts none. SKIP LOCKED, because two coordinators may have received
+-- heartbeats of the same instances.
 WITH lease AS (
     SELECT set_config('synchronous_commit', 'off', true)
     FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), received AS (
-    SELECT o.key, r.heartbeat
-    FROM lease, unnest(%(keys)s::text[], %(heartbeats)b::bytea[]) AS r (key, heartbeat)
-    JOIN objects o ON o.kind = 'instance' AND o.key = r.key
-    FOR NO KEY UPDATE OF o SKIP LOCKED
 )
-UPDATE objects o SET heartbeat = r.heartbeat, changed_by = pg_current_xact_id() FROM received r
-WHERE o.kind = 'instance' AND o.key = r.key;
+INSERT INTO objects (kind, content, key, heartbeat)
+SELECT 'instance', '', r.*
+FROM lease, unnest(%(keys)s::text[], %(heartbeats)b::bytea[]) AS r (key, heartbeat)
+WHERE EXISTS (
+    SELECT FROM objects WHERE kind = 'instance' AND key = r.key FOR NO KEY UPDATE SKIP LOCKED
+)
+ON CONFLICT (kind, key) DO UPDATE SET heartbeat = excluded.heartbeat, changed_by = DEFAULT;
 
 -- name: changed_objects
 -- The first column is the next `since`: the oldest commit that this query may not see. The content

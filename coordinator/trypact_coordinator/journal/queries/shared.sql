@@ -40,22 +40,17 @@ ORDER BY chain DESC, number DESC LIMIT :limit;
 -- name: audit_deleted
 SELECT chain, number, hash FROM audit_deleted ORDER BY chain;
 
+-- name: audit_before
+SELECT at, chain, number, hash FROM audit WHERE at < :before
+ORDER BY at, chain, number LIMIT :limit;
+
 -- name: mark_audit_deleted
-INSERT INTO audit_deleted (chain, number, hash)
-SELECT chain, number, hash FROM audit JOIN (
-    SELECT chain, max(number) AS number FROM audit WHERE at < :before GROUP BY chain
-) AS old USING (chain, number)
-WHERE true
-ON CONFLICT (chain) DO UPDATE SET number = excluded.number, hash = excluded.hash;
+INSERT INTO audit_deleted (chain, number, hash) VALUES (:chain, :number, :hash)
+ON CONFLICT (chain) DO UPDATE SET number = excluded.number, hash = excluded.hash
+WHERE audit_deleted.number < excluded.number;
 
 -- name: delete_audit
-DELETE FROM audit WHERE (chain, number) IN (
-    SELECT a.chain, a.number FROM audit_deleted AS d
-    JOIN audit AS a ON a.chain = d.chain AND a.number <= d.number
-) RETURNING 1;
-
--- name: copy_audit_deleted
-INSERT INTO audit_deleted (chain, number, hash) VALUES (:chain, :number, :hash);
+DELETE FROM audit WHERE chain = :chain AND number <= :number;
 
 -- name: objects
 SELECT content FROM objects WHERE kind = :kind ORDER BY key;

@@ -82,10 +82,6 @@ VALUES (1, '', 0, lower(hex(randomblob(16))), 0) ON CONFLICT (id) DO NOTHING;
 SELECT xid, spec, progress FROM transactions WHERE xid = :xid
 UNION ALL SELECT xid, spec, progress FROM outcomes WHERE xid = :xid;
 
--- name: existing_xids
-SELECT xid FROM transactions WHERE xid IN (SELECT value FROM json_each(:xids))
-UNION ALL SELECT xid FROM outcomes WHERE xid IN (SELECT value FROM json_each(:xids));
-
 -- name: decisions
 SELECT xid, state, due_at IS NULL FROM transactions
 WHERE xid IN (SELECT value FROM json_each(:xids))
@@ -104,52 +100,50 @@ ORDER BY due_at, xid LIMIT :limit;
 -- name: find
 -- Selects the page by the small columns first, and reads the blobs of that page only.
 SELECT t.xid, t.spec, t.progress, t.created_at FROM (
-    SELECT xid, created_at FROM {source} WHERE {conditions}
+    SELECT xid, created_at FROM {source} WHERE {index_condition} AND {conditions}
     ORDER BY created_at DESC, xid DESC LIMIT :limit
 ) AS page CROSS JOIN transactions AS t ON t.xid = page.xid
 ORDER BY t.created_at DESC, t.xid DESC;
 
 -- name: find_in_groups
--- `walked` has one row of each group. Open transactions are read back to the oldest closed one of a
--- full page. A limit of 0 skips the branch that does not apply.
+-- As for PostgreSQL. A limit of 0 skips a branch.
 WITH RECURSIVE walked (id) AS (
-    SELECT (
+    SELECT (SELECT rowid FROM transactions WHERE search_group IS NOT NULL ORDER BY search_group)
+    UNION ALL SELECT (
+        SELECT rowid FROM transactions WHERE search_group > last.search_group ORDER BY search_group
+    ) FROM walked CROSS JOIN transactions AS last ON last.rowid = id
+    LIMIT :ranges_max + 1
+), ranges (search_group, name) AS MATERIALIZED (
+    SELECT search_group, CASE WHEN {group_conditions} THEN :name END
+    FROM walked CROSS JOIN transactions ON transactions.rowid = id
+    UNION ALL SELECT search_group, (
+        SELECT min(name) FROM transactions
+        WHERE search_group = ranges.search_group AND name > ranges.name
+    ) FROM ranges WHERE :name = '' AND name IS NOT NULL
+    LIMIT :ranges_max + 1
+), plan AS (
+    SELECT count(*) > :ranges_max AS by_time FROM ranges
+), found AS MATERIALIZED (
+    SELECT t.xid, t.created_at FROM ranges CROSS JOIN transactions AS t ON t.rowid IN (
         SELECT rowid FROM transactions INDEXED BY transactions_groups
-        WHERE closed_group IS NOT NULL AND {name_condition}
-        ORDER BY name DESC, closed_group DESC LIMIT 1
-    )
-    UNION ALL
-    SELECT coalesce((
-        SELECT rowid FROM transactions INDEXED BY transactions_groups
-        WHERE name = last.name AND closed_group < last.closed_group
-        ORDER BY closed_group DESC LIMIT 1
-    ), (
-        SELECT rowid FROM transactions INDEXED BY transactions_groups
-        WHERE closed_group IS NOT NULL AND name < last.name
-        ORDER BY name DESC, closed_group DESC LIMIT 1
-    )) FROM walked CROSS JOIN transactions AS last ON last.rowid = id WHERE {name_condition}
-    LIMIT :groups_max + 1
-), groups AS MATERIALIZED (
-    SELECT name, closed_group FROM walked CROSS JOIN transactions ON transactions.rowid = id
-    WHERE (SELECT count(id) FROM walked) <= :groups_max AND {group_conditions}
-), closed AS MATERIALIZED (
-    SELECT t.xid, t.created_at FROM groups AS g CROSS JOIN transactions AS t ON t.rowid IN (
-        SELECT rowid FROM transactions INDEXED BY transactions_groups
-        WHERE name = g.name AND closed_group = g.closed_group AND {conditions}
-        ORDER BY created_at DESC, xid DESC LIMIT :limit
+        WHERE search_group = ranges.search_group AND name = ranges.name AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT :limit * (SELECT NOT by_time FROM plan)
     )
     UNION ALL SELECT * FROM (
         SELECT xid, created_at FROM transactions INDEXED BY transactions_closed
-        WHERE due_at IS NULL AND {conditions} ORDER BY created_at DESC, xid DESC
-        LIMIT :limit * (SELECT count(id) > :groups_max FROM walked)
+        WHERE due_at IS NULL AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT :limit * :with_closed * (SELECT by_time FROM plan)
+    )
+    UNION ALL SELECT * FROM (
+        SELECT xid, created_at FROM transactions INDEXED BY transactions_waiting
+        WHERE due_at > 0 AND {conditions}
+        ORDER BY created_at DESC, xid DESC LIMIT :limit * :with_open * (SELECT by_time FROM plan)
     )
 ), page AS (
-    SELECT xid, created_at FROM closed
+    SELECT xid, created_at FROM found
     UNION ALL SELECT * FROM (
-        SELECT xid, created_at FROM transactions INDEXED BY transactions_open
-        WHERE due_at IS NOT NULL AND {conditions} AND created_at >= coalesce(
-            (SELECT created_at FROM closed ORDER BY 1 DESC LIMIT 1 OFFSET :limit - 1), 0
-        )
+        SELECT xid, created_at FROM transactions INDEXED BY transactions_in_flight
+        WHERE due_at = 0 AND {conditions}
         ORDER BY created_at DESC, xid DESC LIMIT :limit * :with_open
     )
     ORDER BY created_at DESC, xid DESC LIMIT :limit

@@ -63,15 +63,14 @@ _DIALECT = Dialect(
     " WHERE label IN (SELECT value FROM json_each({text_labels})))",
     has_participant="instr(participants, ' ' || {participant} || ' ') > 0",
     is_held="true",
+    sources={
+        IndexHint.DUE: "transactions INDEXED BY transactions_due",
+        IndexHint.PAUSED: "transactions INDEXED BY transactions_paused",
+        IndexHint.STUCK: "transactions INDEXED BY transactions_stuck",
+        IndexHint.XID: "transactions INDEXED BY sqlite_autoindex_transactions_1",
+        IndexHint.LABEL: "labels CROSS JOIN transactions USING (xid, created_at)",
+    },
 )
-_FIND_VARIANTS = {
-    IndexHint.OPEN: {"source": "transactions INDEXED BY transactions_open"},
-    IndexHint.DUE: {"source": "transactions INDEXED BY transactions_due"},
-    IndexHint.PAUSED: {"source": "transactions INDEXED BY transactions_paused"},
-    IndexHint.STUCK: {"source": "transactions INDEXED BY transactions_stuck"},
-    IndexHint.XID: {"source": "transactions INDEXED BY sqlite_autoindex_transactions_1"},
-    IndexHint.LABEL: {"source": "labels CROSS JOIN transactions USING (xid, created_at)"},
-}
 # A record is invalid. SQLite has rolled back the statement.
 _INVALID_RECORD = (
     sqlite3.IntegrityError,
@@ -96,7 +95,7 @@ class SqliteJournal(SqlJournal):
     cluster = None
 
     def __init__(self, path: Path, *, moved: bool = False) -> None:
-        super().__init__(SQL, _DIALECT, _FIND_VARIANTS)
+        super().__init__(SQL, _DIALECT)
         self._path = path
         self._moved = moved
         self._lock: int | None = None

@@ -42,10 +42,11 @@ CREATE TABLE transactions (
     participants text[] NOT NULL,
     spec bytea NOT NULL,
     progress bytea NOT NULL,
-    -- The same for closed transactions with the same participants and state. An index that used
-    -- `state` itself would make each decision update all indexes.
-    closed_group bigint GENERATED ALWAYS AS (
-        CASE WHEN due_at IS NULL THEN hash_array_extended(participants COLLATE "C", state) END
+    -- See transaction_query.py. An index that used `state` itself would make each decision update
+    -- all indexes.
+    search_group bigint GENERATED ALWAYS AS (
+        CASE WHEN due_at IS DISTINCT FROM 0
+        THEN hash_array_extended(participants COLLATE "C", state * 2 + (due_at IS NULL)::int) END
     ) STORED,
     -- A transaction that is not settled must be due at some time.
     CHECK (state >= 4 OR due_at IS NOT NULL),
@@ -61,12 +62,13 @@ CREATE INDEX transactions_due ON transactions (shard, due_at, xid) WHERE due_at 
 CREATE INDEX transactions_timers ON transactions (due_at, xid) WHERE due_at > 0;
 CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
 CREATE INDEX transactions_paused ON transactions (created_at, xid) WHERE paused;
--- Two indexes, so that pruning does not read old transactions that wait for a timer.
-CREATE INDEX transactions_open ON transactions (created_at, xid) WHERE due_at IS NOT NULL;
+-- Each row is in one of these three, so that pruning and searches skip transactions with a timer.
+CREATE INDEX transactions_in_flight ON transactions (created_at, xid) WHERE due_at = 0;
+CREATE INDEX transactions_waiting ON transactions (created_at, xid) WHERE due_at > 0;
 CREATE INDEX transactions_closed ON transactions (created_at, xid) WHERE due_at IS NULL;
 -- For searches by name, participant and state.
-CREATE INDEX transactions_groups ON transactions (name, closed_group, created_at, xid)
-WHERE closed_group IS NOT NULL;
+CREATE INDEX transactions_groups ON transactions (search_group, name, created_at, xid)
+WHERE search_group IS NOT NULL;
 -- For searches by business key. Transactions without labels have no entry.
 CREATE INDEX transactions_labels ON transactions USING gin (labels) WHERE labels <> '{}';
 

@@ -37,8 +37,10 @@ CREATE TABLE transactions (
     participants TEXT NOT NULL,
     spec BLOB NOT NULL,
     progress BLOB NOT NULL,
-    -- The same for closed transactions with the same participants and state.
-    closed_group TEXT AS (CASE WHEN due_at IS NULL THEN state || participants END),
+    -- See transaction_query.py.
+    search_group TEXT AS (
+        CASE WHEN due_at IS NOT 0 THEN (due_at IS NULL) || state || participants END
+    ),
     -- A transaction that is not settled must be due at some time.
     CHECK (state >= 4 OR due_at IS NOT NULL),
     CHECK ((state >= 4) = (settled_at IS NOT NULL))
@@ -47,12 +49,13 @@ CREATE TABLE transactions (
 CREATE INDEX transactions_due ON transactions (due_at, xid) WHERE due_at IS NOT NULL;
 CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
 CREATE INDEX transactions_paused ON transactions (created_at, xid) WHERE paused;
--- Two indexes, so that pruning does not read old transactions that wait for a timer.
-CREATE INDEX transactions_open ON transactions (created_at, xid) WHERE due_at IS NOT NULL;
+-- Each row is in one of these three, so that pruning and searches skip transactions with a timer.
+CREATE INDEX transactions_in_flight ON transactions (created_at, xid) WHERE due_at = 0;
+CREATE INDEX transactions_waiting ON transactions (created_at, xid) WHERE due_at > 0;
 CREATE INDEX transactions_closed ON transactions (created_at, xid) WHERE due_at IS NULL;
 -- For searches by name, participant and state.
-CREATE INDEX transactions_groups ON transactions (name, closed_group, created_at, xid)
-WHERE closed_group IS NOT NULL;
+CREATE INDEX transactions_groups ON transactions (search_group, name, created_at, xid)
+WHERE search_group IS NOT NULL;
 
 -- For searches by business key. Transactions without labels have no entry.
 CREATE TABLE labels (
