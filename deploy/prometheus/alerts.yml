@@ -157,6 +157,7 @@ groups:
 
       - alert: TrypactFenceCleanupLags
         expr: max by (job, participant) (trypact_fence_cleanup_lag_seconds) > 86400
+        for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "Fence cleanup of {{ $labels.participant }} has not completed for a day."

@@ -8,7 +8,8 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from inspect import iscoroutinefunction
 
 from trypact._database.outage_log import OutageLog
@@ -29,8 +30,11 @@ RUNS_IN_RETENTION = 24
 IDLE_FACTOR = 9.0
 # Without this limit, each longer pause would leave more rows for the next run under heavy load.
 PAUSE_INTERVALS_MAX = 6
-# The pause after a run that found the database unavailable, unless the run itself took longer.
-OUTAGE_DELAY_S = 4.0
+# The pause before a run is repeated because the database or the coordinator was unavailable.
+OUTAGE_DELAY_S = 3.0
+# The lag of a process whose runs have all failed. Otherwise each deployment would reset the lag of
+# a cleanup that never works.
+UNKNOWN_LAG_S = 24 * 60 * 60.0
 
 
 class FenceCleanupTask:
@@ -42,8 +46,8 @@ class FenceCleanupTask:
         coordinator: the address of the coordinator that runs the fence's transactions, or several,
             as for `Client`.
         older_than: see `FenceCleaner`.
-        report: called at the start and after each complete run, with the time of the event loop at
-            which it began and with `CleanupResult.orphaned`.
+        report: receives the time of the event loop from which the lag counts, and
+            `CleanupResult.orphaned` of the last complete run.
         clock: the difference to the coordinator's clock. If this machine's clock is ahead, rows of
             other instances look older than they are.
         sleep: waits for the given number of seconds.
@@ -70,6 +74,7 @@ class FenceCleanupTask:
         self._sleep = sleep
         self._installation = installation
         self._outage_log = OutageLog(logger)
+        self._has_completed = False
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -89,44 +94,50 @@ class FenceCleanupTask:
         pause_s = interval_s * random.random()  # noqa: S311
         while True:
             await self._sleep(pause_s)
-            started_at = loop.time()
+            duration_s = 0.0
             try:
-                result = await self._clean_up()
-                self._log(result)
-                self._report(started_at, result.orphaned)
-            except FenceUnavailable as error:
-                self._outage_log.warn(f"{self._name}: fence cleanup failed", str(error))
-                pause_s = max(OUTAGE_DELAY_S, loop.time() - started_at)
-                continue
-            except CoordinatorUnavailable as error:
-                logger.warning("%s: fence cleanup failed: %s", self._name, error)
+                duration_s = await self._clean_up()
             except Exception:
                 logger.exception("%s: fence cleanup failed", self._name)
-            idle_s = min(IDLE_FACTOR * (loop.time() - started_at), PAUSE_INTERVALS_MAX * interval_s)
+                self._report_failure()
+            idle_s = min(IDLE_FACTOR * duration_s, PAUSE_INTERVALS_MAX * interval_s)
             pause_s = max(interval_s * random.uniform(0.5, 1.5), idle_s)  # noqa: S311
 
-    async def _clean_up(self) -> CleanupResult:
+    async def _clean_up(self) -> float:
+        """Repeat a run until no outage interrupts it; return the seconds of the last attempt."""
+        loop = asyncio.get_running_loop()
+        async with self._cleaner() as run:
+            while True:
+                started_at = loop.time()
+                try:
+                    result = await run()
+                except (FenceUnavailable, CoordinatorUnavailable) as error:
+                    self._outage_log.warn(f"{self._name}: fence cleanup failed", str(error))
+                    self._report_failure()
+                    await self._sleep(OUTAGE_DELAY_S)
+                    continue
+                self._log(result)
+                self._has_completed = True
+                self._report(started_at, result.orphaned)
+                return loop.time() - started_at
+
+    @contextlib.asynccontextmanager
+    async def _cleaner(self) -> AsyncIterator[Callable[[], Awaitable[CleanupResult]]]:
+        """Open a client that suits the fence, and provide a function for one run."""
         older_than = self._older_than + max(0.0, -self._clock.ahead_us / 1e6)
-        if not iscoroutinefunction(self._fence.run):
-            return await self._clean_up_in_thread(older_than)
-        from trypact.fence.asynchronous import AsyncFenceCleaner
+        if iscoroutinefunction(self._fence.run):
+            from trypact.fence.asynchronous import AsyncFenceCleaner
 
-        async with Client(self._coordinator, installation=self._installation()) as client:
-            cleaner = AsyncFenceCleaner(client, self._fence, older_than=older_than)
-            return await cleaner.run()
+            async with Client(self._coordinator, installation=self._installation()) as client:
+                yield AsyncFenceCleaner(client, self._fence, older_than=older_than).run
+        else:
+            with SyncClient(self._coordinator, installation=self._installation()) as sync_client:
+                cleaner = FenceCleaner(sync_client, self._fence, older_than=older_than)
+                yield partial(_run_in_thread, cleaner, sync_client)
 
-    async def _clean_up_in_thread(self, older_than: float) -> CleanupResult:
-        with SyncClient(self._coordinator, installation=self._installation()) as client:
-            cleaner = FenceCleaner(client, self._fence, older_than=older_than)
-            running = asyncio.create_task(asyncio.to_thread(cleaner.run))
-            try:
-                return await asyncio.shield(running)
-            except asyncio.CancelledError:
-                # A thread cannot be cancelled. Closing the client makes its next request fail.
-                client.close()
-                with contextlib.suppress(Exception):
-                    await running
-                raise
+    def _report_failure(self) -> None:
+        if not self._has_completed:
+            self._report(asyncio.get_running_loop().time() - UNKNOWN_LAG_S, ())
 
     def _log(self, result: CleanupResult) -> None:
         if result.removed:
@@ -146,3 +157,15 @@ class FenceCleanupTask:
                 self._name,
                 shorten(", ".join(result.orphaned)),
             )
+
+
+async def _run_in_thread(cleaner: FenceCleaner, client: SyncClient) -> CleanupResult:
+    running = asyncio.create_task(asyncio.to_thread(cleaner.run))
+    try:
+        return await asyncio.shield(running)
+    except asyncio.CancelledError:
+        # A thread cannot be cancelled. Closing the client makes its next request fail.
+        client.close()
+        with contextlib.suppress(Exception):
+            await running
+        raise

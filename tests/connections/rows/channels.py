@@ -16,6 +16,7 @@ import structlog
 import trypact
 from sqlalchemy import text
 from trypact.fence import sqlite_engine
+from trypact.participant import _fence_cleanup
 from trypact.participant.server import ParticipantServicer
 from trypact.protocol.certificate import ServerCertificate
 from trypact.v1 import admin_pb2
@@ -229,6 +230,8 @@ async def fence_cleanup(scene: Scene) -> Work:
     own, address = await scene.named_coordinator(with_bank=False)
     bank = scene.bank()
     bank.participant.fence_retention = 60.0
+    # The regular pause between two runs is no property of the connection.
+    _fence_cleanup.INTERVAL_S, _fence_cleanup.IDLE_FACTOR = 0.5, 0.0
     await scene.serve_bank(bank, address)
     client = await scene.stack.enter_async_context(trypact.Client(own.address))
 
@@ -364,13 +367,8 @@ ROWS = [
     row(
         "fence cleanup to coordinator",
         fence_cleanup,
-        reasons={
-            fault: "Each run of fence cleanup opens a new `Client` or `SyncClient`."
-            for fault in CAUSES
-            if fault is not Fault.OTHER_INSTALLATION
-        },
-        # Of the registration, and of each run.
-        lines_max=4,
+        # The registration logs its own.
+        lines_max=2,
     ),
     row("CallStream", partial(participant, has_stream=True)),
     row("unary calls to a participant", partial(participant, has_stream=False)),

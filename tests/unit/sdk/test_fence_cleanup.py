@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 from trypact import Participant
 from trypact.call import FenceRequest
+from trypact.client import _rpc
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.fence import (
@@ -21,7 +22,7 @@ from trypact.fence import (
 )
 from trypact.participant import _fence_cleanup
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._fence_cleanup import OUTAGE_DELAY_S, FenceCleanupTask
+from trypact.participant._fence_cleanup import OUTAGE_DELAY_S, UNKNOWN_LAG_S, FenceCleanupTask
 
 OLDER_THAN_S = 60.0
 
@@ -71,38 +72,45 @@ def _must_not_run(handle: Any) -> bytes:
             "shop: fence cleanup failed: OperationalError",
             True,
         ),
+        (create_old_row, "shop: fence cleanup failed: the coordinator at 127.0.0.1:1", True),
     ],
-    ids=["a bug", "no database"],
+    ids=["a bug", "no database", "no coordinator"],
 )
-async def test_cleanup_task_logs_errors_and_continues(
+async def test_cleanup_task_logs_errors_reports_lag_and_continues(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
     fence_of: Callable[[Path], SqlAlchemyFence],
     message: str,
     is_outage: bool,
 ) -> None:
-    sleeps = Sleeps(2)
+    monkeypatch.setattr(_rpc, "CONNECT_TIMEOUT_S", 0.0)
+    sleeps, loop = Sleeps(2), asyncio.get_running_loop()
+    lags: list[float] = []
     cleanup = FenceCleanupTask(
         "shop",
         fence_of(tmp_path),
         "127.0.0.1:1",
         OLDER_THAN_S,
-        ignore,
+        lambda since, _: lags.append(loop.time() - since),
         CoordinatorClock(),
         sleep=sleeps,
     )
     with caplog.at_level(logging.WARNING):
         cleanup.start()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(30):
             await sleeps.exhausted.wait()
             await cleanup.stop()
 
-    first, second, third = sleeps.seconds
+    first, *later = sleeps.seconds
     interval_s = OLDER_THAN_S / 24
     assert 0 <= first <= interval_s
     assert caplog.text.count(message) == (1 if is_outage else 2)
-    shortest, longest = (OUTAGE_DELAY_S, 10) if is_outage else (interval_s / 2, interval_s * 6)
-    assert all(shortest <= each <= longest for each in (second, third))
+    if is_outage:
+        assert later == [OUTAGE_DELAY_S] * 2
+    else:
+        assert all(interval_s * 0.5 <= each <= interval_s * 1.5 for each in later)
+    assert [lag // UNKNOWN_LAG_S for lag in lags] == [0, 1, 1]
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])

@@ -107,7 +107,7 @@ METRICS = {
     "trypact_fence_cleanup_lag_seconds": Metric(
         MetricType.GAUGE,
         "Time since the last complete run of fence cleanup began, or since the instance started; "
-        "that of the live instance with the longest time. Normally up to a few hours.",
+        "a day if all its runs have failed. The maximum of the live instances, normally hours.",
         ("participant",),
     ),
     "trypact_transactions_in_memory": Metric(
