@@ -119,8 +119,8 @@ class Remote:
             cause: Any = error.__cause__
             if not hasattr(cause, "code") or cause.code().name not in _TRANSIENT:
                 raise
-        if len(self._addresses) > 1:
-            self.close()
+        # A new connection may lead to another coordinator, even with the same address.
+        self.close()
         return None
 
     def close(self) -> None:

@@ -7,6 +7,10 @@ import grpc
 from trypact.protocol.channels import AsyncChannel, Connector
 from trypact.protocol.connection_faults import NO_RESPONSE
 
+# A coordinator that is cut off from its journal returns these statuses too. The call is not
+# repeated, because it has used its time, but the next call goes elsewhere.
+_STALLED = frozenset({"DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"})
+
 
 class FailoverChannel:
     """Sends unary calls to one coordinator, and to the next one without a response.
@@ -27,14 +31,20 @@ class FailoverChannel:
                 try:
                     return await channel.unary_unary(*arguments, **named)(request, **options)
                 except grpc.aio.AioRpcError as error:
-                    unavailable = error
-                    if error.code().name not in NO_RESPONSE:
+                    unavailable, status = error, error.code().name
+                    if status in NO_RESPONSE | _STALLED:
+                        self._leave(channel)
+                    if status not in NO_RESPONSE:
                         raise
-                if channel is self._channels[0]:
-                    self._channels.append(self._channels.pop(0))
             raise unavailable
 
         return call
+
+    def _leave(self, channel: AsyncChannel) -> None:
+        # A name or a load balancer may lead a new connection to another coordinator.
+        channel.reconnect()
+        if channel is self._channels[0]:
+            self._channels.append(self._channels.pop(0))
 
     async def close(self) -> None:
         """Close all connections."""

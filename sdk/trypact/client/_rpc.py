@@ -47,21 +47,9 @@ REQUEST_TIMEOUT_S_MAX = 365 * 24 * 3600.0
 # For the one GetRequest that follows a request timeout.
 FINAL_STATUS_TIMEOUT_S = 1.0
 
-_RESPONSE_BYTES_MAX = 32 * 1024 * 1024
-# Of a name with several addresses, each connection uses a random one that can be reached.
-_SHUFFLE = '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'
+CHANNEL_OPTIONS: Options = (("grpc.max_receive_message_length", 32 * 1024 * 1024),)
 
 ChannelT = TypeVar("ChannelT")
-
-
-def channel_options(endpoint: str) -> Options:
-    """Return gRPC's options for the channels to the coordinators of an endpoint."""
-    size = ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX)
-    # gRPC reports the error of the last address only. For localhost, that must not be the refusal
-    # of ::1, because it would hide an error of TLS.
-    if endpoint.startswith("localhost:"):
-        return (size,)
-    return size, ("grpc.service_config", _SHUFFLE)
 
 
 def connect(

@@ -9,13 +9,13 @@ from trypact.client import _requests
 from trypact.client._connection import Connections
 from trypact.client._propagation import Metadata, require_incoming
 from trypact.client._rpc import (
+    CHANNEL_OPTIONS,
     CLOSED,
     REQUEST_TIMEOUT_S,
     RpcClient,
     RpcSteps,
     SendRequest,
     Sleep,
-    channel_options,
     logger,
 )
 from trypact.client.branches import Branch
@@ -69,7 +69,7 @@ class Client:
         installation: str = "",
     ) -> None:
         self._rpc_client = RpcClient(endpoint, request_timeout)
-        self._connector = Connector(logger, channel_options(endpoint), installation=installation)
+        self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
         self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
         self._closed = False

@@ -13,6 +13,7 @@ from trypact.client import _requests
 from trypact.client._propagation import Metadata, require_incoming
 from trypact.client._routes import Route
 from trypact.client._rpc import (
+    CHANNEL_OPTIONS,
     CLOSED,
     CLOSED_IN_FLIGHT,
     REQUEST_TIMEOUT_S,
@@ -20,7 +21,6 @@ from trypact.client._rpc import (
     RpcSteps,
     SendRequest,
     Sleep,
-    channel_options,
     connect,
     failure_from_error,
     logger,
@@ -64,7 +64,7 @@ class SyncClient:
         installation: str = "",
     ) -> None:
         self._rpc_client = RpcClient(endpoint, request_timeout)
-        self._connector = Connector(logger, channel_options(endpoint), installation=installation)
+        self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
         self._lock = threading.Lock()
         self._connections: dict[Route, _Connection] = {}

@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 
 from trypact.client._routes import Routes
-from trypact.client._rpc import channel_options, connect
+from trypact.client._rpc import connect
 from trypact.clock import now_us
 from trypact.enums import Kind
 from trypact.errors import InvalidRequest
@@ -75,7 +75,7 @@ class Registration:
         self._clocks_differ = False
         self._orphaned_xids: Sequence[str] = ()
         self._cleanup_began_at: float | None = None
-        self._connector = Connector(logger, (*channel_options(coordinator), _IDLE_PINGS))
+        self._connector = Connector(logger, (_IDLE_PINGS,))
         self._channel: AsyncChannel | None = None
         self._stub: Any = None
         self._task: asyncio.Task[None] | None = None

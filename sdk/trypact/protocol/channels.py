@@ -37,6 +37,8 @@ REPLACE_AFTER_S = 1.0
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 # The number of addresses whose state a connector keeps.
 _ADDRESSES_MAX = 1024
+# Of a name with several addresses, each connection uses a random one that can be reached.
+_SHUFFLE = '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'
 
 
 def ping_options(interval_ms: int, timeout_ms: int) -> Options:
@@ -163,11 +165,16 @@ class Connector:
     def open(self, address: str, module: Any, **arguments: Any) -> "_Connection":
         """Open a channel of the module `grpc` or `grpc.aio`. Raises OSError for invalid files."""
         tls, target = self._tls(address), address.removeprefix(TLS_PREFIX)
+        options = self._options
+        # gRPC reports the error of the last address only. For localhost, that must not be the
+        # refusal of ::1, because it would hide an error of TLS.
+        if self.peer is COORDINATOR and not target.startswith("localhost:"):
+            options += (("grpc.service_config", _SHUFFLE),)
         if tls is None:
-            channel = module.insecure_channel(target, self._options, **arguments)
+            channel = module.insecure_channel(target, options, **arguments)
             return _Connection(channel, Security.PLAINTEXT)
         credentials = tls.credentials(self._warn)
-        channel = module.secure_channel(target, credentials, self._options, **arguments)
+        channel = module.secure_channel(target, credentials, options, **arguments)
         security = Security.CLIENT_CERTIFICATE if tls.has_certificate else Security.TLS
         return _Connection(channel, security)
 
@@ -258,6 +265,10 @@ class _ReplacedChannel:
         # Replaced connections with calls in flight.
         self._replaced: set[_Connection] = set()
         self._is_closed = False
+
+    def reconnect(self) -> None:
+        """Use a new connection from the next call on, which may lead to another server."""
+        self._current.replace_at = time.monotonic()
 
     def _discard(self, connection: _Connection) -> None:
         """Close a connection without calls. gRPC's destructor can deadlock if it has to do so."""
@@ -453,7 +464,7 @@ class AsyncChannel(_ReplacedChannel):
                 and connection is self._current
                 and connection.responded_at == responded_at
             ):
-                connection.replace_at = time.monotonic()
+                self.reconnect()
                 self._connector.on_fault(self.address, Fault.SILENT, describe(Fault.SILENT, ""))
                 return False
         return True

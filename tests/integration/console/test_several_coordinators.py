@@ -1,12 +1,18 @@
 """The console with the addresses of several coordinators."""
 
+import contextlib
 from typing import Any
 
 import grpc
 import pytest
+from trypact_coordinator.bootstrap import running
 from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.settings import Settings
 
 from tests.integration.server.harness import run_harness
+from tests.servers.postgres import PostgresServer
+from tests.servers.process import free_address
+from tests.servers.proxy import Proxy
 
 
 async def test_console_uses_the_next_coordinator_after_unavailable() -> None:
@@ -42,3 +48,24 @@ async def test_console_uses_the_next_coordinator_when_one_stops_during_a_request
         assert [tx.xid for tx in (await api.search((), 10)).transactions] == ["17"]
         await api.close()
     await stopping.stop(None)
+
+
+async def test_console_leaves_a_coordinator_that_is_cut_off_from_the_journal(
+    postgres_server: PostgresServer,
+) -> None:
+    url = postgres_server.create_database()
+    async with (
+        Proxy(postgres_server.port) as proxy,
+        running(Settings(listen=free_address(), journal=proxy.url(url))) as isolated,
+        running(Settings(listen=free_address(), journal=url)) as healthy,
+    ):
+        api = AdminApi(f"{isolated.address},{healthy.address}")
+        await api.search((), 10)
+        proxy.is_silent = True
+        with contextlib.suppress(AdminApiError):
+            await api.search((), 10)
+
+        assert (await api.search((), 10)).transactions == []
+        await api.close()
+        proxy.is_silent = False
+        proxy.close_connections()
