@@ -60,6 +60,7 @@ _BY_STATUS = {
 }
 
 _START = "Start one with `trypact dev` or `trypact serve`, or set its address with --server."
+_THIS_MACHINE = ("127.", "localhost:", "[::1]:", "unix:")
 _EXIT_CODES = {"UNKNOWN_PARTICIPANT": NOT_FOUND, "NOT_LOOPBACK": NOT_ALLOWED}
 
 
@@ -88,7 +89,7 @@ def from_rpc_error(error: "grpc.RpcError", message: str, server: str) -> Command
     status, details = call.code().name, call.details() or "no details"
     if isinstance(error, ConnectionFailed) and error.fault is not Fault.OTHER_SERVICE:
         fix = f"{error.remedy[0].upper()}{error.remedy[1:]}."
-        if error.fault is Fault.UNREACHABLE:
+        if error.fault is Fault.UNREACHABLE and server.startswith(_THIS_MACHINE):
             fix = _START
         return CommandError(message, f"no coordinator responds at {server} ({error.cause})", fix)
     if reason := reason_of(call.trailing_metadata()):

@@ -359,12 +359,17 @@ async def test_tx_errors_have_exit_codes(harness: Harness) -> None:
     assert "is not a trypact coordinator" in other.error
 
 
-async def test_tx_list_reports_unreachable_coordinator() -> None:
-    result = await run("tx", "list", "--server", "127.0.0.1:1")
+@pytest.mark.parametrize(
+    ("server", "remedy"),
+    [("127.0.0.1:1", "`trypact serve`"), ("0.0.0.0:1", "Check that it is running")],
+    ids=["loopback", "other address"],
+)
+async def test_tx_list_reports_unreachable_coordinator(server: str, remedy: str) -> None:
+    result = await run("tx", "list", "--server", server)
 
     assert result.code == 1
-    assert "no coordinator responds at 127.0.0.1:1" in result.error
-    assert "`trypact serve`" in result.error
+    assert f"no coordinator responds at {server}" in result.error
+    assert remedy in result.error
 
 
 @pytest.mark.processes
