@@ -19,8 +19,8 @@ from tests.connections.table import Connection, Fault, Row, rows_of
 from tests.servers import process
 
 RESULT_FILE = "result.json"
-# Far above the intended 10 s, because the machine may be busy. The table shows the measured time.
-RECOVERY_MAX_S = 45.0
+# Twice the intended 10 s, because the machine may be busy. The table shows the measured time.
+RECOVERY_MAX_S = 20.0
 _WARM_ROUNDS = 3
 _BETWEEN_ROUNDS_S = 0.2
 

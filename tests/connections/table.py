@@ -29,6 +29,7 @@ class Fault(Enum):
     # The server gets a certificate of another authority, and the client's files change on disk.
     CERTIFICATES = "certificates"
     # The address leads to another installation for a while, where no work may be done.
+    # Coordinators, participants and journals have an identity; other servers only reject the login.
     OTHER_INSTALLATION = "other_installation"
 
 
