@@ -71,13 +71,9 @@ async def test_orders_are_atomic_and_continue_when_patroni_replaces_the_primary(
             primary.signal(signal.SIGSTOP)
             await recover(patroni, primary, orders, "hang", since)
             await orders.pause(since + HANG_SECONDS - time.monotonic())
-            # Only PostgreSQL continues, as a second primary. Without a watchdog, a Patroni that
-            # continues can make its stale server the primary again, which loses commits.
-            await to_thread(primary.patroni.kill)
+            # The node continues as a second primary, until its Patroni demotes it.
             primary.signal(signal.SIGCONT)
             await orders.progress()
-            await to_thread(primary.kill)
-            primary.start()
             await to_thread(patroni.wait_until_healthy)
             await orders.progress()
         await to_thread(wait_until_closed, patroni.url)

@@ -54,7 +54,9 @@ class Node:
             "scope": "journal",
             "name": name,
             "restapi": {"listen": self.api, "connect_address": self.api},
-            "etcd3": {"host": etcd},
+            # With "etcd3", Patroni 3.0.2 renews the leader key without comparing it. After a pause
+            # it can then take the key from the new primary, which is rewound and loses commits.
+            "etcd": {"host": etcd},
             "bootstrap": {
                 "dcs": _CLUSTER,
                 "initdb": ["no-sync", "no-locale", {"encoding": "UTF8"}],
@@ -127,7 +129,7 @@ class Patroni:
         self._etcd = ServerProcess(
             [
                 require("patroni")[1],
-                *("--data-dir", self._folder / "etcd"),
+                *("--enable-v2", "--data-dir", self._folder / "etcd"),
                 *("--listen-client-urls", clients, "--advertise-client-urls", clients),
                 *("--listen-peer-urls", f"http://{free_address()}"),
             ]
