@@ -13,6 +13,14 @@ groups:
             Its transactions wait until it runs, or until another coordinator of the journal has
             taken them over. Restarting it is safe.
 
+      - alert: TrypactNotReady
+        expr: trypact_coordinator_ready == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The coordinator at {{ $labels.instance }} is not ready and rejects requests."
+          description: "`trypact cluster` and its log show the cause. It needs no restart."
+
       - alert: TrypactStuck
         # Every coordinator exports the number in the whole journal.
         expr: max by (job) (trypact_stuck_transactions) > 0

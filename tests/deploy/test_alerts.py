@@ -23,6 +23,8 @@ Series = dict[str, str | None]
 
 HEALTHY: Series = {
     "up": "1+0x90",
+    # A failover of the journal.
+    "trypact_coordinator_ready": "1+0x56 0 0 0 0 1+0x29",
     "trypact_stuck_transactions": "0+0x90",
     "trypact_branches_stuck_total{participant=inventory}": "0+0x90",
     # Another participant's branches became stuck earlier.
@@ -60,6 +62,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
     "TrypactDown": (
         {**dict.fromkeys(HEALTHY), "up": "0+0x90"},
         "The coordinator at c:7080 is down.",
+    ),
+    "TrypactNotReady": (
+        {"trypact_coordinator_ready": "1 0+0x89"},
+        "The coordinator at c:7080 is not ready and rejects requests.",
     ),
     "TrypactStuck": (
         {"trypact_stuck_transactions": "2+0x90"},

@@ -332,6 +332,7 @@ async def test_scrape_omits_backlog_while_journal_does_not_respond() -> None:
 
     assert content_type.startswith("application/openmetrics-text")
     assert b"trypact_coordinator_epoch 1.0" in page
+    assert b"trypact_coordinator_ready 1.0" in page
     assert b"trypact_stuck_transactions" not in page
     await metrics.close()
     await coordinator.stop(0)

@@ -127,6 +127,9 @@ METRICS = {
     "trypact_coordinator_epoch": Metric(
         MetricType.GAUGE, "Epoch of the coordinator; each start raises it by 1 or more."
     ),
+    "trypact_coordinator_ready": Metric(
+        MetricType.GAUGE, "1 while this coordinator is ready, and 0 while it rejects all requests."
+    ),
     "trypact_coordinators": Metric(
         MetricType.GAUGE, "Coordinators that use the journal, according to this one."
     ),

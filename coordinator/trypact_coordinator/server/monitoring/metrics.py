@@ -90,6 +90,7 @@ class _RuntimeCollector(Collector):
             yield _family("trypact_tls_certificate_remaining_seconds", {(): remaining_s})
         if coordinator.term is not None:
             yield _family("trypact_coordinator_epoch", {(): coordinator.term.epoch})
+            yield _family("trypact_coordinator_ready", {(): not coordinator.readiness.problem})
         members = coordinator.membership.members
         without = sum(member.shards for member in members if not member.has_lease)
         live = sum(1 for member in members if member.has_lease)
