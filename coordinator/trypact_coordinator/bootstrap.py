@@ -16,7 +16,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import structlog
 from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
 
-from trypact_coordinator.core.errors import BadSetting, CannotListen, CoordinatorError, NotReady
+from trypact_coordinator.core.errors import (
+    BadSetting,
+    CannotListen,
+    CoordinatorError,
+    JournalUnavailable,
+    NotReady,
+)
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
@@ -81,13 +87,13 @@ class RunningServer:
 
 @contextlib.asynccontextmanager
 async def running(
-    settings: Settings, unreachable: Sequence[str] = ()
+    settings: Settings, journal: Journal | None = None, unreachable: Sequence[str] = ()
 ) -> AsyncIterator[RunningServer]:
     """Run a coordinator for the duration of the block.
 
     Binds the ports before it opens the journal, so that an address in use does not change the
-    journal. `unreachable` is for `Server.open`. Raises CannotListen, JournalError, ValueError (an
-    invalid journal URL).
+    journal. `journal` is that of the settings, not open, and `unreachable` is for `Server.open`.
+    Raises CannotListen, JournalError, ValueError (an invalid journal URL).
     """
     certificate = _certificate(settings)
     server = Server(
@@ -99,7 +105,7 @@ async def running(
         shared_address=settings.shared_listen,
         secret_keys=settings.secret_keys,
     )
-    journal = open_journal(settings.journal, moved=settings.journal_moved)
+    journal = journal or open_journal(settings.journal, moved=settings.journal_moved)
     coordinator = _coordinator(settings, journal)
     http = _http_server(settings, certificate)
     console = _console(settings)
@@ -249,7 +255,7 @@ async def serve(
     """Serve until SIGTERM or SIGINT; a second signal ends the process at once.
 
     A coordinator that hands its transactions over is replaced by a new one, which has a new lease
-    and nothing in memory.
+    and nothing in memory. It waits for the same journal, even if the URL leads to another one.
 
     Args:
         settings: of the coordinator.
@@ -264,18 +270,24 @@ async def serve(
         if until is not None:
             stopping = asyncio.create_task(until)
             stopping.add_done_callback(lambda _: on_signal())
-        unreachable: Sequence[str] = ()
+        journal = open_journal(settings.journal, moved=settings.journal_moved)
+        # None until the first term has ended.
+        unreachable: Sequence[str] | None = None
         while not stop.done():
-            async with running(settings, unreachable) as server:
-                _tune_garbage_collector()
-                ready(server)
-                await _wait_for_stop(server, stop, settings.shutdown_grace_ms)
-            fatal = server.coordinator.fatal
-            if not fatal.done():
-                return
-            if not isinstance(fatal.result(), NotReady):
-                raise fatal.result()
-            unreachable = server.coordinator.readiness.health().unreachable
+            try:
+                async with running(settings, journal, unreachable or ()) as server:
+                    _tune_garbage_collector()
+                    ready(server)
+                    await _wait_for_stop(server, stop, settings.shutdown_grace_ms)
+            except JournalUnavailable as error:
+                if unreachable is None:
+                    raise
+                log.warning("the next term cannot begin; will retry", error=str(error))
+            else:
+                fatal = server.coordinator.fatal
+                if fatal.done() and not isinstance(fatal.result(), NotReady):
+                    raise fatal.result()
+                unreachable = server.coordinator.readiness.health().unreachable
             await asyncio.wait([stop], timeout=(settings.runtime.lease_ms + _HANDOVER_MS) / 1000)
 
 

@@ -70,6 +70,11 @@ async def test_journal_moves_to_the_promoted_standby_and_stays_there(hangs: bool
                 assert all(await asyncio.gather(*(journal.load("later") for _ in range(3))))
                 await journal._readers.close()
                 journal._readers._closed = False
+            await journal.close()
+            await asyncio.to_thread(database.primary.stop)
+            with pytest.raises(JournalUnavailable, match="primary before the last failover"):
+                await journal.open("me")
+            await asyncio.to_thread(database.primary.start)
         assert (await maintenance.verify(url)).transactions == 3
 
 
@@ -147,8 +152,9 @@ async def test_server_ends_a_statement_that_is_abandoned_at_its_deadline(
             pass
 
 
+@pytest.mark.parametrize("fails_at", [b"", b"pg_terminate_backend"], ids=["at once", "retried"])
 async def test_writer_ends_its_previous_session_so_that_no_delayed_statement_runs(
-    postgres_server: PostgresServer, postgres_url: str
+    postgres_server: PostgresServer, postgres_url: str, fails_at: bytes
 ) -> None:
     async with (
         Proxy(postgres_server.port) as proxy,
@@ -160,6 +166,12 @@ async def test_writer_ends_its_previous_session_so_that_no_delayed_statement_run
         while not await asyncio.to_thread(postgres_server.execute, waits):
             pass
         proxy.next_cut = Cut.REQUEST
+        if fails_at:
+            for _ in ("the heartbeat", "the new session"):
+                with pytest.raises(JournalUnavailable):
+                    await journal.cluster.renew()
+                proxy.next_cut, proxy.marker = Cut.REQUEST, fails_at
+            proxy.next_cut = Cut.NOTHING
         await journal.append([write(created("x"))])
         while (pid,) in await sessions_of(postgres_url):
             pass
@@ -193,8 +205,16 @@ async def test_journal_uses_no_other_database_at_its_address(
             await require_rejected(other.port, "has no journal now")
             await maintenance.migrate(other.url(name))
             await require_rejected(other.port, "has another journal now")
+            proxy.target = postgres_server.port
+            assert (await journal.append([write(created("y"))])).statuses == APPLIED
+
+            proxy.target = other.port
+            await journal.close()
+            with pytest.raises(JournalUnavailable, match="has another journal now"):
+                await journal.open("me")
 
             proxy.target = postgres_server.port
+            assert (await journal.open("me")).loss == ""
             assert (await journal.append([write(created("x"))])).statuses == APPLIED
             assert await journal.load("before") is not None
     finally:

@@ -443,6 +443,38 @@ async def test_lost_heartbeat_is_detected(
         await journal.append([write(created("z"))])
 
 
+@pytest.mark.parametrize(
+    ("lose", "found"),
+    [
+        ("UPDATE heartbeats SET number = number - 1", "batch 1 was durable"),
+        ("DELETE FROM transactions", "transaction x had version 1"),
+    ],
+    ids=["heartbeat", "record"],
+)
+async def test_next_term_detects_history_that_was_lost_between_the_terms(
+    journal: PostgresJournal, database: Database, lose: str, found: str
+) -> None:
+    await journal.cluster.renew()
+    await journal.append([write(created("x"))])
+    await journal.close()
+    await database.execute(lose.encode())
+    assert found in (await journal.open("me")).loss
+
+
+async def test_close_ends_the_lease_when_a_heartbeat_was_cancelled(
+    journal: PostgresJournal, postgres_url: str, database: Database
+) -> None:
+    async with await AsyncConnection.connect(postgres_url) as other:
+        await other.execute("LOCK TABLE heartbeats")
+        renewing = asyncio.create_task(journal.cluster.renew())
+        while not await fetch_value(database, "SELECT count(*) FROM pg_locks WHERE NOT granted"):
+            assert not renewing.done()
+        renewing.cancel()
+        await asyncio.wait([renewing])
+    await journal.close()
+    assert await fetch_value(database, "SELECT count(*) FROM coordinators") == 0
+
+
 # ---------------------------------------------------------------- errors of the environment
 
 

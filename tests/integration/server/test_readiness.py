@@ -136,22 +136,45 @@ async def test_heartbeats_move_to_another_coordinator_behind_one_address(
         await registration.stop()
 
 
+@contextlib.asynccontextmanager
+async def other_database_between_terms(
+    coordinator: ServerProcess, proxy: Proxy, url: str
+) -> AsyncIterator[None]:
+    """Let the journal's address lead to another server, until the next term has rejected it."""
+
+    def redirect() -> None:
+        coordinator.wait_for("hands its transactions over")
+        original, proxy.target = proxy.target, other.port
+        coordinator.wait_for("has no journal now.*the next term cannot begin")
+        proxy.target = original
+
+    other = await asyncio.to_thread(PostgresServer)
+    try:
+        await asyncio.to_thread(other.execute, f"CREATE DATABASE {url.rpartition('/')[2]}")
+        redirecting = asyncio.create_task(asyncio.to_thread(redirect))
+        yield
+        await redirecting
+    finally:
+        other.remove()
+
+
 @pytest.mark.processes
 async def test_coordinator_hands_over_until_it_reaches_the_participant(
-    tmp_path: Path, postgres_url: str
+    tmp_path: Path, postgres_server: PostgresServer, postgres_url: str
 ) -> None:
     """The participant's address is a relative path, which exists for one coordinator only."""
     async with contextlib.AsyncExitStack() as stack:
+        journal = await stack.enter_async_context(Proxy(postgres_server.port))
         participant = await stack.enter_async_context(ScriptedParticipant())
         proxy = await stack.enter_async_context(Proxy(int(participant.endpoint.split(":")[1])))
         cut, healthy = addresses = [free_address(), free_address()]
         metrics = {address: free_address() for address in addresses}
         processes = []
-        for address in addresses:
+        for address, url in ((cut, journal.url(postgres_url)), (healthy, postgres_url)):
             folder = tmp_path / address[-5:]
             folder.mkdir()
             options = ("--lease", "2s", "--http-listen", metrics[address])
-            command = [BIN / "trypact", "serve", "--listen", address, "--journal", postgres_url]
+            command = [BIN / "trypact", "serve", "--listen", address, "--journal", url]
             processes.append(ServerProcess([*command, *options], folder=folder))
             stack.callback(processes[-1].kill)
         for process in processes:
@@ -168,14 +191,16 @@ async def test_coordinator_hands_over_until_it_reaches_the_participant(
         )
         client._rpc_client.routes._routes.sort(key=lambda route: route.address != cut)
 
-        assert (await client.execute("order", [tcc("stock.reserve")])).confirmed
+        async with other_database_between_terms(processes[0], journal, postgres_url):
+            assert (await client.execute("order", [tcc("stock.reserve")])).confirmed
 
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(cut))
-        await asyncio.to_thread(processes[0].wait_for, "hands its transactions over")
         async with asyncio.timeout(SECONDS_MAX):
             while "not ready: cannot reach stock" not in (await run("cluster", server=healthy)).out:
                 pass
         assert await probes(f"http://{metrics[cut]}") == [200, 503]
+        page = await asyncio.to_thread(httpx.get, f"http://{metrics[cut]}/metrics", timeout=60)
+        assert "trypact_coordinator_ready 0.0" in page.text
         (tmp_path / cut[-5:] / "stock").symlink_to(reachable)
         await until_health_is(channel, serving=True)
         assert not any(process.has_ended for process in processes)

@@ -6,8 +6,8 @@ excludes commands such as `trypact journal migrate`.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from importlib.metadata import version
 from itertools import cycle
 from typing import Any, NoReturn, TypeVar
@@ -44,6 +44,8 @@ _START_KEY = _LOCK_KEY + 1
 _LOCK_WAIT_MS = 300
 _CONFIRMATION_POLL_SECONDS = 0.1
 _CONFIRMATION_POLLS_MAX = 30
+# For a new connection that only ends the lease. Other coordinators end it after about this time.
+_LEAVE_CONNECT_TIMEOUT_S = 3
 # The number of shards for the new transactions of each coordinator.
 _NEW_SHARDS = 16
 _BACKEND_PID = b"SELECT pg_backend_pid()"
@@ -57,6 +59,7 @@ SET synchronous_commit = 'on';
 SET idle_in_transaction_session_timeout = '2s'; SET tcp_user_timeout = '10s';
 SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 3;
 """
+_READER_SETTINGS = b"SET default_transaction_read_only = on"
 
 log = structlog.get_logger(__name__)
 
@@ -80,12 +83,12 @@ class WriterConnection:
         self._url = database.url
         self._moved = moved
         self._exclusive = exclusive
+        # The last session that may have written; None while the journal is closed.
         self._connection: Connection | None = None
         # The statements prepared on the current connection.
         self._prepared: set[PreparedStatement] = set()
         # The number of connections so far.
         self.sessions = 0
-        self._closed = True
         self._owner = ""
         self._id = ""
         self._incarnation = ""
@@ -99,11 +102,16 @@ class WriterConnection:
         self.new_shards: list[int] = []
         self.next_shard = cycle(self.new_shards)
 
-    async def open(self, owner: str, address: str, term_id: str) -> Term:
-        """Take the lock, create or check the schema and begin a lease."""
-        self._closed, self._owner, self._id = False, owner, term_id
+    async def open(
+        self, owner: str, address: str, term_id: str, check_records: Callable[[], Awaitable[None]]
+    ) -> Term:
+        """Take the lock, create or check the schema and begin a lease.
+
+        `check_records` calls `report_loss` if the journal lacks records of the previous term.
+        """
+        self._owner, self._id = owner, term_id
         try:
-            connection = await self._connect()
+            self._connection = connection = await self._connect()
             await require_own_session(connection)
             if not await acquire_lock(connection, exclusive=self._exclusive):
                 raise await lock_error(connection, self._url)
@@ -116,6 +124,10 @@ class WriterConnection:
             require_location(Location(*stored[0]) if stored else None, current, moved=self._moved)
             await run(connection, SQL["save_location"], asdict(current))
             ((self._database.journal_id,),) = await run(connection, SQL["read_journal_id"])
+            # The new term has nothing in memory, so it can begin after a loss, and shows the loss.
+            with suppress(OwnershipLost):
+                await self._check_history()
+                await check_records()
             self._timeline = connection.server.timeline
             # Before the lease begins, because no heartbeats are sent meanwhile.
             await self._wait_for_confirmations(connection)
@@ -161,9 +173,7 @@ class WriterConnection:
         Call it after the checks that the journal contains this coordinator's last durable writes. A
         failover can lose a takeover of its shards by another coordinator.
         """
-        connection = self._connection
-        if connection is None:
-            raise JournalUnavailable("the journal is closed")
+        connection = self._current()
         timeline = connection.server.timeline
         if timeline != self._timeline:
             parameters = {"timeline": timeline, "lease_epoch": self.epoch}
@@ -204,14 +214,16 @@ class WriterConnection:
 
     async def close(self) -> None:
         """End the lease, release the lock and close the connection."""
-        self._closed = True
         connection, self._connection = self._connection, None
         if connection is not None:
-            if connection.is_usable:
+            with suppress(InvalidRecord, JournalUnavailable, TimeoutError):
+                if not connection.is_usable:
+                    # Stopping cancels tasks, and a cancelled statement closes its connection.
+                    async with asyncio.timeout(_LEAVE_CONNECT_TIMEOUT_S):
+                        connection = await self._connect(connection)
+                await run(connection, SQL["leave"], {"lease_epoch": self.epoch, "id": self._id})
                 # Otherwise the lock stays held until the server notices the closed connection.
-                with suppress(InvalidRecord, JournalUnavailable):
-                    await run(connection, SQL["leave"], {"lease_epoch": self.epoch})
-                    await run(connection, SQL["release_locks"])
+                await run(connection, SQL["release_locks"])
             await connection.close()
         await self._database.close()
 
@@ -220,11 +232,19 @@ class WriterConnection:
 
         Raises OwnershipLost if the lease has ended, JournalUnavailable.
         """
-        if self._closed:
-            raise JournalUnavailable("the journal is closed")
-        if self._connection is not None and self._connection.is_usable:
+        lost = self._current()
+        if lost.is_usable:
             return False
-        await self._reconnect()
+        connection = await self._connect(lost)
+        async with connection.closed_on_error():
+            if self._connection is not lost:
+                raise JournalUnavailable("the journal is closed")
+            self._connection = connection
+            if not await acquire_lock(connection, exclusive=self._exclusive):
+                raise JournalUnavailable("another process has locked the journal")
+            if not await self._check_history():
+                raise OwnershipLost
+        log.info("journal connection restored", epoch=self.epoch)
         return True
 
     async def run(self, query: bytes, parameters: Mapping[str, Any] | None) -> Sequence[Row]:
@@ -232,9 +252,7 @@ class WriterConnection:
 
         Raises InvalidRecord, JournalUnavailable.
         """
-        connection = self._connection
-        if connection is None:
-            raise JournalUnavailable("the journal is closed")
+        connection = self._current()
         try:
             return await run(connection, query, parameters)
         except JournalUnavailable:
@@ -242,14 +260,9 @@ class WriterConnection:
             await connection.close()
             raise
 
-    @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[None]:
+    def transaction(self) -> AbstractAsyncContextManager[None]:
         """Run the statements of the block in one commit, after `reconnect_if_lost`."""
-        connection = self._connection
-        if connection is None:
-            raise JournalUnavailable("the journal is closed")
-        async with transaction(connection):
-            yield
+        return transaction(self._current())
 
     async def append(
         self, statement: PreparedStatement, values: Mapping[str, Value]
@@ -259,9 +272,7 @@ class WriterConnection:
         Returns the number of applied records and the database's time. Raises OwnershipLost without
         a lease, InvalidRecord, JournalUnavailable.
         """
-        connection = self._connection
-        if connection is None:
-            raise JournalUnavailable("the journal is closed")
+        connection = self._current()
         try:
             if statement not in self._prepared:
                 await statement.prepare(connection)
@@ -277,39 +288,39 @@ class WriterConnection:
             raise await self.lease_error()
         return int(applied or 0), int(time or 0)
 
-    async def _connect(self) -> Connection:
+    def _current(self) -> Connection:
+        if self._connection is None:
+            raise JournalUnavailable("the journal is closed")
+        return self._connection
+
+    async def _connect(self, lost: Connection | None = None) -> Connection:
+        """Return a new session, after it has ended the lost session on the server."""
         self._prepared.clear()
         self.sessions += 1
-        previous = self._connection
-        if previous is not None:
-            await previous.close()
-        self._connection = connection = await self._database.connect(f"trypact {self._owner}"[:63])
-        await self.run(_WRITER_SETTINGS, None)
-        if previous is not None and previous.server == connection.server:
-            await self.run(SQL["end_session"], {"pid": previous.pid})
+        if lost is not None:
+            await lost.close()
+        connection = await self._database.connect(f"trypact {self._owner}"[:63], _WRITER_SETTINGS)
+        if lost is not None and lost.server == connection.server:
+            async with connection.closed_on_error():
+                await run(connection, SQL["end_session"], {"pid": lost.pid})
         return connection
 
-    async def _reconnect(self) -> None:
-        """Continue in a new session. Raises OwnershipLost if the lease has ended."""
-        connection = await self._connect()
-        try:
-            if not await acquire_lock(connection, exclusive=self._exclusive):
-                raise JournalUnavailable("another process has locked the journal")
-            lease = {"lease_epoch": self.epoch, "id": self._id}
-            rows = await run(connection, SQL["read_lease"], lease)
-            if not rows:
-                raise OwnershipLost("the journal's database was emptied; this coordinator stops")
-            has_lease, incarnation, batch = rows[0]
-            if batch < self.latest_batch and incarnation == self._incarnation:
-                await self.report_loss(
-                    f"batch {self.latest_batch} was durable, and it now ends with batch {batch}"
-                )
-            if not has_lease or incarnation != self._incarnation:
-                raise OwnershipLost
-        except BaseException:
-            await connection.close()
-            raise
-        log.info("journal connection restored", epoch=self.epoch)
+    async def _check_history(self) -> bool:
+        """Compare the journal with the last heartbeats; return whether the lease continues.
+
+        Raises OwnershipLost if the journal has lost history, or has begun another incarnation.
+        """
+        rows = await self.run(SQL["read_lease"], {"lease_epoch": self.epoch, "id": self._id})
+        if not rows:
+            raise OwnershipLost("the journal's database was emptied; this coordinator stops")
+        has_lease, incarnation, batch = rows[0]
+        if incarnation != self._incarnation:
+            raise OwnershipLost
+        if batch < self.latest_batch:
+            await self.report_loss(
+                f"batch {self.latest_batch} was durable, and it now ends with batch {batch}"
+            )
+        return bool(has_lease)
 
 
 async def require_own_session(connection: Connection) -> None:
@@ -451,8 +462,7 @@ class ReaderPool:
                 break
         if self._closed:
             raise JournalUnavailable("the journal is closed")
-        connection = await self._database.connect("trypact reader")
-        await run(connection, b"SET default_transaction_read_only = on")
+        connection = await self._database.connect("trypact reader", _READER_SETTINGS)
         return await self._run_on(connection, query, parameters)
 
     async def _run_on(

@@ -114,6 +114,15 @@ class Connection(AsyncConnection[Row]):
         """Whether a statement may be sent."""
         return not self.closed and not self.lost
 
+    @asynccontextmanager
+    async def closed_on_error(self) -> AsyncIterator[None]:
+        """Close the connection if the block raises an exception or is cancelled."""
+        try:
+            yield
+        except BaseException:
+            await self.close()
+            raise
+
     async def wait(self, gen: PQGen[_ResultT], *_: Any, **__: Any) -> _ResultT:
         """Run an operation of psycopg, which calls this for all I/O. Raises psycopg.Error."""
         try:
@@ -183,8 +192,8 @@ class Database:
         # The causes that were logged since the last successful connection.
         self._logged: set[str] = set()
 
-    async def connect(self, application_name: str) -> Connection:
-        """Connect in autocommit mode. Raises JournalUnavailable."""
+    async def connect(self, application_name: str, settings: bytes = b"") -> Connection:
+        """Connect in autocommit mode, and run further SET statements. Raises JournalUnavailable."""
         is_first = self._server is _UNKNOWN
         try:
             connection = await (self._connect_first if is_first else self._find)(application_name)
@@ -196,19 +205,15 @@ class Database:
             ) from error
         self._logged.clear()
         connection.prepare_threshold = 1
-        try:
-            await run(connection, _SETTINGS)
-        except BaseException:
-            await connection.close()
-            raise
+        async with connection.closed_on_error():
+            await run(connection, _SETTINGS + settings)
         return connection
 
     async def close(self) -> None:
-        """Stop checking, and accept any server again. The connections stay open."""
+        """Stop checking. The connections stay open, and further ones can be opened."""
         if self._checking is not None:
             self._checking.cancel()
             await asyncio.gather(self._checking, return_exceptions=True)
-        self._server, self.journal_id = _UNKNOWN, ""
 
     def check_activity(self) -> None:
         """Find out in the background which statements are executed, and by which server."""
@@ -271,7 +276,7 @@ class Database:
             while True:
                 addresses, repeat_at = await self._addresses(), loop.time() + _RETRY_S
                 for address in set(addresses).difference(attempts.values()):
-                    attempts[asyncio.create_task(self._join(address, application_name))] = address
+                    attempts[asyncio.create_task(self._open(address, application_name))] = address
                 while (timeout := repeat_at - loop.time()) > 0:
                     done, _ = await asyncio.wait(
                         attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
@@ -296,18 +301,8 @@ class Database:
             raise JournalUnavailable(_message_of(error)) from error
         return [make_conninfo("", **attempt) for attempt in attempts]
 
-    async def _join(self, address: str, application_name: str) -> Connection:
-        """Open a further connection, and follow the journal if it is on another server now."""
-        connection = await self._open(address, application_name)
-        try:
-            if connection.server != self._server:
-                await self._move_to(connection)
-        except BaseException:
-            await connection.close()
-            raise
-        return connection
-
     async def _move_to(self, connection: Connection) -> None:
+        """Follow the journal to another server. Raises JournalUnavailable."""
         name, server = _name_of(connection.address), connection.server
         try:
             found = await run(connection, SQL["read_journal_id"])
@@ -355,6 +350,8 @@ class Database:
                     other.silent_s = 0.0
             if self._writable and is_read_only:
                 raise JournalUnavailable(f"{_name_of(address)} is read-only, not the primary")
+            if self._server not in (_UNKNOWN, connection.server):
+                await self._move_to(connection)
         except BaseException as error:
             await connection.close()
             if connection.lost and isinstance(error, JournalUnavailable):

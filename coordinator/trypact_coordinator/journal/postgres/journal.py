@@ -123,7 +123,7 @@ class PostgresJournal(SqlJournal):
         )
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        term = await self._writer.open(owner, address, term_id)
+        term = await self._writer.open(owner, address, term_id, self._require_last_flushed)
         self._held_shards[:] = term.shards
         self._unflushed.clear()
         self._last_flushed = (), {}

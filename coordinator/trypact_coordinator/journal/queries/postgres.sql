@@ -221,7 +221,8 @@ DELETE FROM coordinators c USING failed WHERE c.epoch = failed.epoch RETURNING 1
 SELECT address FROM coordinators WHERE name = %(name)s;
 
 -- name: leave
-DELETE FROM coordinators WHERE epoch = %(lease_epoch)s;
+-- A restored journal may have given the epoch to another coordinator.
+DELETE FROM coordinators WHERE epoch = %(lease_epoch)s AND id = %(id)s;
 
 -- name: take_over_shards
 -- The condition on `holder` is checked again when another coordinator has just taken the shard.
