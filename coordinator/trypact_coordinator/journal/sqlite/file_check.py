@@ -9,7 +9,7 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
+from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.sqlite.connection import SQL
 
 
@@ -55,11 +55,6 @@ class FileCheck:
         self._term = self._read_main()
         self._loss = ""
 
-    def require_no_loss(self) -> None:
-        """Raise OwnershipLost after a loss, because a write would fill the emptied log again."""
-        if self._loss:
-            raise OwnershipLost(self._loss)
-
     def is_unchanged(self) -> bool:
         """Return whether `find_loss` need not be called. It reads no file."""
         return not self._loss and self._stat() == (self._identities, self._modified_ns)
@@ -76,6 +71,9 @@ class FileCheck:
                     "may be damaged. Restore it from a backup while no coordinator runs"
                 )
             self._modified_ns = modified_ns
+            if self._loss:
+                # A write would fill the emptied log again.
+                self._writer.execute("PRAGMA query_only = ON")
         return self._loss
 
     def close(self) -> None:

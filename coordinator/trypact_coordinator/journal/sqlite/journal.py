@@ -195,8 +195,6 @@ class SqliteJournal(SqlJournal):
         """
         if self._writer is None:
             raise JournalUnavailable(_CLOSED)
-        if self._files is not None:
-            self._files.require_no_loss()
         audited = [row for row in rows if row.audit is not None]
         with mapped_errors(self._path):
             if not audited:
@@ -299,8 +297,6 @@ class SqliteJournal(SqlJournal):
         """
         if self._writer is None:
             raise JournalUnavailable(_CLOSED)
-        if self._files is not None:
-            self._files.require_no_loss()
         with mapped_errors(self._path), commit(self._writer):
             append(self._writer, self._epoch, ())
             yield self._writer
