@@ -161,6 +161,22 @@ def test_probe_does_not_close_a_pooled_connection_that_only_the_user_has_taken(
             assert [each.execute("SELECT 1").fetchone() for each in (first, second)] == [(1,)] * 2
 
 
+def test_probe_does_not_close_a_connection_whose_identification_has_failed(
+    postgres_address: str,
+) -> None:
+    with ConnectionPool(postgres_address, min_size=1, max_size=2) as pool:
+        with pool.connection() as first:
+            first.execute(
+                "SET search_path = public, pg_catalog; CREATE FUNCTION pg_postmaster_start_time() "
+                "RETURNS timestamptz LANGUAGE plpgsql AS 'BEGIN RAISE insufficient_privilege; END'"
+            )
+        fence = PsycopgFence(pool.connection)
+        fence.create_tables()
+
+        assert fence.run(TRY, outlast_probes) == Ok()
+        assert not first.closed
+
+
 def test_probe_does_not_cancel_a_wait_of_the_user_for_the_fence_table(postgres_url: str) -> None:
     engine = create_engine(make_url(postgres_url).set(drivername="postgresql+psycopg"))
     fence = SqlAlchemyFence(engine)

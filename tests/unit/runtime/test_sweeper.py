@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import Sequence
 
 from msgspec.structs import replace
-from trypact_coordinator.core.errors import OwnershipLost
+from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.events import Ok, Refused
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.transaction import Decision, Operation, State, Transaction
 from trypact_coordinator.ports import DueTransaction, Pruned
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
@@ -128,6 +129,28 @@ async def test_sweeper_searches_only_recent_timers_between_recovery_scans() -> N
         shop.now_us += 61 * SECOND
         while await cursors.get() != 0:
             pass
+    await shop.coordinator.stop(grace_ms=0)
+
+
+async def test_read_error_ends_with_the_first_page_of_a_long_recovery() -> None:
+    """Otherwise another coordinator would count as better until the recovery has ended."""
+    shop = Shop(replace(SETTINGS, sweep_every_ms=1, sweep_page_size=1))
+    closed = tombstone("x", 0, 0, Policy()).transaction
+    can_read: asyncio.Queue[bool] = asyncio.Queue()
+    pages = iter((None, [closed]))
+
+    async def in_flight(shard: int, after: str, limit: int) -> Sequence[Transaction]:
+        can_read.put_nowait(shop.coordinator.readiness.health().can_read)
+        if after:
+            await asyncio.Event().wait()
+        if page := next(pages):
+            return page
+        raise JournalUnavailable
+
+    shop.journal.in_flight = in_flight  # type: ignore[method-assign]
+    await shop.open()
+    async with asyncio.timeout(20):
+        assert [await can_read.get() for _ in range(3)] == [True, False, True]
     await shop.coordinator.stop(grace_ms=0)
 
 
