@@ -92,6 +92,8 @@ class Health(msgspec.Struct, frozen=True, gc=False):
     # The participants that it has checked, without and with a response.
     unreachable: tuple[str, ...] = ()
     reached: tuple[str, ...] = ()
+    # The unreachable participants that it has called in this term.
+    awaited: tuple[str, ...] = ()
 
     @property
     def uses_journal(self) -> bool:
@@ -480,7 +482,8 @@ class Journal(Protocol):
         """Begin a lease under a new epoch. Creates the schema of an empty database.
 
         Takes over the shards of coordinators without a lease. Ends the lease of a coordinator with
-        the same name, which is an earlier run of this one.
+        the same name, which is an earlier run of this one. After `close`, PostgreSQL accepts only
+        the same journal, and compares its history with that of the previous term.
 
         Args:
             owner: the coordinator's name.

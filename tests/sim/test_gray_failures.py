@@ -154,10 +154,20 @@ def test_coordinators_keep_their_work_when_none_reaches_a_participant():
         assert (run.started, run.ready_min) == (3, 3)
 
 
-def test_one_coordinator_serves_when_each_cannot_reach_another_participant():
-    for run in runs(lambda run: [run.routes[0, A], run.routes[1, B]], seconds=5, count=2):
+def test_healthy_coordinator_takes_over_when_two_others_miss_different_participants():
+    for run in runs(lambda run: [run.routes[1, A], run.routes[2, B]]):
+        assert sorted(process.host for process in run.stepped_down) == [1, 2]
+        assert run.problems == ["", f"cannot reach {A}", f"cannot reach {B}"]
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_coordinators_take_turns_when_each_cannot_reach_a_participant(count: int):
+    def gates(run: GrayFailure) -> list[Gate]:
+        return [run.routes[host, (A, B)[host % 2]] for host in range(count)]
+
+    for run in runs(gates, count=count):
         assert run.ready_min
-        assert len(run.stepped_down) <= 1
+        assert {process.host % 2 for process in run.stepped_down} == {0, 1}
 
 
 def test_coordinator_hands_its_transactions_over_when_only_it_cannot_write():

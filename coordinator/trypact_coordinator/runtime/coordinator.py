@@ -198,9 +198,9 @@ class Coordinator:
         self.writer = GroupCommit(journal, self._observe_time, settings, stats, load, clock.elapsed)
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
-        self.pruner = Pruner(journal, clock, settings, self._position)
-        self._sweeper = self._create_sweeper(settings)
         self.membership = self._create_membership()
+        self.pruner = Pruner(journal, clock, settings, self.membership.position)
+        self._sweeper = self._create_sweeper(settings)
         self.readiness = self._create_readiness()
         # When registrations were last exchanged, and the longest usual time between exchanges.
         self._exchanged_at = clock.elapsed()
@@ -437,9 +437,6 @@ class Coordinator:
             if not await self.exchange():
                 raise
         return check()
-
-    def _position(self) -> tuple[int, int]:
-        return self.membership.position()
 
     async def _on_renewed(self, members: Sequence[Member]) -> None:
         self._dispatcher.resume()

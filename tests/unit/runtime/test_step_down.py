@@ -1,5 +1,6 @@
 """The comparison that decides whether a coordinator leaves its work to another one."""
 
+from collections.abc import Sequence
 from itertools import combinations, product
 
 from msgspec.structs import replace
@@ -15,9 +16,17 @@ def missing(*names: str) -> Health:
     return replace(HEALTHY, unreachable=names, reached=reached)
 
 
+def waiting(*names: str) -> Health:
+    return replace(missing(*names), awaited=names)
+
+
+def members(healths: Sequence[Health]) -> list[Member]:
+    return [Member(n, "", f"c{n}", "", 0, 0, health=each) for n, each in enumerate(healths)]
+
+
 def observe(rule: StepDownRule, now: float, own: Health, *others: Health) -> bool:
-    members = [Member(n, "", f"c{n}", "", 0, 0, health=each) for n, each in enumerate(others)]
-    rule.observe(own, members, now)
+    """Compare as the coordinator with the earliest term."""
+    rule.observe(own, -1, members(others), now)
     return rule.applies
 
 
@@ -27,11 +36,32 @@ def steps_down(own: Health, *others: Health) -> bool:
     return observe(rule, 3, own, *others)
 
 
-def test_one_coordinator_serves_whichever_participants_each_of_three_misses() -> None:
-    missed = [missing(*each) for count in range(4) for each in combinations(PARTICIPANTS, count)]
-    for one, two, three in product(missed, repeat=3):
-        orders = ((one, two, three), (two, three, one), (three, one, two))
-        assert not all(steps_down(*order) for order in orders)
+def serving(*healths: Health) -> list[int]:
+    """Return the epochs of those that keep serving."""
+    found = []
+    for own in (everyone := members(healths)):
+        rule, others = StepDownRule(delay_s=3), [each for each in everyone if each is not own]
+        for now in (0, 3):
+            rule.observe(own.health, own.epoch, others, now)
+        found += [] if rule.applies else [own.epoch]
+    return found
+
+
+def test_some_coordinator_serves_whichever_participants_each_of_three_misses() -> None:
+    missed = [each for count in range(4) for each in combinations(PARTICIPANTS, count)]
+    states = {state(*names) for names in missed for state in (missing, waiting)}
+    for healths in product([*states, replace(HEALTHY, can_read=False)], repeat=3):
+        assert serving(*healths), healths
+
+
+def test_coordinators_that_miss_different_participants_leave_their_work_to_a_healthy_one() -> None:
+    assert serving(missing(), waiting("a"), waiting("b")) == [0]
+
+
+def test_coordinators_that_miss_different_participants_take_turns_while_calls_wait() -> None:
+    assert serving(waiting("a"), waiting("b"), waiting("c")) == [2]
+    assert serving(missing("a"), waiting("b")) == [0]
+    assert serving(missing("a"), missing("b")) == [0, 1]
 
 
 def test_coordinator_steps_down_only_for_one_that_has_reached_the_participant() -> None:

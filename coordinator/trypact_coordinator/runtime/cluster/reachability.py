@@ -28,6 +28,7 @@ class Reachability:
 
     Attributes:
         unreachable: the participants with live instances of which none has responded.
+        awaited: those of them that this coordinator has called.
         reached: the checked participants that have responded.
     """
 
@@ -45,6 +46,7 @@ class Reachability:
         # At the start of the last check.
         self._last_traffic: Mapping[str, Traffic] = {}
         self.unreachable: tuple[str, ...] = ()
+        self.awaited: tuple[str, ...] = ()
         self.reached: tuple[str, ...] = ()
 
     async def check(self, requested: Iterable[str]) -> None:
@@ -63,25 +65,15 @@ class Reachability:
             if error and name not in self.unreachable:
                 log.warning("participant cannot be reached", participant=name, why=error)
         self.unreachable = tuple(name for name in names if errors[name])
+        self.awaited = tuple(sorted({*self.awaited, *silent}.intersection(self.unreachable)))
         self.reached = tuple(name for name in names if not errors[name])
 
     async def _ping(self, participant: str) -> str:
-        """Return "" when the first instance responds, or the error of the last one."""
-        pings = [
-            asyncio.create_task(self._transport.ping(address, self._timeout_ms))
-            for address in self._live_addresses(participant)
-        ]
-        error = ""
-        try:
-            for ping in asyncio.as_completed(pings):
-                failed = await ping
-                if failed is None or failed.responded:
-                    return ""
-                error = failed.error
-        finally:
-            for task in pings:
-                task.cancel()
-        return error
+        """Return "" if an instance responds, and otherwise the error of one instance."""
+        addresses = self._live_addresses(participant)
+        pings = (self._transport.ping(address, self._timeout_ms) for address in addresses)
+        errors = ["" if f is None or f.responded else f.error for f in await asyncio.gather(*pings)]
+        return min(errors, default="")
 
 
 def _is_silent(last: Traffic, now: Traffic) -> bool:

@@ -41,6 +41,7 @@ class Readiness:
 
     Attributes:
         problem: why this coordinator is not ready; "" while it is.
+        lacks_journal: whether it is not ready because of its lease or its writes.
     """
 
     def __init__(
@@ -64,18 +65,13 @@ class Readiness:
         self._on_fatal = on_fatal
         self._rule = StepDownRule(lease.duration_s)
         self.problem = ""
-        self._error_class: type[JournalUnavailable | NotReady] = NotReady
+        self.lacks_journal = False
         self._not_ready_since = 0.0
         self._was_ready = False
         # Whether the lease was not valid at the last check.
         self._lease_had_expired = False
         # End the requests in progress.
         self._requests: dict[asyncio.Timeout, None] = {}
-
-    @property
-    def lacks_journal(self) -> bool:
-        """Whether this coordinator is not ready because of its lease or its writes."""
-        return bool(self.problem) and self._error_class is JournalUnavailable
 
     def health(self) -> Health:
         """Return what the other coordinators compare with their own health."""
@@ -85,6 +81,7 @@ class Readiness:
             batches=self._stats.batch_records.count,
             unreachable=self._reachability.unreachable,
             reached=self._reachability.reached,
+            awaited=self._reachability.awaited,
         )
 
     @contextlib.asynccontextmanager
@@ -111,7 +108,7 @@ class Readiness:
         """Begin as not ready if the previous term could not reach some participants."""
         self._reachability.unreachable = tuple(unreachable)
         self._rule.applies = bool(unreachable)
-        self._update(NotReady, self._disadvantage())
+        self._update("")
 
     async def run(self, on_change: Callable[[], Awaitable[None]]) -> None:
         """Check until cancelled, and call `on_change` after each change of `problem`."""
@@ -136,11 +133,9 @@ class Readiness:
     def _check(self) -> bool:
         """Update `problem`, and end the term if others can continue; return whether it changed."""
         rule, before = self._rule, self.problem
-        rule.observe(self.health(), self._membership.running_others(), self._lease.elapsed())
-        if problem := self._lease_problem() or self._write_problem():
-            self._update(JournalUnavailable, problem)
-        else:
-            self._update(NotReady, self._disadvantage())
+        others = self._membership.running_others()
+        rule.observe(self.health(), self._lease.epoch, others, self._lease.elapsed())
+        self._update(self._lease_problem() or self._write_problem())
         self._was_ready |= not self.problem
         may_have_transactions = self._was_ready or self._stats.batch_records.count > 0
         if rule.applies and rule.better and may_have_transactions:
@@ -168,10 +163,9 @@ class Readiness:
             return f"cannot reach {', '.join(self._reachability.unreachable)}"
         return f"cannot use the journal ({self._read_error() or 'no response'})"
 
-    def _update(self, error_class: type[JournalUnavailable | NotReady], problem: str) -> None:
-        before, self.problem = self.problem, problem
-        if problem:
-            self._error_class = error_class
+    def _update(self, journal_problem: str) -> None:
+        before, problem = self.problem, journal_problem or self._disadvantage()
+        self.problem, self.lacks_journal = problem, bool(journal_problem)
         if problem and not before:
             self._not_ready_since = self._lease.elapsed()
             log.error("coordinator is not ready and rejects requests", why=f"it {problem}")
@@ -184,7 +178,7 @@ class Readiness:
             self._on_resumed(seconds)
 
     def _error(self) -> CoordinatorError:
-        return self._error_class(
+        return (JournalUnavailable if self.lacks_journal else NotReady)(
             f"This coordinator {self.problem or 'was not ready'}. The request may have been "
             "applied; retry with the same xid, at another coordinator if there is one."
         )

@@ -1,8 +1,10 @@
 """Decides whether another coordinator should do the work of this one. Time is an argument.
 
 Another coordinator is better if it can use the journal and this one cannot, or if it reaches all
-participants that this one reaches and at least one more. This is a strict partial order, so some
-coordinator has no better one and keeps serving. See docs/decisions/0029.
+participants that this one reaches and at least one more. Coordinators without a better one can
+still miss different participants, and then take turns: another one is better if it can send the
+calls that wait here. If calls wait at both, only the later term is better. Neither relation has a
+cycle, so some coordinator keeps serving. See docs/decisions/0029.
 """
 
 from collections.abc import Sequence
@@ -31,18 +33,28 @@ class StepDownRule:
         # Epoch -> the batches of that coordinator when this one could no longer write.
         self._batches: dict[int, int] = {}
 
-    def observe(self, own: Health, others: Sequence[Member], now: float) -> None:
+    def observe(self, own: Health, epoch: int, others: Sequence[Member], now: float) -> None:
         """Compare the coordinators.
 
         Args:
             own: the health of this coordinator.
+            epoch: of this coordinator.
             others: the other coordinators whose heartbeats arrive.
             now: a monotonic time in seconds.
         """
         if own.can_write:
             self._batches.clear()
-        better = [other.name for other in others if self._is_better(other, own)]
-        self.better = better[0] if better else ""
+        working = [other for other in others if other.health.uses_journal]
+        better = [other for other in working if self._is_better(other, own)]
+        if own.uses_journal and not better:
+            better = [
+                other
+                for other in working
+                if set(own.awaited).intersection(other.health.reached)
+                and (other.epoch > epoch or not other.health.awaited)
+                and not any(self._is_better(third, other.health) for third in working)
+            ]
+        self.better = better[0].name if better else ""
         if own.uses_journal and not own.unreachable:
             self.applies = False
         if bool(better) == self.applies:
@@ -56,13 +68,8 @@ class StepDownRule:
         health = other.health
         if not own.can_write:
             # Only a written batch is evidence, because an idle coordinator notices no full disk.
-            has_written = health.batches > self._batches.setdefault(other.epoch, health.batches)
-            return health.uses_journal and has_written
-        if not own.can_read:
-            return health.uses_journal
+            return health.batches > self._batches.setdefault(other.epoch, health.batches)
         missed = set(own.unreachable)
-        return (
-            health.uses_journal
-            and missed.issuperset(health.unreachable)
-            and not missed.isdisjoint(health.reached)
+        return not own.can_read or (
+            missed.issuperset(health.unreachable) and not missed.isdisjoint(health.reached)
         )
