@@ -4,14 +4,14 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
 import trypact
 from redis.asyncio import Redis
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, inspect, text
 from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence, postgresql_engine
 from trypact.inbox import Consumer, Inbox
@@ -21,7 +21,12 @@ from tests.servers.postgres import PostgresServer
 from tests.servers.process import start_coordinator
 from tests.servers.redis import RedisServer
 
-pytestmark = [pytest.mark.soak, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.processes,
+    pytest.mark.postgres,
+    pytest.mark.timeout(600),
+]
 
 SECONDS = 150
 BUYERS = 96
@@ -29,17 +34,24 @@ BUYERS = 96
 ARGUMENTS = ("--retention", "3s", "--outcome-retention", "30s", "--call-timeout", "5s")
 # Table -> the column with the time of a row, and the seconds for which the row is kept.
 RETENTIONS = {
-    "transactions": ("settled_at", 3),
+    "transactions": ("coalesce(settled_at, created_at)", 3),
     "outcomes": ("settled_at", 33),
     "trypact_fence": ("greatest(updated_at, not_after)", 3),
     "trypact_outbox": ("updated_at", 3),
     "trypact_inbox": ("updated_at", 22),
 }
 STREAM, STREAM_RETENTION = "retention:{paid}", 3
-# The tables whose size does not depend on the load.
-CONSTANT = ("shards", "coordinators", "heartbeats", "objects", "audit")
-# For the pauses of the cleaners, and for a busy machine. A cleaner that cannot keep up exceeds it.
+# For the pauses of the cleaners, and for a busy machine. A cleaner exceeds it if it deletes less
+# than five sixths of the rows.
 LAG_SECONDS_MAX = 25
+
+
+@pytest.fixture
+def postgres() -> Iterator[PostgresServer]:
+    """A server that vacuums and analyzes its tables several times within the retentions."""
+    server = PostgresServer({"autovacuum": "on", "autovacuum_naptime": "3s"})
+    yield server
+    server.remove()
 
 
 @contextlib.asynccontextmanager
@@ -69,13 +81,17 @@ def participant(engine: Engine) -> trypact.Participant:
     return bank
 
 
-async def buy(client: trypact.Client) -> None:
+async def buy(client: trypact.Client, results: Counter[str]) -> None:
+    """Start each transaction as soon as the last one has ended."""
     for number in itertools.count():
-        with contextlib.suppress(trypact.errors.TrypactError):
+        try:
             await client.execute("pay", [trypact.tcc("bank.pay")], labels={"n": str(number)})
+            results["confirmed"] += 1
+        except trypact.errors.TrypactError as error:
+            results[type(error).__name__] += 1
 
 
-async def pass_messages(engine: Engine, redis: Redis) -> None:
+async def pass_messages(engine: Engine, redis: Redis, results: Counter[str]) -> None:
     """Send messages through an outbox, a stream and an inbox, as fast as they are handled."""
     outbox, inbox = Outbox(), Inbox("mail", retention=20)
     with engine.begin() as connection:
@@ -96,17 +112,19 @@ async def pass_messages(engine: Engine, redis: Redis) -> None:
             await asyncio.to_thread(add)
             for _ in range(20):
                 assert await consumer.handle(await anext(deliveries))
+                results["messages"] += 1
 
 
 def measure(journal: Engine, service: Engine) -> dict[str, tuple[int, float]]:
     """Return the rows of each table, and the seconds for which its oldest one is overdue."""
     found = {}
-    for table in (*RETENTIONS, *CONSTANT):
-        column, seconds = RETENTIONS.get(table, ("NULL::bigint", 0))
-        with (service if table.startswith("trypact") else journal).connect() as connection:
-            query = text(f"SELECT count(*), min({column}) FROM {table}")
-            rows, oldest = connection.execute(query).one()
-        found[table] = rows, (now_us() - oldest) / 1e6 - seconds if oldest else 0.0
+    for engine in (journal, service):
+        with engine.connect() as connection:
+            for table in inspect(connection).get_table_names():
+                column, seconds = RETENTIONS.get(table, ("NULL::bigint", 0))
+                query = text(f"SELECT count(*), min({column}) FROM {table}")
+                rows, oldest = connection.execute(query).one()
+                found[table] = rows, (now_us() - oldest) / 1e6 - seconds if oldest else 0.0
     return found
 
 
@@ -126,11 +144,12 @@ async def watch(journal: Engine, service: Engine, redis: Redis) -> dict[str, lis
 
 
 async def test_tables_keep_their_size_under_full_load(
-    postgres_server: PostgresServer, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
+    postgres: PostgresServer, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trypact.fence.cleanup.OLDER_THAN_MIN_S", 1)
-    url = postgres_server.create_database()
-    journal, service = postgresql_engine(url), postgresql_engine(postgres_server.create_database())
+    url = postgres.create_database()
+    journal, service = postgresql_engine(url), postgresql_engine(postgres.create_database())
+    results = Counter[str]()
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(journal.dispose)
         stack.callback(service.dispose)
@@ -140,12 +159,14 @@ async def test_tables_keep_their_size_under_full_load(
         redis = await stack.enter_async_context(Redis.from_url(redis_server.url))
         clients = [await stack.enter_async_context(trypact.Client(each)) for each in addresses]
         async with asyncio.TaskGroup() as group:
-            load = [group.create_task(buy(clients[number % 3])) for number in range(BUYERS)]
-            load.append(group.create_task(pass_messages(service, redis)))
+            load = [group.create_task(buy(clients[n % 3], results)) for n in range(BUYERS)]
+            load.append(group.create_task(pass_messages(service, redis, results)))
             sizes = await watch(journal, service, redis)
             for task in load:
                 task.cancel()
 
     print(*(f"{table}: {rows}" for table, rows in sizes.items()), sep="\n")
-    assert all(len(set(sizes[table])) == 1 for table in CONSTANT)
-    assert all(max(sizes[table][-5:]) > 0 for table in (*RETENTIONS, "stream"))
+    print({result: f"{count / SECONDS:.1f}/s" for result, count in results.items()})
+    # Each table either has a cleaner and rows until the end, or does not depend on the load.
+    assert all(max(sizes.pop(table)[-5:]) > 0 for table in (*RETENTIONS, "stream"))
+    assert {table: rows for table, rows in sizes.items() if len(set(rows)) > 1} == {}
