@@ -7,6 +7,7 @@ An unreadable row is logged and left out of pages, so it does not stop the sweep
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Any
 
 import msgspec
@@ -36,14 +37,29 @@ from trypact_coordinator.ports import (
     Query,
 )
 
-# The queries that may read many rows. Like searches, they run on connections of their own, so that
-# they do not delay requests and the sweeper.
-_SCANS = frozenset(
-    {
-        *("closed_before", "outcomes_before", "decisions", "find_audit", "audit_rows_before"),
-        *("audit_before", "count_open", "count_open_by_coordinator", "count_stuck"),
-    }
-)
+
+class Pool(Enum):
+    """The connections of a query. A query waits only for other queries of its pool."""
+
+    # Short queries of requests and of the sweeper.
+    REQUESTS = auto()
+    # Pruning, fence cleanup and the counts for monitoring.
+    MAINTENANCE = auto()
+    # The caller's filters decide how many rows these queries read.
+    SEARCHES = auto()
+
+
+_POOLS = {
+    "closed_before": Pool.MAINTENANCE,
+    "outcomes_before": Pool.MAINTENANCE,
+    "audit_before": Pool.MAINTENANCE,
+    "audit_rows_before": Pool.MAINTENANCE,
+    "decisions": Pool.MAINTENANCE,
+    "count_open": Pool.MAINTENANCE,
+    "count_open_by_coordinator": Pool.MAINTENANCE,
+    "count_stuck": Pool.MAINTENANCE,
+    "find_audit": Pool.SEARCHES,
+}
 
 
 class SqlJournal(ABC):
@@ -63,12 +79,8 @@ class SqlJournal(ABC):
         self.objects = SqlObjects(self)
 
     @abstractmethod
-    async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        """Return the rows of a short query. Raises JournalUnavailable."""
-
-    @abstractmethod
-    async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        """Return the rows of a query without delaying `_read`. Raises JournalUnavailable."""
+    async def _read(self, sql: str, parameters: dict[str, Any], pool: Pool) -> Sequence[Any]:
+        """Return the rows of a query. Raises JournalUnavailable."""
 
     @abstractmethod
     async def _replace_with_outcomes(self, closed: Sequence[tuple[str, bytes, bytes]]) -> None:
@@ -79,15 +91,14 @@ class SqlJournal(ABC):
         """Run statements under the lease, as `NamedQueries.commit` specifies."""
 
     async def fetch(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        read = self._scan if query in _SCANS else self._read
-        return await read(self._sql[query], parameters)
+        return await self._read(self._sql[query], parameters, _POOLS.get(query, Pool.REQUESTS))
 
     async def load(self, xid: str) -> Transaction | None:
         rows = await self.fetch("load", {"xid": xid})
         return decode(*rows[0]) if rows else None
 
     async def existing_xids(self, xids: Sequence[str]) -> frozenset[str]:
-        rows = await self._read(self._sql["decisions"], _json_xids(xids))
+        rows = await self._read(self._sql["decisions"], _json_xids(xids), Pool.REQUESTS)
         return frozenset(row[0] for row in rows)
 
     async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
@@ -168,7 +179,7 @@ class SqlJournal(ABC):
         sql = sql.format(source=self._dialect.sources.get(where.index_hint), **asdict(where))
         # One row more than the page shows whether there is a next page.
         parameters = {**where.parameters, "held_shards": self._held_shards, "limit": limit + 1}
-        rows = await self._scan(sql, parameters)
+        rows = await self._read(sql, parameters, Pool.SEARCHES)
         page = rows[:limit]
         transactions = []
         for number, row in enumerate(page, 1):

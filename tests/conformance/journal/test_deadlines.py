@@ -13,6 +13,7 @@ from trypact_coordinator.journal import maintenance
 from trypact_coordinator.journal.postgres import database as deadlines
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.postgres.maintenance import session_on_database
+from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.ports import WriteStatus
 
 from tests.cluster.database import ReplicatedDatabase
@@ -68,8 +69,8 @@ async def test_journal_moves_to_the_promoted_standby_and_stays_there(hangs: bool
             # The old primary is the first host of the URL, and accepts writes.
             for _ in range(5):
                 assert all(await asyncio.gather(*(journal.load("later") for _ in range(3))))
-                await journal._readers.close()
-                journal._readers._closed = False
+                await journal._readers[Pool.REQUESTS].close()
+                journal._readers = journal._new_readers()
             await journal.close()
             await asyncio.to_thread(database.primary.stop)
             with pytest.raises(JournalUnavailable, match="primary before the last failover"):
@@ -129,7 +130,7 @@ async def test_statements_wait_in_their_sessions_during_a_stall(
             await asyncio.to_thread(postgres_server.execute, f"{change} {allows_connections}")
             long = f"SELECT pg_sleep({deadlines._SILENCE_S_MAX + 1})"
             waiting = asyncio.gather(journal.append([write(created("x"))]), journal.load("before"))
-            await journal._read(long, {})
+            await journal._read(long, {}, Pool.REQUESTS)
             await other.rollback()
             assert (await waiting)[0].statuses == APPLIED
             await asyncio.to_thread(postgres_server.execute, f"{change} true")

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from psycopg import AsyncConnection
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
+from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.journal.sqlite.journal import SqliteJournal
 from trypact_coordinator.ports import PruneScope, Query
 
@@ -69,24 +70,24 @@ async def large(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 
 async def work_of(journal: Journal, call: Callable[[], Awaitable[object]]) -> int:
     """Return the rows that PostgreSQL reads for a call, or a fifth of the steps of SQLite."""
-    scan, work = journal._scan, 0
+    read, work = journal._read, 0
 
     def count_steps() -> None:
         nonlocal work
         work += 1
 
-    async def explain(sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
+    async def explain(sql: str, parameters: dict[str, Any], pool: Pool) -> Sequence[Any]:
         nonlocal work
-        [([explained],)] = await scan(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", parameters)
+        [([explained],)] = await read(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", parameters, pool)
         work += rows_read(explained["Plan"])
         return []
 
     with pytest.MonkeyPatch.context() as patch:
         if isinstance(journal, SqliteJournal):
-            assert journal._scanner is not None
-            journal._scanner.set_progress_handler(count_steps, 5)
+            for reader in journal._readers.values():
+                reader.set_progress_handler(count_steps, 5)
         else:
-            patch.setattr(journal, "_scan", explain)
+            patch.setattr(journal, "_read", explain)
         await call()
     return work
 
@@ -122,8 +123,9 @@ async def test_searches_skip_the_old_rows_that_a_backup_keeps(postgres_url: str)
     journal._held_shards += range(1_000, 2_000)
     read, pages = journal._read, []
 
-    async def explain(sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        [([explained],)] = await read(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", parameters)
+    async def explain(sql: str, parameters: dict[str, Any], pool: Pool) -> Sequence[Any]:
+        sql = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}"
+        [([explained],)] = await read(sql, parameters, pool)
         pages.append(explained["Plan"]["Shared Hit Blocks"])
         return []
 
@@ -133,7 +135,7 @@ async def test_searches_skip_the_old_rows_that_a_backup_keeps(postgres_url: str)
     ):
         await database.execute(FILL.format(shard=", shard").encode())
         await backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        journal._read = journal._scan = explain  # type: ignore[method-assign]
+        journal._read = explain  # type: ignore[method-assign]
         await database.execute("DELETE FROM transactions WHERE due_at IS NULL AND xid <> 'x'")
         await journal.find(Query(participant="gone"), "", 5)
         await database.execute("DELETE FROM transactions")
@@ -147,13 +149,12 @@ async def test_searches_skip_the_old_rows_that_a_backup_keeps(postgres_url: str)
     assert of_recent_timers < 10
 
 
-async def test_load_and_sweeper_queries_do_not_wait_for_searches(
+async def test_requests_sweeper_cleaners_and_counts_do_not_wait_for_searches(
     large: Journal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     released = threading.Event()
     if isinstance(large, SqliteJournal):
-        assert large._scanner is not None
-        large._scanner.set_progress_handler(lambda: not released.wait(60), 1)
+        large._readers[Pool.SEARCHES].set_progress_handler(lambda: not released.wait(60), 1)
     else:
         monkeypatch.setitem(large._sql, "find_in_groups", "SELECT pg_sleep(60)")
     searches = [asyncio.create_task(large.find(Query(open=True), "", 5)) for _ in range(4)]
@@ -162,6 +163,9 @@ async def test_load_and_sweeper_queries_do_not_wait_for_searches(
         async with asyncio.timeout(30):
             assert await large.load("x") is not None
             assert await large.due(T0, (0, ""), 5) == []
+            assert "x" in await large.decisions(["x"])
+            assert (await large.backlog()).stuck == 0
+            await large.prune(2 * T0, 5)
         assert not any(search.done() for search in searches)
     finally:
         released.set()

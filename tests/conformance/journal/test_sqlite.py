@@ -19,6 +19,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.journal.schema import migrations
+from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX
 from trypact_coordinator.journal.sqlite.journal import SqliteJournal
 from trypact_coordinator.ports import Alert, Query, WriteStatus
@@ -138,7 +139,7 @@ async def test_reader_connection_is_read_only(path: Path) -> None:
     journal = SqliteJournal(path)
     await journal.open("me")
     with pytest.raises(JournalUnavailable, match="read-only"):
-        await journal._read("DELETE FROM transactions", {})
+        await journal._read("DELETE FROM transactions", {}, Pool.REQUESTS)
     await journal.close()
 
 

@@ -43,7 +43,7 @@ from trypact_coordinator.journal.sql_audit import (
     entries_to_write,
     log_audit,
 )
-from trypact_coordinator.journal.sql_journal import SqlJournal
+from trypact_coordinator.journal.sql_journal import Pool, SqlJournal
 from trypact_coordinator.journal.transaction_query import Dialect
 from trypact_coordinator.ports import (
     AppendResult,
@@ -55,8 +55,7 @@ from trypact_coordinator.ports import (
 # The size of one statement. A larger batch is split.
 _STATEMENT_BYTES_MAX = 8 * 1024 * 1024
 _UNFLUSHED_BATCHES_MAX = 64
-# The number of connections for searches, counts and pruning.
-_SCANNERS = 2
+_POOL_SIZES = {Pool.REQUESTS: 3, Pool.MAINTENANCE: 1, Pool.SEARCHES: 2}
 
 _DIALECT = Dialect(
     parameter="%({})s",
@@ -108,8 +107,7 @@ class PostgresJournal(SqlJournal):
         super().__init__(load_queries("postgres"), _DIALECT)
         self._database = Database(url)
         self._writer = WriterConnection(self._database, moved=moved, exclusive=exclusive)
-        self._readers = ReaderPool(self._database)
-        self._scanners = ReaderPool(self._database, _SCANNERS)
+        self._readers = self._new_readers()
         self._write_lock = asyncio.Lock()
         # Lazy batches since the last flushed commit. Their commits do not wait for the disk, so a
         # crash of the server may lose the latest of them.
@@ -128,14 +126,16 @@ class PostgresJournal(SqlJournal):
         self._unflushed.clear()
         self._last_flushed = (), {}
         self._must_rewrite = False
-        self._readers = ReaderPool(self._database)
-        self._scanners = ReaderPool(self._database, _SCANNERS)
+        self._readers = self._new_readers()
         return term
 
     async def close(self) -> None:
-        await self._readers.close()
-        await self._scanners.close()
+        for readers in self._readers.values():
+            await readers.close()
         await self._writer.close()
+
+    def _new_readers(self) -> dict[Pool, ReaderPool]:
+        return {pool: ReaderPool(self._database, size) for pool, size in _POOL_SIZES.items()}
 
     # ------------------------------------------------------------ writing
 
@@ -384,11 +384,8 @@ class PostgresJournal(SqlJournal):
                 raise await self._writer.lease_error()
         return [row for row in rows if row[0] is not None]
 
-    async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await self._readers.run(sql.encode(), parameters)
-
-    async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await self._scanners.run(sql.encode(), parameters)
+    async def _read(self, sql: str, parameters: dict[str, Any], pool: Pool) -> Sequence[Any]:
+        return await self._readers[pool].run(sql.encode(), parameters)
 
 
 def _split_by_size(rows: Sequence[Row]) -> list[Sequence[Row]]:

@@ -31,7 +31,7 @@ from trypact_coordinator.journal.row import (
 )
 from trypact_coordinator.journal.schema import create_or_require_schema
 from trypact_coordinator.journal.sql_audit import entries_to_write, log_audit
-from trypact_coordinator.journal.sql_journal import SqlJournal
+from trypact_coordinator.journal.sql_journal import Pool, SqlJournal
 from trypact_coordinator.journal.sqlite.audit_write import add_audit
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX, append, create_triggers
 from trypact_coordinator.journal.sqlite.connection import (
@@ -100,18 +100,15 @@ class SqliteJournal(SqlJournal):
         self._moved = moved
         self._lock: int | None = None
         self._write_thread: DatabaseThread | None = None
-        self._read_thread: DatabaseThread | None = None
-        self._scan_thread: DatabaseThread | None = None
+        self._read_threads: dict[Pool, DatabaseThread] = {}
         self._writer: sqlite3.Connection | None = None
-        self._reader: sqlite3.Connection | None = None
-        self._scanner: sqlite3.Connection | None = None
+        self._readers: dict[Pool, sqlite3.Connection] = {}
         self._files: FileCheck | None = None
         self._epoch = 0
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
         self._write_thread = DatabaseThread("journal-write")
-        self._read_thread = DatabaseThread("journal-read")
-        self._scan_thread = DatabaseThread("journal-scan")
+        self._read_threads = {pool: DatabaseThread(f"journal-{pool.name.lower()}") for pool in Pool}
         try:
             # Checked before the lock file is created beside it.
             require_not_rescued(self._path)
@@ -135,8 +132,8 @@ class SqliteJournal(SqlJournal):
                 connection.execute(SQL["save_location"], asdict(location))
                 connection.execute(SQL["take_term"], {"owner": owner})
             _, epoch, incarnation, batch, loss = connection.execute(SQL["read_term"]).fetchone()
-            self._reader = connect_to_read(self._path)
-            self._scanner = connect_to_read(self._path)
+            for pool in Pool:
+                self._readers[pool] = connect_to_read(self._path)
             create_triggers(connection)
             self._files = FileCheck(self._path, connection)
         return Term(owner, epoch, incarnation, wall_clock_us(), batch, (0,), loss)
@@ -144,18 +141,17 @@ class SqliteJournal(SqlJournal):
     async def close(self) -> None:
         files, self._files = self._files, None
         for thread, connection in (
-            (self._scan_thread, self._scanner),
-            (self._read_thread, self._reader),
+            *((self._read_threads[pool], reader) for pool, reader in self._readers.items()),
             (self._write_thread, self._writer),
             (self._write_thread, files),
         ):
             if thread is not None and connection is not None:
                 with suppress(sqlite3.Error):
                     await thread.run(connection.close)
-        for thread in filter(None, (self._scan_thread, self._read_thread, self._write_thread)):
+        for thread in filter(None, (*self._read_threads.values(), self._write_thread)):
             thread.stop()
-        self._scan_thread = self._read_thread = self._write_thread = None
-        self._scanner = self._reader = self._writer = None
+        self._read_threads, self._readers = {}, {}
+        self._write_thread = self._writer = None
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -303,11 +299,9 @@ class SqliteJournal(SqlJournal):
 
     # ------------------------------------------------------------ reading
 
-    async def _read(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await self._run(self._read_thread, self._fetch, self._reader, sql, parameters)
-
-    async def _scan(self, sql: str, parameters: dict[str, Any]) -> Sequence[Any]:
-        return await self._run(self._scan_thread, self._fetch, self._scanner, sql, parameters)
+    async def _read(self, sql: str, parameters: dict[str, Any], pool: Pool) -> Sequence[Any]:
+        thread, reader = self._read_threads.get(pool), self._readers.get(pool)
+        return await self._run(thread, self._fetch, reader, sql, parameters)
 
     def _fetch(
         self, connection: sqlite3.Connection | None, sql: str, parameters: dict[str, Any]
