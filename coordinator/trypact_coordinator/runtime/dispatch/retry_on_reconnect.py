@@ -96,13 +96,16 @@ class RetryOnReconnect:
         """
         command = Reconnected("coordinator", f"{participant} has reconnected", participant)
         query, cursor, retried = Query(participant=participant, open=True, held=True), "", 0
+        began_at = self._now()
         calls: Calls = {}
         try:
             while True:
                 page = await self._find(query, cursor, PAGE_SIZE)
                 for transaction in page.transactions:
                     calls |= _calls_in_flight(transaction, participant)
-                    if _waits_for(transaction, participant, failed):
+                    # The search takes time, and the outage has not affected a newer transaction.
+                    is_affected = transaction.created_at <= began_at
+                    if is_affected and _waits_for(transaction, participant, failed):
                         # The transaction may be closed or frozen since the search.
                         with contextlib.suppress(CoordinatorError):
                             await self._run_command(transaction.xid, command)
