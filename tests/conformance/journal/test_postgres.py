@@ -24,7 +24,14 @@ from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement
 from trypact_coordinator.journal.row import row_of
 from trypact_coordinator.journal.schema import migrations
-from trypact_coordinator.ports import Heartbeat, Instance, InstanceChanges, Query, WriteStatus
+from trypact_coordinator.ports import (
+    Health,
+    Heartbeat,
+    Instance,
+    InstanceChanges,
+    Query,
+    WriteStatus,
+)
 
 from tests.conformance.journal.sample_transactions import closed, created, decided, frozen, write
 from tests.servers.postgres import PostgresServer
@@ -159,6 +166,18 @@ async def test_writer_and_readers_reconnect_after_termination(
         database, f"{locks} (SELECT oid FROM pg_database WHERE datname = current_database())"
     )
     assert held == 1
+
+
+async def test_idle_journal_reports_no_loss_when_its_last_batch_was_pruned(
+    journal: PostgresJournal, database: Database, proxy: Proxy
+) -> None:
+    await journal.append([write(created("old"))])
+    for _ in range(101):
+        await journal.cluster.renew(Health())
+    await database.execute("DELETE FROM transactions")
+    proxy.close_connections()
+
+    assert (await journal.append([write(created("new"))])).statuses == (WriteStatus.APPLIED,)
 
 
 async def test_lock_is_restored_after_reconnect(
@@ -638,8 +657,8 @@ async def test_due_timers_are_found_without_reading_transactions_in_flight(
     )
     read, plans = journal._read, []
 
-    async def explain(sql: str, parameters: dict[str, Any]) -> list[Any]:
-        plans.extend(await read(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", parameters))
+    async def explain(sql: str, *arguments: Any) -> list[Any]:
+        plans.extend(await read(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", *arguments))
         return []
 
     monkeypatch.setattr(journal, "_read", explain)

@@ -55,6 +55,8 @@ from trypact_coordinator.ports import (
 # The size of one statement. A larger batch is split.
 _STATEMENT_BYTES_MAX = 8 * 1024 * 1024
 _UNFLUSHED_BATCHES_MAX = 64
+# After so many heartbeats, their numbers show a loss of the last batch, whose rows may be pruned.
+_HEARTBEATS_AFTER_BATCH = 100
 _POOL_SIZES = {Pool.REQUESTS: 3, Pool.MAINTENANCE: 1, Pool.SEARCHES: 2}
 
 _DIALECT = Dialect(
@@ -114,6 +116,8 @@ class PostgresJournal(SqlJournal):
         self._unflushed: list[Sequence[Row]] = []
         # The records of the last flushed batch, with their statuses.
         self._last_flushed: tuple[Sequence[Row], dict[str, WriteStatus]] = (), {}
+        # The number of the last heartbeat before that batch.
+        self._flushed_after_heartbeat = 0
         # The connection was lost, so `_unflushed` must be written again.
         self._must_rewrite = False
         self.cluster = PostgresCluster(
@@ -193,6 +197,7 @@ class PostgresJournal(SqlJournal):
         self._unflushed.clear()
         if WriteStatus.APPLIED in statuses.values():
             self._last_flushed = rows, statuses
+            self._flushed_after_heartbeat = self._writer.batch
 
     async def _write_with_audit(
         self, rows: Sequence[Row], audited: Sequence[Row]
@@ -272,6 +277,8 @@ class PostgresJournal(SqlJournal):
         A failover to a copy can lose the latest batches. It keeps their order, so the last one
         shows whether earlier ones are lost.
         """
+        if self._writer.batch - self._flushed_after_heartbeat > _HEARTBEATS_AFTER_BATCH:
+            return
         rows, statuses = self._last_flushed
         applied = [row for row in rows if statuses[row.xid] is WriteStatus.APPLIED]
         xids = text_array([row.xid for row in applied])
