@@ -85,16 +85,6 @@ groups:
           summary: "Transactions start at {{ $labels.instance }}, but none settles."
           description: "Check the participants first: `trypact participant list`."
 
-      - alert: TrypactNoCommits
-        expr: >-
-          increase(trypact_journal_commit_seconds_count[2m]) == 0
-          and on (job, instance) delta(trypact_transactions_in_memory[2m]) > 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "The coordinator at {{ $labels.instance }} does not write to its journal."
-          description: "Check whether the journal's database responds and its disk is full or slow."
-
       - alert: TrypactJournalUnavailable
         expr: up{job="trypact"} == 1 unless on (job, instance) trypact_stuck_transactions
         for: 1m

@@ -38,7 +38,6 @@ HEALTHY: Series = {
     "trypact_fence_cleanup_lag_seconds{participant=inventory}": "21600+10x90",
     "trypact_journal_pruning_lag_seconds{table=outcomes}": "60+0x90",
     "trypact_purge_lag_seconds{trypact_cleaner=inbox}": "60+0x90",
-    "trypact_transactions_in_memory": "3 5 2 4 3 5 2 4 3 5 2 4 3+0x78",
     # An undecided transaction may stay open for long; a decided one must settle.
     "trypact_oldest_open_transaction_age_seconds{state=trying}": "40+10x90",
     "trypact_oldest_open_transaction_age_seconds{state=confirming}": "1+0x90",
@@ -50,7 +49,6 @@ HEALTHY: Series = {
     "trypact_transactions_rejected_total{reason=OVERLOADED}": "0+0x90",
     "trypact_transactions_rejected_total{reason=PARTICIPANT_UNAVAILABLE}": "0+0x90",
     "trypact_transactions_rejected_total{reason=UNKNOWN_ACTION}": "0+1x90",
-    "trypact_journal_commit_seconds_count": "0+30x90",
     "trypact_journal_commit_seconds_bucket{le=0.005}": "0+30x90",
     "trypact_journal_commit_seconds_bucket{le=+Inf}": "0+30x90",
     # A fault of less than a minute.
@@ -97,13 +95,6 @@ FAULTS: dict[str, tuple[Series, str]] = {
             "trypact_transactions_settled_total{outcome=cancelled}": "7+0x90",
         },
         "Transactions start at c:7080, but none settles.",
-    ),
-    "TrypactNoCommits": (
-        {
-            "trypact_journal_commit_seconds_count": "7+0x90",
-            "trypact_transactions_in_memory": "0+5x90",
-        },
-        "The coordinator at c:7080 does not write to its journal.",
     ),
     "TrypactJournalUnavailable": (
         {"trypact_stuck_transactions": None},
