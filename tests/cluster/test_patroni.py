@@ -16,6 +16,8 @@ from tests.servers.process import start_coordinator
 
 pytestmark = [pytest.mark.soak, pytest.mark.patroni, pytest.mark.postgres, pytest.mark.linux]
 
+# After the first commit of the new primary. Twice the aim, because the machine may be busy.
+RESUME_SECONDS_MAX = 16.0
 HANG_SECONDS = 60.0
 
 
@@ -38,6 +40,7 @@ async def recover(patroni: Patroni, old: Node, orders: Orders, fault: str, since
         f"{fault}: promotion after {promoted_s:.1f} s, first commit after {commits_s:.1f} s, "
         f"orders after {time.monotonic() - since:.1f} s"
     )
+    assert time.monotonic() - since - commits_s < RESUME_SECONDS_MAX
 
 
 @pytest.mark.timeout(900)

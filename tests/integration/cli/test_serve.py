@@ -240,8 +240,9 @@ async def test_frozen_worker_is_replaced(tmp_path: Path, postgres_url: str) -> N
         await parent.stop()
 
 
-async def test_event_loop_notifies_the_watchdog_of_systemd(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("workers", ["1", "2"])
+async def test_serve_notifies_the_watchdog_of_systemd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, postgres_url: str, workers: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NOTIFY_SOCKET", "notify")
@@ -249,8 +250,10 @@ async def test_event_loop_notifies_the_watchdog_of_systemd(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("notify")
         systemd.setblocking(False)
-        receiving = asyncio.get_running_loop().sock_recv(systemd, 99)
-        assert await supervisor.with_watchdog(receiving, is_child=False) == b"WATCHDOG=1"
+        arguments = ("--journal", postgres_url, "--workers", workers)
+        async with asyncio.timeout(120), serving(tmp_path / "unused", *arguments) as coordinator:
+            assert await asyncio.get_running_loop().sock_recv(systemd, 99) == b"WATCHDOG=1"
+            await coordinator.stop()
 
 
 async def health_of(console: str) -> str:
