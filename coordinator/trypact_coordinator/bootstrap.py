@@ -11,7 +11,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import structlog
 from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
@@ -85,17 +85,45 @@ class RunningServer:
         return self.console.url if self.console else ""
 
 
+class _Process(NamedTuple):
+    """The parts that outlast the terms of a coordinator."""
+
+    settings: Settings
+    certificate: ServerCertificate | None
+    # Each term opens and closes it.
+    journal: Journal
+    http: "HttpServer | None"
+
+
 @contextlib.asynccontextmanager
-async def running(
-    settings: Settings, journal: Journal | None = None, unreachable: Sequence[str] = ()
-) -> AsyncIterator[RunningServer]:
-    """Run a coordinator for the duration of the block.
+async def running(settings: Settings) -> AsyncIterator[RunningServer]:
+    """Run one term of a coordinator for the duration of the block.
 
     Binds the ports before it opens the journal, so that an address in use does not change the
-    journal. `journal` is that of the settings, not open, and `unreachable` is for `Server.open`.
-    Raises CannotListen, JournalError, ValueError (an invalid journal URL).
+    journal. Raises CannotListen, JournalError, ValueError (an invalid journal URL).
     """
+    async with _process(settings) as process, _term(process) as server:
+        yield server
+
+
+@contextlib.asynccontextmanager
+async def _process(settings: Settings) -> AsyncIterator[_Process]:
     certificate = _certificate(settings)
+    journal = open_journal(settings.journal, moved=settings.journal_moved)
+    http = _http_server(settings, certificate)
+    try:
+        if http is not None:
+            await http.start()
+        yield _Process(settings, certificate, journal, http)
+    finally:
+        if http is not None:
+            await http.stop()
+
+
+@contextlib.asynccontextmanager
+async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIterator[RunningServer]:
+    """Run a term. `unreachable` names the participants that the previous term could not reach."""
+    settings, certificate, journal, http = process
     server = Server(
         settings.listen,
         insecure=settings.insecure,
@@ -105,23 +133,19 @@ async def running(
         shared_address=settings.shared_listen,
         secret_keys=settings.secret_keys,
     )
-    journal = journal or open_journal(settings.journal, moved=settings.journal_moved)
     coordinator = _coordinator(settings, journal)
-    http = _http_server(settings, certificate)
     console = _console(settings)
     webhook = _webhook(settings)
     alerts = None
     await server.start(coordinator)
     try:
-        if http is not None:
-            await http.start(coordinator)
         await coordinator.start(*_identity(settings, server.address))
         if settings.insecure and certificate is None and not coordinator.tokens.are_required:
             log.warning("callers need no token", remedy="see `trypact token create --help`")
         _warn_without_authority(journal, certificate)
         await server.open(await _installation_of(journal), unreachable)
         if http is not None:
-            http.open()
+            await http.open(coordinator)
         if console is not None:
             console.start(server.address)
         if webhook is not None:
@@ -139,8 +163,6 @@ async def running(
         await server.drain()
         await coordinator.stop(settings.shutdown_grace_ms)
         await server.stop(_RESPONSES_GRACE_MS)
-        if http is not None:
-            await http.stop()
 
 
 async def _installation_of(journal: Journal) -> str:
@@ -270,25 +292,32 @@ async def serve(
         if until is not None:
             stopping = asyncio.create_task(until)
             stopping.add_done_callback(lambda _: on_signal())
-        journal = open_journal(settings.journal, moved=settings.journal_moved)
-        # None until the first term has ended.
-        unreachable: Sequence[str] | None = None
-        while not stop.done():
-            try:
-                async with running(settings, journal, unreachable or ()) as server:
-                    _tune_garbage_collector()
-                    ready(server)
-                    await _wait_for_stop(server, stop, settings.shutdown_grace_ms)
-            except JournalUnavailable as error:
-                if unreachable is None:
-                    raise
-                log.warning("the next term cannot begin; will retry", error=str(error))
-            else:
-                fatal = server.coordinator.fatal
-                if fatal.done() and not isinstance(fatal.result(), NotReady):
-                    raise fatal.result()
-                unreachable = server.coordinator.readiness.health().unreachable
-            await asyncio.wait([stop], timeout=(settings.runtime.lease_ms + _HANDOVER_MS) / 1000)
+        async with _process(settings) as process:
+            await _run_terms(process, ready, stop)
+
+
+async def _run_terms(
+    process: _Process, ready: Callable[[RunningServer], None], stop: asyncio.Future[Any]
+) -> None:
+    settings = process.settings
+    # None until the first term has ended.
+    unreachable: Sequence[str] | None = None
+    while not stop.done():
+        try:
+            async with _term(process, unreachable or ()) as server:
+                _tune_garbage_collector()
+                ready(server)
+                await _wait_for_stop(server, stop, settings.shutdown_grace_ms)
+        except JournalUnavailable as error:
+            if unreachable is None:
+                raise
+            log.warning("the next term cannot begin; will retry", error=str(error))
+        else:
+            fatal = server.coordinator.fatal
+            if fatal.done() and not isinstance(fatal.result(), NotReady):
+                raise fatal.result()
+            unreachable = server.coordinator.readiness.health().unreachable
+        await asyncio.wait([stop], timeout=(settings.runtime.lease_ms + _HANDOVER_MS) / 1000)
 
 
 async def _wait_for_stop(server: RunningServer, stop: asyncio.Future[Any], grace_ms: int) -> None:

@@ -7,12 +7,11 @@ is imported only if HTTP is enabled, to save memory.
 """
 
 import asyncio
-from collections.abc import Sequence
 
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
-from starlette.routing import BaseRoute, Route
+from starlette.routing import Route
 from trypact.protocol.certificate import ServerCertificate
 from uvicorn import Config
 from uvicorn import Server as Uvicorn
@@ -67,7 +66,7 @@ class _Connection(H11Protocol):
 
 
 class HttpServer:
-    """Serves metrics and health of one coordinator on one address.
+    """Serves metrics and health on one address, for all terms of the process.
 
     Args:
         listen: `HOST:PORT`; port 0 takes a free one.
@@ -96,22 +95,13 @@ class HttpServer:
         self._uvicorn: Uvicorn | None = None
         self._ticking: asyncio.Task[None] | None = None
 
-    async def start(self, coordinator: Coordinator, pages: Sequence[BaseRoute] = ()) -> None:
-        """Accept requests.
-
-        Args:
-            coordinator: source of the metrics.
-            pages: additional routes.
-        """
-        self._coordinator = coordinator
-        self._metrics = Metrics(coordinator, certificate=self._certificate)
-        self._access = AccessControl(coordinator.tokens, requires_token=self._requires_token)
+    async def start(self) -> None:
+        """Accept requests, and report `starting`."""
         app = Starlette(
             routes=[
                 Route("/metrics", self._show_metrics),
                 Route("/healthz", self._show_health),
                 Route("/readyz", self._show_health),
-                *pages,
             ]
         )
         config = Config(
@@ -136,8 +126,13 @@ class HttpServer:
         await uvicorn.startup([self._socket])
         self._ticking = asyncio.create_task(uvicorn.main_loop(), name="http")
 
-    def open(self) -> None:
-        """Report `serving`, or `not ready` while the coordinator rejects requests."""
+    async def open(self, coordinator: Coordinator) -> None:
+        """Report the health and the metrics of a started coordinator, until the next term."""
+        if self._metrics is not None:
+            await self._metrics.close()
+        self._coordinator = coordinator
+        self._metrics = Metrics(coordinator, certificate=self._certificate)
+        self._access = AccessControl(coordinator.tokens, requires_token=self._requires_token)
         self._state = "serving"
 
     def drain(self) -> None:
@@ -188,7 +183,7 @@ class HttpServer:
 
     async def _show_health(self, request: Request) -> Response:
         state, coordinator = self._state, self._coordinator
-        if state == "serving" and coordinator is not None and coordinator.readiness.problem:
+        if coordinator is not None and coordinator.readiness.problem:
             # Without the cause, because these paths need no token.
             state = "not ready"
         code = 200 if state == "serving" or request.url.path == "/healthz" else 503

@@ -47,7 +47,7 @@ class ServerCertificate:
         # In seconds since the epoch; 0 if clients reject the certificate.
         self.expires_at = 0.0
         self._version = self._http_version = self._read_version()
-        self._first = self._load()
+        self._loaded = self._load()
 
     @property
     def verifies_clients(self) -> bool:
@@ -58,7 +58,7 @@ class ServerCertificate:
         """Return the credentials for a port of a gRPC server."""
         # gRPC accepts None for "unchanged", unlike its type.
         reload: Any = self._reload
-        return grpc.dynamic_ssl_server_credentials(self._first, reload, self.verifies_clients)
+        return grpc.dynamic_ssl_server_credentials(self._loaded, reload, self.verifies_clients)
 
     def http_context(self) -> ssl.SSLContext:
         """Return the TLS context of an HTTP server, whose clients need no certificate."""
@@ -108,13 +108,13 @@ class ServerCertificate:
             version = self._read_version()
             if version == self._version:
                 return None
-            loaded = self._load()
+            self._loaded = self._load()
         except (OSError, ValueError) as error:
             self._log_error(error)
             return None
         self._version, self._last_error = version, ""
         self._log(f"the certificate {self._certificate} was replaced")
-        return loaded
+        return self._loaded
 
     def _read_version(self) -> tuple[tuple[int, int], ...]:
         files = (self._certificate, self._key, self._client_authority)

@@ -138,7 +138,7 @@ async def test_heartbeats_move_to_another_coordinator_behind_one_address(
 
 @contextlib.asynccontextmanager
 async def other_database_between_terms(
-    coordinator: ServerProcess, proxy: Proxy, url: str
+    coordinator: ServerProcess, proxy: Proxy, url: str, http_url: str
 ) -> AsyncIterator[None]:
     """Let the journal's address lead to another server, until the next term has rejected it."""
 
@@ -146,6 +146,7 @@ async def other_database_between_terms(
         coordinator.wait_for("hands its transactions over")
         original, proxy.target = proxy.target, other.port
         coordinator.wait_for("has no journal now.*the next term cannot begin")
+        assert asyncio.run(probes(http_url)) == [200, 503]
         proxy.target = original
 
     other = await asyncio.to_thread(PostgresServer)
@@ -191,15 +192,16 @@ async def test_coordinator_hands_over_until_it_reaches_the_participant(
         )
         client._rpc_client.routes._routes.sort(key=lambda route: route.address != cut)
 
-        async with other_database_between_terms(processes[0], journal, postgres_url):
+        http_url = f"http://{metrics[cut]}"
+        async with other_database_between_terms(processes[0], journal, postgres_url, http_url):
             assert (await client.execute("order", [tcc("stock.reserve")])).confirmed
 
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(cut))
         async with asyncio.timeout(SECONDS_MAX):
             while "not ready: cannot reach stock" not in (await run("cluster", server=healthy)).out:
                 pass
-        assert await probes(f"http://{metrics[cut]}") == [200, 503]
-        page = await asyncio.to_thread(httpx.get, f"http://{metrics[cut]}/metrics", timeout=60)
+        assert await probes(http_url) == [200, 503]
+        page = await asyncio.to_thread(httpx.get, f"{http_url}/metrics", timeout=60)
         assert "trypact_coordinator_ready 0.0" in page.text
         (tmp_path / cut[-5:] / "stock").symlink_to(reachable)
         await until_health_is(channel, serving=True)
