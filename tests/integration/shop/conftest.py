@@ -21,7 +21,6 @@ from tests.integration.shop.storefront_user import (
 )
 from tests.servers.mariadb import MariaDbServer
 from tests.servers.postgres import PostgresServer
-from tests.servers.redis import RedisServer
 
 
 @pytest.fixture(scope="session")
@@ -91,9 +90,9 @@ def cluster(
         if request.param in ("sqlite", "browser"):
             return ""
         if name == "checkout":
-            redis_server: RedisServer = request.getfixturevalue("redis_server")
             # Two shops must not share the counter of order numbers.
-            return redis_server.url if request.param == "servers" else ""
+            has_redis = request.param == "servers"
+            return request.getfixturevalue("redis_server").url if has_redis else ""
         return create_database(request, next(servers))
 
     folder = tmp_path_factory.mktemp("shop")
