@@ -25,7 +25,7 @@ logger = logging.getLogger("trypact.fence")
 READ_COMMITTED = "READ COMMITTED"
 # Shorter than the coordinator's call timeout.
 _SET_LOCK_WAIT_TIMEOUT = (
-    "SET SESSION innodb_lock_wait_timeout = LEAST(@@innodb_lock_wait_timeout, 4)"
+    "SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, 4) AS UNSIGNED)"
 )
 
 
