@@ -34,14 +34,14 @@ _CREATED_AT = "trypact-created-at"
 _HEADERS = {"key": "trypact-key", "tag": "trypact-tag", "group": "trypact-group"}
 _DAY_S = 86_400
 # By default, aio-pika waits 3 minutes for a server that hangs, and for ever if it hangs during the
-# login. It leaves a server after 3 * (heartbeat + 1) seconds.
+# login.
 _OPTIONS = {"heartbeat": 2, "reconnect_interval": 1, "timeout": 3}
 
 
 async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnection":
     """Return a connection of aio-pika that reconnects after any outage, and logs its cause.
 
-    The connection leaves a server that has not answered for 9 s. RabbitMQ closes it if the event
+    The connection leaves a server that has not answered for 5 s. RabbitMQ closes it if the event
     loop is blocked for 4 s; a larger `heartbeat` lengthens both times.
 
     Args:
@@ -68,7 +68,22 @@ async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnectio
             outage_log.warn("the connection to RabbitMQ is closed", cause)
 
     connection.close_callbacks.add(on_close)
+    connection.reconnect_callbacks.add(_limit_silence)
+    _limit_silence(connection)
     return connection
+
+
+def _limit_silence(connection: Any) -> None:
+    """Leave a server after two missing heartbeats, as AMQP specifies, and one more second.
+
+    aiormq waits for 3 * (heartbeat + 1) seconds and has no option for it. A shorter heartbeat would
+    make RabbitMQ close the connections of a busy process.
+    """
+    if connection.transport is not None:
+        driver = connection.transport.connection
+        seconds = 2 * driver.heartbeat_timeout + 1
+        if driver.heartbeat_timeout:
+            driver._Connection__heartbeat_grace_timeout = seconds  # noqa: SLF001
 
 
 class RabbitPublisher:
