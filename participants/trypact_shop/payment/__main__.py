@@ -5,13 +5,11 @@ gateways. TRYPACT_SHOP_QUERY_INTERVAL is the time in seconds between queries for
 """
 
 import asyncio
-import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import grpc.aio
-import httpx
 import trypact
 from sqlalchemy import Engine
 from starlette.applications import Starlette
@@ -34,6 +32,7 @@ from trypact_shop.runtime.endpoints import (
     QUERY_INTERVAL_VARIABLE,
     seconds_of,
 )
+from trypact_shop.runtime.http_client import http_client
 from trypact_shop.runtime.http_server import address_of, bind, serve_http
 from trypact_shop.runtime.rpc import channel_to
 from trypact_shop.runtime.service import Service, run
@@ -50,12 +49,11 @@ _REQUESTS = RelayConfig(publish_timeout=15.0, retry_max=30.0)
 @asynccontextmanager
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
     """Serve HTTP, and open the clients of the coordinator, the order service and the gateways."""
-    logging.getLogger("httpx").setLevel(logging.WARNING)
     with bind(os.environ.get(PAYMENT_HTTP_VARIABLE) or PAYMENT_HTTP) as http_socket:
         async with (
             trypact.Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S) as client,
             channel_to("order") as orders,
-            httpx.AsyncClient() as http,
+            http_client() as http,
             run_service(
                 engine,
                 client,

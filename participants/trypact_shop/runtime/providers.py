@@ -3,7 +3,6 @@
 Each request has a `reference`, its idempotency key. A request can be repeated after an error.
 """
 
-import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,6 +13,7 @@ import msgspec
 
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.contracts.validation import PARCEL_NUMBER_CHARACTERS_MAX
+from trypact_shop.runtime.http_client import http_client
 
 TIMEOUT_S = 5.0
 # The statuses that reject the content of a request. All other errors are temporary.
@@ -94,8 +94,7 @@ async def open_provider(name: str, variable: str) -> AsyncIterator[Provider | No
         return
     if not _is_http(url):
         raise Invalid(variable, "is not an HTTP URL", "http://HOST/PATH or https://HOST/PATH")
-    logging.getLogger("httpx").setLevel(logging.WARNING)
-    async with httpx.AsyncClient() as http:
+    async with http_client() as http:
         yield Provider(name, url, http)
 
 

@@ -1,7 +1,6 @@
 """A publisher of outbox messages that has a function for each topic."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -11,8 +10,6 @@ from sqlalchemy.exc import SQLAlchemyError
 from trypact.outbox import Failed, Message, PublishResult, Unknown
 
 from trypact_shop.contracts.errors import NotAnswering, ShopError
-
-logger = logging.getLogger(__name__)
 
 _UNCERTAIN = (NotAnswering, SQLAlchemyError, trypact.TrypactError)
 
@@ -32,7 +29,6 @@ class TopicPublisher:
         except AioRpcError as error:
             return Unknown(f"{error.code().name}: {error.details()}")
         except _UNCERTAIN as error:
-            logger.warning("%s is repeated later: %s", message.topic, error)
             return Unknown(str(error))
         except ShopError as error:
             return Failed(str(error))

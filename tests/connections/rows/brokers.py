@@ -144,7 +144,7 @@ class Published(BrokerWork):
             with self.engine.begin() as connection:
                 self.outbox.add(connection, message)
 
-        message = Message(TOPIC)
+        message = Message(TOPIC, {})
         await asyncio.to_thread(add)
         await self.done[message.id].wait()
 
@@ -155,7 +155,7 @@ class Received(BrokerWork):
     publishers: dict[Any, Any]
 
     async def work(self) -> None:
-        server, message = self.servers.current, Message(TOPIC)
+        server, message = self.servers.current, Message(TOPIC, {})
         assert await self.publishers[server].publish([message]) == [Delivered()]
         await self.servers.until(self.done[message.id], server)
 
