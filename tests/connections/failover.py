@@ -19,6 +19,7 @@ from tests.servers.process import give_to_server
 HOST = "server.test"
 # Long enough for the client to notice the fault.
 _FAULT_S = 4.0
+_INJECTION_S = 1.0
 
 
 class Installation(ABC):
@@ -47,6 +48,10 @@ class Installation(ABC):
         """Become read-only without closing a connection."""
         raise NotImplementedError
 
+    def replicate(self, statement: str) -> None:
+        """Write to the read-only server, as its primary would."""
+        raise NotImplementedError
+
 
 class Failover:
     """The servers that a fault needs, and the name that leads to the current one."""
@@ -60,6 +65,7 @@ class Failover:
         self.own = servers[:1] if fault is Fault.OTHER_INSTALLATION else servers
         self.current = servers[0]
         self._replaced = asyncio.Event()
+        self._connected: asyncio.Future[None] | None = None
         # The client's file of trusted authorities; None without TLS.
         self.trusted = folder / "trusted.pem" if fault is Fault.CERTIFICATES else None
 
@@ -89,6 +95,18 @@ class Failover:
         if self.own[-1] is not first:
             self.current = second
             self._replaced.set()
+
+    async def inject_after_connect(self) -> None:
+        """Cause the fault between the next `note_connection` and that connection's first use."""
+        self._connected = asyncio.Future()
+        await self._connected
+        await self.inject()
+
+    async def note_connection(self) -> None:
+        """Report that the client has opened a connection, which it uses after this call."""
+        if self._connected is not None and not self._connected.done():
+            self._connected.set_result(None)
+            await last_for(_INJECTION_S)
 
     async def _lead_to(self, server: Installation) -> None:
         self.endpoint.proxy.target = server.port

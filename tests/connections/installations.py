@@ -38,6 +38,9 @@ class Postgres(Installation):
         self.server.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         self.server.execute("SELECT pg_reload_conf()")
 
+    def replicate(self, statement: str) -> None:
+        self.server.execute(f"BEGIN READ WRITE; {statement}; COMMIT")
+
 
 class MariaDb(Installation):
     user = "mysql"
@@ -62,6 +65,10 @@ class MariaDb(Installation):
 
     def demote(self, primary: Installation) -> None:
         self._root.execute("SET GLOBAL read_only = 1")
+
+    def replicate(self, statement: str) -> None:
+        for each in ("USE shop", statement, "COMMIT"):
+            self._root.execute(each)
 
 
 class RedisInstallation(Installation):

@@ -4,6 +4,8 @@ Locks apply to one node only. When transactions on both nodes change the same ro
 fails.
 """
 
+import os
+import signal
 from pathlib import Path
 
 from tests.servers.mariadb import MariaDbServer
@@ -33,6 +35,13 @@ class GaleraCluster:
         url = self._first.create_database()
         self.urls = (url, url.replace(f":{self._first.port}/", f":{self._second.port}/"))
 
+    def freeze_first_node(self) -> None:
+        """Stop the first node's process without closing a connection; the second one continues."""
+        self._second.execute("SET GLOBAL wsrep_provider_options = 'pc.weight=3'")
+        # This write passes both nodes after the new weight.
+        self._first.create_database()
+        os.kill(self._first.pid, signal.SIGSTOP)
+
     def remove(self) -> None:
         """Stop both nodes and delete their data."""
         self._second.remove()
@@ -49,6 +58,8 @@ def _settings(provider: Path, cluster: str, port: int) -> dict[str, str]:
         "wsrep-on": "1",
         "wsrep-provider": str(provider),
         "wsrep-cluster-address": cluster,
+        # Only a name: clients use the port of the server.
+        "wsrep-node-incoming-address": f"127.0.0.1:{port}",
         "wsrep-node-address": "127.0.0.1",
         "wsrep-provider-options": ";".join(f"{name}={value}" for name, value in options.items()),
         # Reads see all earlier commits of both nodes.

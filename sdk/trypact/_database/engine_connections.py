@@ -15,7 +15,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from trypact._database.errors import driver_message, is_read_only
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Probe
-from trypact._database.poolers import watch_engine
+from trypact._database.poolers import adapt_checkout, prepare_engine
 from trypact.errors import FenceUnavailable, TrypactError
 
 # Engines with other execution options share the dialect and the pool.
@@ -29,29 +29,28 @@ class EngineConnections:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        watch_engine(engine)
         if engine.dialect.name != "sqlite" and engine.dialect not in _monitors:
             _monitors[engine.dialect] = _monitor(engine)
-        self.monitor = _monitors.get(engine.dialect)
+        self._monitor = _monitors.get(engine.dialect)
 
     @contextmanager
-    def connect(self) -> Iterator[Connection]:
-        """Provide a connection. Raises FenceUnavailable if a server provides none."""
-        if self.monitor is None:
+    def connect(self, table: str) -> Iterator[Connection]:
+        """Provide a connection for work on a table. Raises FenceUnavailable if there is none."""
+        if self._monitor is None:
             with self._engine.connect() as connection:
                 yield connection
             return
         probe: Probe = self._probe
         if self._engine.dialect.is_async:
             probe = partial(_on_loop, probe, asyncio.get_running_loop())
-        with self.monitor.watching(probe), _checkout(self._engine.connect) as connection:
+        with self._monitor.watching(probe), _checkout(self._engine.connect) as connection:
             try:
-                with self.monitor.identify(connection.connection.dbapi_connection).taken():
+                with self._monitor.identify(connection.connection.dbapi_connection).taken(table):
                     yield connection
             except Exception as error:
                 # After a lost connection, SQLAlchemy itself replaces the others.
                 if is_read_only(error):
-                    self.monitor.replace_connections()
+                    self._monitor.replace_connections()
                 raise
 
     def _probe(self, examine: Callable[[Any], None]) -> None:
@@ -65,7 +64,14 @@ class EngineConnections:
 
 
 def _on_loop(probe: Probe, loop: asyncio.AbstractEventLoop, examine: Callable[[Any], None]) -> None:
-    asyncio.run_coroutine_threadsafe(greenlet_spawn(probe, examine), loop).result()
+    probing = greenlet_spawn(probe, examine)
+    try:
+        done = asyncio.run_coroutine_threadsafe(probing, loop)
+    except RuntimeError:
+        # The slow transaction has just ended, and its loop with it.
+        probing.close()
+    else:
+        done.result()
 
 
 def _checkout(connect: Callable[[], Any]) -> Any:
@@ -94,7 +100,9 @@ def _monitor(engine: Engine) -> FailoverMonitor:
             raise InvalidatePoolError(driver_message(error)) from error
         if session.is_obsolete:
             raise InvalidatePoolError("the server is no longer the primary")
+        adapt_checkout(dialect, record, session.id)
 
+    prepare_engine(engine)
     # Before the user's listeners, which may begin a transaction.
     event.listen(engine, "checkout", on_checkout, insert=True)
     # A listener of `do_connect` could not limit the time without replacing those of the user.

@@ -1,5 +1,7 @@
 """The meaning of database errors, for all drivers and the libraries that wrap them."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum
 
 from trypact.errors import FenceUnavailable
@@ -22,6 +24,7 @@ _UNAVAILABLE_NUMBERS = frozenset(
 )
 # A write on a standby, or on a server with one of the settings for read-only transactions.
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
+_CANCELLED = frozenset({"57014", 1317})
 # Lock timeouts and deadlocks.
 _LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
 
@@ -73,6 +76,17 @@ def is_outage(error: Exception) -> bool:
     """Whether a connection of SQLAlchemy could not be opened, is lost, or is read-only."""
     is_lost = getattr(error, "connection_invalidated", False)
     return is_lost or isinstance(error, FenceUnavailable) or is_read_only(error)
+
+
+@contextmanager
+def cancel_as_outage() -> Iterator[None]:
+    """Raise FenceUnavailable for a cancelled statement. The block runs no code of the user."""
+    try:
+        yield
+    except Exception as error:
+        if error_code(error) in _CANCELLED:
+            raise FenceUnavailable(driver_message(error)) from error
+        raise
 
 
 def error_code(error: Exception) -> str | int:

@@ -1,15 +1,12 @@
-"""Replaces pooled connections to a PostgreSQL or MariaDB server that is no longer the primary.
+"""Replaces pooled connections to a server that is no longer the primary.
 
-A former primary that is read-only rejects a write, after which all connections are replaced. A
-server that hangs causes no error, and a timeout could not tell it from a slow statement of the
-user. So while a local transaction is slow, a probe opens a new connection. Only if the probe
-reaches another server that accepts writes, the sockets to the former server are shut down, which
-every driver reports as a lost connection. docs/decisions/0030-detect-a-replaced-database.md has the
-alternatives.
+A server that hangs causes no error, and a timeout could not tell it from a slow statement of the
+user. So while a local transaction is slow, a probe opens a new connection. Only if the probe finds
+that another server has replaced the former one, the sockets to the former one are shut down.
+docs/decisions/0030-detect-a-replaced-database.md has the alternatives.
 
-The probe also ends waits for a lock on the whole fence table of PostgreSQL. A statement requests
-that lock before it can set its own `lock_timeout`, and a separate SET would cost each call a round
-trip.
+The probe also ends waits for a lock on a whole table of trypact. A timeout would cost each call a
+round trip, and would apply to the user's statements too.
 """
 
 import logging
@@ -18,11 +15,11 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from trypact._database.errors import driver_message
@@ -41,41 +38,85 @@ _PROBES_MAX = 65
 _CHECK_INTERVAL_S = 0.5
 _FIRST_ANSWER_MAX_S = 30.0
 
-# Each statement returns a text that identifies the running server, whether it is the only server
-# that accepts writes, and the id of the session. Any node of a Galera cluster accepts writes, so
-# reaching another node proves nothing. MySQL skips the comments of MariaDB, and is never a primary.
-_POSTGRESQL = """SELECT CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS server,
-    current_setting('transaction_read_only') = 'off' AS is_primary, pg_backend_pid()"""
-_MYSQL = """SELECT CONCAT_WS(' ', @@hostname, @@port, @@server_id /*M! ,
-        (SELECT UNIX_TIMESTAMP() - variable_value FROM information_schema.global_status
-        WHERE variable_name = 'UPTIME') */),
-    FALSE /*M! OR NOT EXISTS (SELECT 1 FROM information_schema.global_variables
-        WHERE variable_name IN ('READ_ONLY', 'WSREP_ON') AND variable_value <> 'OFF') */,
-    CONNECTION_ID()"""
-_CANCEL_WAITS = """SELECT pg_blocking_pids(pid), pg_cancel_backend(pid)
+_POSTGRESQL = """SELECT pg_backend_pid(), current_setting('transaction_read_only'),
+    CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS started_at"""
+# MySQL and MariaDB skip each other's comments.
+_SCHEMA = "/*M! information_schema */ /*!80000 performance_schema */"
+_MYSQL = f"""SELECT CONNECTION_ID(), UNIX_TIMESTAMP(), LOWER(variable_name), variable_value
+    FROM {_SCHEMA}.global_status
+    WHERE variable_name IN ('uptime', 'wsrep_incoming_addresses', 'wsrep_local_index',
+        'wsrep_ready')
+    UNION ALL SELECT 0, 0, LOWER(variable_name), variable_value FROM {_SCHEMA}.global_variables
+    WHERE variable_name IN ('hostname', 'port', 'server_id', 'read_only', 'wsrep_on',
+        'group_replication_single_primary_mode')"""  # noqa: S608
+_POSTGRESQL_CANCEL = """SELECT pg_blocking_pids(pid), pg_cancel_backend(pid)
     FROM pg_locks JOIN pg_stat_activity USING (pid)
     WHERE NOT granted AND locktype = 'relation' AND mode <> 'AccessExclusiveLock'
-    AND relation = to_regclass($table${table}$table$) AND pid = ANY('{{{pids}}}')
+    AND relation = to_regclass($table${table}$table$) AND pid IN ({ids})
     AND query_start < clock_timestamp() - interval '{seconds} s'"""
+_MYSQL_WAITS = """SELECT /*M! CONCAT('ID ', query_id) */ /*!80000 id */, info
+    FROM information_schema.processlist
+    WHERE id IN ({ids}) AND state LIKE 'Waiting for % lock' AND time >= {seconds}"""
+
+
+class Identity(NamedTuple):
+    """The server behind a connection."""
+
+    session_id: int = 0
+    # Differs between servers, and after a restart.
+    server: str = "unknown"
+    # The server's name in `writers`.
+    node: str = ""
+    # All servers that can commit, if this server is one of them and can list them.
+    writers: Sequence[str] = ()
+
+    def replaces(self, other: "Identity") -> bool:
+        """Return whether another server could commit, and no longer can."""
+        return bool(self.writers and other.writers) and other.node not in self.writers
+
+
+def _identify_postgresql(connection: Any) -> Identity:
+    ((pid, read_only, server),) = _query(connection, _POSTGRESQL)
+    return Identity(pid, server, server, [server] if read_only == "off" else [])
+
+
+def _identify_mysql(connection: Any) -> Identity:
+    rows = _query(connection, _MYSQL)
+    session_id, now = map(int, max(row[:2] for row in rows))
+    facts = {name: value for _, _, name, value in rows}
+    started_at = now - int(facts["uptime"])
+    server = f"{facts['hostname']} {facts['port']} {facts['server_id']} {started_at}"
+    if facts["read_only"] != "OFF" or facts.get("group_replication_single_primary_mode") == "OFF":
+        return Identity(session_id, server)
+    if facts.get("wsrep_on") != "ON":
+        return Identity(session_id, server, server, [server])
+    # All nodes of a Galera cluster accept writes, until the cluster evicts them.
+    nodes, index = facts["wsrep_incoming_addresses"].split(","), int(facts["wsrep_local_index"])
+    if facts["wsrep_ready"] != "ON":
+        return Identity(session_id, server)
+    return Identity(session_id, server, nodes[index], nodes)
 
 
 @dataclass(slots=True)
 class Session:
-    """The server behind a connection, and the connection's socket."""
+    """A connection's socket, and the server behind it."""
 
     opened_at: float
     descriptor: int
     # Distinguishes the socket from a later one with the same descriptor.
-    fingerprint: object
-    # Empty until the server has answered.
-    server: str = ""
-    is_primary: bool = False
-    id: int = 0
+    fingerprint: object = None
+    # None until the server has answered.
+    identity: Identity | None = None
     is_obsolete: bool = False
     # When the running ping or identification began; infinite while there is none.
     asked_at: float = math.inf
-    # Whether trypact, and not the user, has taken the connection.
-    is_taken: bool = False
+    # While trypact has taken the connection, the quoted name of its own table.
+    table: str = ""
+
+    @property
+    def id(self) -> int:
+        """The server's id of the session; 0 if it is unknown."""
+        return self.identity.session_id if self.identity else 0
 
     @contextmanager
     def asking(self) -> Iterator[None]:
@@ -87,13 +128,13 @@ class Session:
             self.asked_at = math.inf
 
     @contextmanager
-    def taken(self) -> Iterator[None]:
-        """Note that the block runs a local transaction of trypact."""
-        self.is_taken = True
+    def taken(self, table: str) -> Iterator[None]:
+        """Limit the block's waits for a lock on a whole table."""
+        self.table = table
         try:
             yield
         finally:
-            self.is_taken = False
+            self.table = ""
 
 
 # Opens a new DB-API connection, passes it to a function, and closes it. Blocks.
@@ -108,7 +149,7 @@ class FailoverMonitor:
     """
 
     def __init__(self, dialect: str) -> None:
-        self._statement = _POSTGRESQL if dialect == "postgresql" else _MYSQL
+        self._is_postgresql = dialect == "postgresql"
         self._log = OutageLog(logger)
         self._lock = threading.Lock()
         # By the driver's connection.
@@ -116,13 +157,9 @@ class FailoverMonitor:
         # The start and the probe of each running local transaction, the oldest first.
         self._running: dict[object, tuple[float, Probe]] = {}
         self._watcher: threading.Thread | None = None
-        self._fence_tables: set[str] = set()
+        # The primary that the newest session has reached, and when it replaced another one.
+        self._primary, self._replaced_at = Identity(), -math.inf
         self.pool: Any = None
-
-    def limit_waits_for(self, table: str) -> None:
-        """End the waits for a lock on a whole table of PostgreSQL, given by its quoted name."""
-        with self._lock:
-            self._fence_tables.add(table)
 
     def identify(self, connection: Any) -> Session:
         """Return the session of an idle DB-API connection; the first call queries the server.
@@ -130,15 +167,19 @@ class FailoverMonitor:
         Raises the driver's errors.
         """
         session = self._session_of(connection)
-        if not session.server and not session.is_obsolete:
+        if session.identity is None and not session.is_obsolete:
+            identify = _identify_postgresql if self._is_postgresql else _identify_mysql
             try:
                 with session.asking():
-                    ((server, is_primary, session.id),) = _query(connection, self._statement)
+                    session.identity = identify(connection)
             except Exception:
                 # A server or a proxy that rejects the statement is usable. This fails if it is not.
                 connection.rollback()
-                server, is_primary = "unknown", False
-            session.server, session.is_primary = str(server), bool(is_primary)
+                session.identity = Identity()
+            if session.identity.replaces(self._primary):
+                self._replaced_at = time.monotonic()
+            if session.identity.writers:
+                self._primary = session.identity
         return session
 
     def knows(self, connection: Any) -> bool:
@@ -150,7 +191,7 @@ class FailoverMonitor:
         driver = getattr(connection, "driver_connection", connection)
         if (session := self._sessions.get(driver)) is None:
             descriptor = _descriptor_of(driver)
-            session = Session(time.monotonic(), descriptor, None)
+            session = Session(time.monotonic(), descriptor)
             with suppress(OSError, ValueError), _duplicate(descriptor) as duplicate:
                 session.fingerprint = _fingerprint(duplicate)
             with self._lock:
@@ -235,29 +276,43 @@ class FailoverMonitor:
 
     def _examine(self, started_at: float, connection: Any) -> None:
         """Free the local transactions that wait for a former primary, or for a table lock."""
-        current = self.identify(connection)
-        if not current.is_primary:
-            return
+        current = self.identify(connection).identity or Identity()
         with self._lock:
-            sessions, tables = list(self._sessions.values()), list(self._fence_tables)
+            sessions = list(self._sessions.values())
         # A younger session may have reached a newer primary than the probe did.
         older = [each for each in sessions if each.opened_at <= started_at - SLOW_S]
-        former = [each for each in older if each.is_primary and each.server != current.server]
-        # Without a sign of a failover, a session that awaits its first answer may only be slow.
-        limit = started_at if former else started_at - _FIRST_ANSWER_MAX_S
-        former += [each for each in older if not each.server and each.asked_at <= limit]
+        former = [each for each in older if each.identity and current.replaces(each.identity)]
+        if current.writers:
+            # Without a sign of a failover, a session that awaits its first answer may only be slow.
+            limit = started_at - _FIRST_ANSWER_MAX_S
+            limit = started_at if former or self._replaced_at > limit else limit
+            former += [each for each in older if not each.identity and each.asked_at <= limit]
         if sum(map(_shut_down, former)):
             self._log.warn(
                 "the database does not answer",
                 "new connections reach another primary, so those to the former one are closed",
             )
-        taken = [each for each in sessions if each.is_taken and each.server == current.server]
-        pids = ",".join(str(each.id) for each in taken)
-        for table in tables:
-            statement = _CANCEL_WAITS.format(table=table, pids=pids, seconds=SLOW_S)
-            if cancelled := _query(connection, statement):
-                cause = f"{table} is locked by the PostgreSQL processes {cancelled[0][0]}"
-                self._log.warn("statements of the fence are cancelled", cause)
+        ids: dict[str, list[str]] = {}
+        for each in sessions:
+            if (table := each.table) and each.identity and each.identity.server == current.server:
+                ids.setdefault(table, []).append(str(each.id))
+        for table, waiting in ids.items() if current.session_id else ():
+            if holder := self._cancel_waits(connection, table, ",".join(waiting)):
+                self._log.warn("statements are cancelled", f"{table} is locked by {holder}")
+
+    def _cancel_waits(self, connection: Any, table: str, ids: str) -> str:
+        """Cancel the statements that wait for a lock on a whole table; return the lock's holder."""
+        if self._is_postgresql:
+            statement = _POSTGRESQL_CANCEL.format(table=table, ids=ids, seconds=SLOW_S)
+            cancelled = _query(connection, statement)
+            return f"the PostgreSQL processes {cancelled[0][0]}" if cancelled else ""
+        waits = _query(connection, _MYSQL_WAITS.format(ids=ids, seconds=SLOW_S))
+        queries = [query for query, text in waits if table in (text or "")]
+        for query in queries:
+            # It may have ended meanwhile.
+            with suppress(Exception):
+                _query(connection, f"KILL QUERY {query}")
+        return "another session; see SHOW PROCESSLIST" if queries else ""
 
 
 def _query(connection: Any, statement: str) -> list[Any]:

@@ -9,13 +9,13 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, Table
 from sqlalchemy.util import greenlet_spawn
 
 from trypact._database import django
-from trypact._database.compiled import Parameters, compiled, dialect_named
+from trypact._database.compiled import Parameters, Schemas, compiled, dialect_named, table_name
 from trypact._database.engine_connections import EngineConnections
-from trypact._database.errors import BEGIN_FIRST
+from trypact._database.errors import BEGIN_FIRST, cancel_as_outage
 from trypact._database.loaded_types import is_loaded_type, is_orm_session
 from trypact._database.queries import Queries as Queries
 from trypact._database.queries import Query as Query
@@ -84,18 +84,19 @@ class LocalDatabase:
 
     Args:
         engine: a synchronous one runs on a thread.
+        table: the table of the functions; their waits for a lock on all of it are cancelled.
     """
 
-    def __init__(self, engine: "Engine | AsyncEngine") -> None:
+    def __init__(self, engine: "Engine | AsyncEngine", table: Table) -> None:
         is_async = is_loaded_type(engine, "sqlalchemy.ext.asyncio", "AsyncEngine")
         if not is_async and not isinstance(engine, Engine):
             raise TypeError(
                 f"{type(engine).__name__} is not an Engine or AsyncEngine of SQLAlchemy"
             )
         self._is_async = is_async
-        self._connections = EngineConnections(
-            engine if isinstance(engine, Engine) else engine.sync_engine
-        )
+        engine = engine if isinstance(engine, Engine) else engine.sync_engine
+        self._connections = EngineConnections(engine)
+        self._table = table_name(table, engine.dialect, schemas_of(engine))
 
     async def run(self, work: Callable[[Connection], ResultT]) -> ResultT:
         """Run `work` in a new transaction and commit it."""
@@ -104,7 +105,8 @@ class LocalDatabase:
         return await asyncio.to_thread(self._run, work)
 
     def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
-        with self._connections.connect() as connection, connection.begin():
+        connecting = self._connections.connect(self._table)
+        with connecting as connection, cancel_as_outage(), connection.begin():
             return work(connection)
 
 
@@ -115,6 +117,12 @@ def _run(queries: Queries[ResultT], execute: Callable[[Query], Result]) -> Resul
             query = queries.send(execute(query))
     except StopIteration as done:
         return cast("ResultT", done.value)
+
+
+def schemas_of(connection: Connection | Engine) -> Schemas:
+    """Return the schemas that a connection renames."""
+    renamed = connection.get_execution_options().get("schema_translate_map")
+    return tuple(renamed.items()) if renamed else ()
 
 
 def is_autocommit(connection: Connection | Engine) -> bool:

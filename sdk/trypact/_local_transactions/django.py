@@ -50,9 +50,8 @@ class DjangoDatabase(SqlDatabase):
 
     def __init__(self, using: str) -> None:
         dialect = dialect_of(connections[using])
-        super().__init__(
-            dialect, None if dialect.name == "sqlite" else FailoverMonitor(dialect.name)
-        )
+        super().__init__(dialect)
+        self._monitor = None if dialect.name == "sqlite" else FailoverMonitor(dialect.name)
         self._using = using
 
     @contextmanager
@@ -76,26 +75,26 @@ class DjangoDatabase(SqlDatabase):
     @contextmanager
     def _current_connection(self) -> Iterator[Any]:
         """Provide the thread's connection, and reopen it if a failover has made it obsolete."""
-        if self.monitor is None:
+        if self._monitor is None:
             yield self._idle_connection()
             return
-        with self.monitor.watching(self._probe):
+        with self._monitor.watching(self._probe):
             while True:
                 connection = self._idle_connection()
                 driver = connection.connection
-                self.monitor.watch_pool(getattr(connection, "pool", None))
+                self._monitor.watch_pool(getattr(connection, "pool", None))
                 try:
                     with connection.wrap_database_errors:
-                        session = self.monitor.identify(driver)
+                        session = self._monitor.identify(driver)
                     if not session.is_obsolete:
-                        with session.taken():
+                        with session.taken(self._table):
                             yield connection
                         return
                 except Exception as error:
                     if is_read_only(error) or _has_lost(connection, driver, error):
-                        self.monitor.replace_connections()
+                        self._monitor.replace_connections()
                     raise
-                if self.monitor.pool is not None:
+                if self._monitor.pool is not None:
                     # Otherwise Django would return the connection to its pool.
                     driver.close()
                 connection.close()

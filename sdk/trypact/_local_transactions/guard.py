@@ -17,9 +17,8 @@ from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Table
 
-from trypact._database.compiled import Parameters, Schemas, compiled
+from trypact._database.compiled import Parameters, Schemas, compiled, table_name
 from trypact._database.errors import ErrorClass, driver_message, error_code
-from trypact._database.failover import FailoverMonitor
 from trypact._database.queries import Result, result_of
 from trypact._local_transactions.results import (
     ENDED_TRANSACTION,
@@ -286,15 +285,17 @@ class SqlTransaction(SqlConnection):
 
 
 class SqlDatabase(ABC):
-    """A SQL database, reached through one library. SQLite has no `monitor`."""
+    """A SQL database, reached through one library."""
 
-    def __init__(
-        self, dialect: Dialect, monitor: FailoverMonitor | None, schemas: Schemas = ()
-    ) -> None:
+    def __init__(self, dialect: Dialect, schemas: Schemas = ()) -> None:
         self.dialect = dialect
-        self.monitor = monitor
         self.schemas = schemas
+        self._table = ""
         self._writer = threading.Lock()
+
+    def limit_waits_for(self, table: Table) -> None:
+        """Cancel the statements that wait long for a lock on this whole table."""
+        self._table = table_name(table, self.dialect, self.schemas)
 
     @contextmanager
     def _turn_to_write(self) -> Iterator[None]:

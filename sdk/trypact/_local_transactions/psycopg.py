@@ -22,7 +22,7 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
-from trypact._database.poolers import disable_prepared_statements
+from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
 from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
 from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
@@ -48,7 +48,7 @@ class PsycopgDatabase(SqlDatabase):
 
     def __init__(self, connect: Connect) -> None:
         self._monitor = FailoverMonitor("postgresql")
-        super().__init__(dialect_named("postgresql", "psycopg"), self._monitor)
+        super().__init__(dialect_named("postgresql", "psycopg"))
         self._connect = connect
 
     @contextmanager
@@ -71,7 +71,6 @@ class PsycopgDatabase(SqlDatabase):
         with self._monitor.watching(self._probe), self._current_connection() as connection:
             before, connection.autocommit = connection.autocommit, autocommit
             try:
-                disable_prepared_statements(connection)
                 yield connection
             finally:
                 if not connection.closed:
@@ -91,7 +90,8 @@ class PsycopgDatabase(SqlDatabase):
                 try:
                     session = self._monitor.identify(connection)
                     if not session.is_obsolete:
-                        with session.taken():
+                        adapt_psycopg(connection, session.id)
+                        with session.taken(self._table):
                             yield connection
                         return
                 except Exception as error:

@@ -10,7 +10,6 @@ from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
-from trypact._database.compiled import Schemas
 from trypact._database.engine_connections import EngineConnections
 from trypact._database.errors import (
     AUTOCOMMIT,
@@ -20,7 +19,7 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.schema import create_table, lacking
-from trypact._database.transactions import is_autocommit
+from trypact._database.transactions import is_autocommit, schemas_of
 from trypact._local_transactions.guard import (
     IDLE,
     MYSQL,
@@ -55,18 +54,17 @@ class SqlAlchemyDatabase(SqlDatabase):
             )
         if is_autocommit(engine):
             raise ValueError(f"engine: {AUTOCOMMIT}; allowed: one without AUTOCOMMIT")
-        connections = EngineConnections(engine)
-        self._connect = connections.connect
+        self._connect = EngineConnections(engine).connect
         if not is_sync_psycopg(engine.dialect):
             # The guard watches a sync psycopg itself, and listeners slow down every statement.
             event.listen(engine, "commit", _reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
-        super().__init__(engine.dialect, connections.monitor, _schemas(engine))
+        super().__init__(engine.dialect, schemas_of(engine))
         self.engine = engine
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
-        with self._connect() as connection, ExitStack() as turn:
+        with self._connect(self._table) as connection, ExitStack() as turn:
             turn.enter_context(self._write_turn(read_only=read_only))
             if read_only:
                 connection.execution_options(**{READ_ONLY: True})
@@ -83,7 +81,7 @@ class SqlAlchemyDatabase(SqlDatabase):
 
     @contextmanager
     def autocommit(self) -> Iterator[SqlTransaction]:
-        with self._connect() as connection:
+        with self._connect(self._table) as connection:
             driver: Any = connection.connection.driver_connection
             if _is_in_transaction(driver):
                 # Leaving it would roll back a setting such as the search_path.
@@ -134,7 +132,7 @@ class SqlAlchemyTransaction(SqlTransaction):
     """The open transaction of a connection."""
 
     def __init__(self, connection: Connection) -> None:
-        super().__init__(connection, connection.dialect, _schemas(connection))
+        super().__init__(connection, connection.dialect, schemas_of(connection))
         self._root: Any = connection.get_transaction()
         self._committed = False
 
@@ -192,11 +190,6 @@ def _is_in_transaction(driver: Any) -> bool:
     if hasattr(driver, "is_in_transaction"):
         return bool(driver.is_in_transaction())
     return bool(driver.info.transaction_status != IDLE)
-
-
-def _schemas(connection: Connection | Engine) -> Schemas:
-    renamed = connection.get_execution_options().get("schema_translate_map")
-    return tuple(renamed.items()) if renamed else ()
 
 
 def _classify(error: Exception) -> ErrorClass:

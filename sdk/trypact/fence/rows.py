@@ -6,7 +6,6 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Table
 
-from trypact._database.compiled import table_name
 from trypact._database.errors import ErrorClass, error_code
 from trypact._local_transactions.guard import MYSQL, SqlDatabase, SqlTransaction
 from trypact.call import FenceRequest
@@ -55,8 +54,7 @@ class FenceTable:
         self._dialect = database.dialect.name
         self.sql = Statements(table, self._dialect)
         self.bulk = bulk_statements(table, database)
-        if database.monitor is not None and self._dialect == "postgresql":
-            database.monitor.limit_waits_for(table_name(table, database.dialect, database.schemas))
+        database.limit_waits_for(table)
 
     @contextmanager
     def begin(self, lock_timeout_ms: int = 0) -> Iterator["SqlRows"]:

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from sqlalchemy import Connection, Engine
 from sqlalchemy.util import greenlet_spawn
 
-from trypact._database.errors import driver_message, is_outage
+from trypact._database.errors import cancel_as_outage, driver_message, is_outage
 from trypact._database.outage_log import OutageLog
+from trypact._database.scan_cursor import ScanCursor
 from trypact._database.transactions import LocalDatabase
 from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
@@ -107,17 +108,19 @@ class Consumer:
         self, engine: "Engine | AsyncEngine", inbox: Inbox, handler: Handler | AsyncHandler
     ) -> None:
         self._engine = engine
-        self._database = LocalDatabase(engine)
+        self._database = LocalDatabase(engine, inbox.table)
         if inspect.iscoroutinefunction(handler) == isinstance(engine, Engine):
             raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
         self._guarded = SqlAlchemyDatabase(
             engine if isinstance(engine, Engine) else engine.sync_engine
         )
+        self._guarded.limit_waits_for(inbox.table)
         self._inbox = inbox
         self._handler = handler
         self._outage_log = OutageLog(logger)
         self._purge_at = self._purged_at = time.monotonic()
         self._purge_lag = 0.0
+        self._purge_cursor = ScanCursor()
 
     @property
     def purge_lag(self) -> float:
@@ -179,7 +182,8 @@ class Consumer:
         if retention is None or now < self._purge_at:
             return
         self._purge_at = now + min(_PURGE_INTERVAL_S, retention * _PURGE_MARGIN)
-        purge = partial(self._inbox.purge, older_than=retention * (1 + _PURGE_MARGIN))
+        age = retention * (1 + _PURGE_MARGIN)
+        purge = partial(self._inbox.purge, older_than=age, _cursor=self._purge_cursor)
         try:
             if await self._database.run(purge) == PAGE_MAX:
                 self._purge_at = now
@@ -207,7 +211,9 @@ class Consumer:
         self, message: Message, handler: Callable[[Connection], object], subject: str
     ) -> None:
         with self._guarded.begin() as transaction:
-            if self._inbox.take(transaction.handle, message):
+            with cancel_as_outage():
+                is_new = self._inbox.take(transaction.handle, message)
+            if is_new:
                 transaction.run(handler, subject)
             transaction.commit()
 

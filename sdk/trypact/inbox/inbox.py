@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, MetaData, Table
 
+from trypact._database.scan_cursor import ScanCursor
 from trypact._database.schema import create_table
 from trypact._database.transactions import Queries, Query, QueryPlan, run_queries, run_queries_async
 from trypact._validation import require_number
@@ -213,16 +214,21 @@ class Inbox:
         values = {"key_group": self.group, "now": self._now(), "ids": list(ids)}
         return connection.execute(self._sql.skip, values).rowcount
 
-    def purge(self, connection: Connection, older_than: float) -> int:
+    def purge(
+        self, connection: Connection, older_than: float, *, _cursor: ScanCursor | None = None
+    ) -> int:
         """Delete messages that were DONE at least `older_than` seconds ago.
 
         Returns their number, at most 1 000; call it again until it returns less. `Consumer` calls
         it by itself. With `older_than` below the retention, a later duplicate is handled again.
         """
-        before = self._now() - round(older_than * 1_000_000)
+        cursor, before = _cursor or ScanCursor(), self._now() - round(older_than * 1e6)
         values = {"key_group": self.group, "before": before}
-        expired = connection.execute(self._sql.expired, {**values, "limit": PAGE_MAX})
-        ids = list(expired.scalars())
+        with cursor.search(connection) as since:
+            page = {**values, "since": since, "limit": PAGE_MAX}
+            rows = connection.execute(self._sql.expired, page).all()
+        cursor.position = rows[0].updated_at if rows else before
+        ids = [row.message_id for row in rows]
         return connection.execute(self._sql.delete, {**values, "ids": ids}).rowcount if ids else 0
 
     def _record(

@@ -121,8 +121,8 @@ class Statements:
             columns.updated_at <= bindparam("before", type_=BigInteger),
         )
         self.expired = (
-            select(columns.message_id)
-            .where(*expired)
+            select(columns.message_id, columns.updated_at)
+            .where(*expired, columns.updated_at >= bindparam("since"))
             .order_by(columns.updated_at)
             .limit(bindparam("limit", type_=Integer))
         )

@@ -12,6 +12,7 @@ from sqlalchemy import Connection, MetaData, Table, event
 
 from trypact._database.django import is_django_connection, notify_after_commit
 from trypact._database.loaded_types import is_orm_session
+from trypact._database.scan_cursor import ScanCursor
 from trypact._database.schema import create_table
 from trypact._database.transactions import Queries, Query, QueryPlan, run_queries, run_queries_async
 from trypact.clock import now_us
@@ -244,17 +245,24 @@ class Outbox:
         values = {"now": self.now(connection), "ids": list(ids)}
         return connection.execute(self.statements.skip, values).rowcount
 
-    def purge(self, connection: Connection, older_than: float) -> int:
+    def purge(
+        self, connection: Connection, older_than: float, *, _cursor: ScanCursor | None = None
+    ) -> int:
         """Delete messages delivered or skipped at least `older_than` seconds ago.
 
         Returns their number, at most 1 000; call it again until it returns 0.
         """
-        before = self.now(connection) - round(older_than * 1_000_000)
-        values = {"before": before, "limit": PAGE_MAX}
-        seqs = list(connection.execute(self.statements.expired, values).scalars())
-        if not seqs:
-            return 0
-        return connection.execute(self.statements.delete, {"seqs": seqs}).rowcount
+        cursor, before = _cursor or ScanCursor(), self.now(connection) - round(older_than * 1e6)
+
+        def find(state: State, since: int, limit: int) -> Sequence[Any]:
+            values = {"state": state.value, "since": since, "before": before, "limit": limit}
+            return connection.execute(self.statements.expired, values).all()
+
+        with cursor.search(connection) as since:
+            rows = find(State.DELIVERED, since, PAGE_MAX)
+        cursor.position = rows[0].updated_at if rows else before
+        seqs = [row.seq for row in (*rows, *find(State.SKIPPED, 0, PAGE_MAX - len(rows)))]
+        return connection.execute(self.statements.delete, {"seqs": seqs}).rowcount if seqs else 0
 
 
 def _on_checkin(_: Any, record: Any) -> None:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -19,6 +20,7 @@ from sqlalchemy import Connection, Engine
 
 from trypact._database.errors import driver_message, is_outage
 from trypact._database.outage_log import OutageLog
+from trypact._database.scan_cursor import ScanCursor
 from trypact._database.transactions import LocalDatabase
 from trypact._validation import require_number
 from trypact.ids import new_xid
@@ -36,6 +38,9 @@ BATCH_MAX = 1_000
 # The longest back-off while the database or the destination is unavailable.
 OUTAGE_DELAY_MAX_S = 2.0
 _DAY_S = 86_400.0
+# A poll begins this far before the previous one, because transactions commit in any order.
+_OVERLAP_MESSAGES = 1_000
+_OVERLAP_US = 2_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +135,7 @@ class Relay:
         config: RelayConfig | None = None,
         jitter: Callable[[], float] = random.random,
     ) -> None:
-        self._database = LocalDatabase(engine)
+        self._database = LocalDatabase(engine, outbox.table)
         self._outbox = outbox
         self._publisher = publisher
         self._config = config or RelayConfig()
@@ -138,6 +143,9 @@ class Relay:
         self._outage_log = OutageLog(logger)
         # By claim: the results that an outage of the database has kept from being written.
         self._unwritten: dict[str, list[tuple[ClaimedMessage, PublishResult]]] = {}
+        # Where a poll continues: a `seq` for new messages, and a `due_at` for all others.
+        self._poll_cursor, self._due_since = ScanCursor(), 1
+        self._purge_cursor = ScanCursor()
         self._notified = asyncio.Event()
         self._stopping = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
@@ -202,12 +210,14 @@ class Relay:
     async def drain(self) -> int:
         """Publish until no message is due; return the number of results."""
         count = 0
-        while results := await self.publish_batch():
+        while True:
+            self._poll_cursor.restart()
+            if not (results := await self.publish_batch()):
+                return count
             count += len(results)
-        return count
 
     async def publish_batch(self) -> list[PublishResult]:
-        """Publish one batch of due messages; return its results, empty if none is due."""
+        """Publish one batch of due messages; return its results, empty if it finds none."""
         while self._unwritten:
             await self._write(*self._unwritten.popitem())
         claim = new_xid()
@@ -256,8 +266,7 @@ class Relay:
 
     def _claim(self, connection: Connection, claim: str) -> list[ClaimedMessage]:
         sql, now = self._outbox.statements, self._outbox.now(connection)
-        due = connection.execute(sql.due, {"now": now, "limit": self._config.batch_size})
-        seqs = list(due.scalars())
+        seqs = self._find_due(connection, now)
         if not seqs:
             return []
         # Twice the timeout, so that this relay has stopped publishing before the claim expires,
@@ -266,6 +275,28 @@ class Relay:
         connection.execute(sql.claim, {"seqs": seqs, "now": now, "by": claim, "until": until})
         rows = connection.execute(sql.claimed, {"seqs": seqs, "by": claim})
         return [_claimed_message(row) for row in rows]
+
+    def _find_due(self, connection: Connection, now: int) -> list[int]:
+        """Lock a batch of due messages, the new ones first; return their `seq`."""
+        sql, size, cursor = self._outbox.statements, self._config.batch_size, self._poll_cursor
+        due = sql.due_on_postgresql if connection.dialect.name == "postgresql" else sql.due
+
+        def find(since: int, until: int, first_seq: int, limit: int) -> list[Any]:
+            values = {"since": since, "until": until, "first_seq": first_seq, "limit": limit}
+            return list(connection.execute(due, values)) if limit else []
+
+        with cursor.search(connection) as first_seq:
+            rows = find(0, 0 if first_seq else now, first_seq, size)
+            if first_seq:
+                rows += find(self._due_since, now, 0, size - len(rows))
+        if rows and not rows[0].due_at:
+            cursor.position = max(rows[0].seq - _OVERLAP_MESSAGES, 0)
+        elif not first_seq:
+            cursor.position = max(connection.execute(sql.last_seq).one()[0] - _OVERLAP_MESSAGES, 0)
+        if len(rows) < size or rows[-1].due_at:
+            due_at = next((row.due_at for row in rows if row.due_at), now)
+            self._due_since = max(due_at - _OVERLAP_US, 1)
+        return [row.seq for row in rows]
 
     def _write_results(
         self,
@@ -324,8 +355,9 @@ class Relay:
         retention = self._config.retention
         if retention is None:
             return
+        purge = partial(self._outbox.purge, older_than=retention, _cursor=self._purge_cursor)
         # Not until a page is empty, because further messages expire all the time under load.
-        while await self._database.run(lambda one: self._outbox.purge(one, retention)) == PAGE_MAX:
+        while await self._database.run(purge) == PAGE_MAX:
             if self._stopping.is_set():
                 return
         self._purged_at = time.monotonic()

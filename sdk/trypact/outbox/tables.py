@@ -26,6 +26,7 @@ from sqlalchemy import (
     insert,
     select,
     text,
+    tuple_,
     update,
 )
 from sqlalchemy.dialects import mysql
@@ -117,16 +118,19 @@ class Statements:
             earlier.c.state.in_(_stored(OPEN_STATES)),
             earlier.c.seq < columns.seq,
         )
-        self.due = (
-            select(columns.seq)
-            .where(
-                columns.due_at <= bindparam("now", type_=BigInteger),
-                (columns.message_key == "") | ~blocked,
-            )
+        due = (
+            select(columns.seq, columns.due_at)
+            .where(columns.due_at <= bindparam("until"), (columns.message_key == "") | ~blocked)
             .order_by(columns.due_at, columns.seq)
             .limit(bindparam("limit", type_=Integer))
             .with_for_update(skip_locked=True, of=table)
         )
+        since, first_seq = (bindparam(name, type_=BigInteger) for name in ("since", "first_seq"))
+        self.due = due.where(columns.due_at >= since, columns.seq >= first_seq)
+        # With old statistics, PostgreSQL would use the primary key for that condition.
+        position = tuple_(columns.due_at, columns.seq)
+        self.due_on_postgresql = due.where(position >= tuple_(since, first_seq))
+        self.last_seq = select(func.coalesce(func.max(columns.seq), 0))
         # Checks `due_at` again: without row locks (SQLite) another relay may have claimed the row.
         self.claim = (
             update(table)
@@ -222,11 +226,12 @@ class Statements:
             .values(state=State.SKIPPED.value, claim="", due_at=None, updated_at=bindparam("now"))
         )
         self.expired = (
-            select(columns.seq)
+            select(columns.seq, columns.updated_at)
             .where(
-                columns.state.in_(_stored(CLOSED_STATES)),
-                columns.updated_at <= bindparam("before", type_=BigInteger),
+                columns.state == bindparam("state"),
+                columns.updated_at.between(bindparam("since"), bindparam("before")),
             )
+            .order_by(columns.updated_at)
             .limit(bindparam("limit", type_=Integer))
         )
         self.delete = delete(table).where(

@@ -2,16 +2,19 @@
 
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, event, make_url
 from trypact._database.failover import FailoverMonitor
 from trypact.call import Ok, Refused
 from trypact.enums import Operation
+from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
 
 from tests.conformance.fence.conftest import Shop
 from tests.conformance.fence.databases import SqlAlchemyStock
+from tests.conformance.fence.test_lost_commits import ProxyThread
 from tests.servers.galera import GaleraCluster
 
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera]
@@ -64,11 +67,34 @@ class CommitGate:
 
 
 def test_galera_node_does_not_replace_another_node(shops: tuple[Shop, Shop]) -> None:
-    with shops[0].engine.connect() as connection:
-        session = FailoverMonitor("mariadb").identify(connection.connection.dbapi_connection)
+    first, second = map(identity_of, shops)
 
-    assert session.server != "unknown"
-    assert not session.is_primary
+    assert first.writers == second.writers
+    assert sorted(first.writers) == sorted([first.node, second.node])
+    assert not first.replaces(second)
+
+
+@pytest.mark.soak
+def test_fence_leaves_a_hung_galera_node_after_its_eviction(request: pytest.FixtureRequest) -> None:
+    cluster = GaleraCluster()
+    request.addfinalizer(cluster.remove)
+    first, second = (make_url(url).set(drivername="mysql+pymysql") for url in cluster.urls)
+    balancer = ProxyThread(first.port)
+    request.addfinalizer(balancer.close)
+    shop = Shop(SqlAlchemyStock(create_engine(first.set(port=balancer.proxy.port))))
+    request.addfinalizer(shop.close)
+
+    cluster.freeze_first_node()
+    balancer.proxy.target = second.port
+
+    with pytest.raises(FenceUnavailable, match="Lost connection"):
+        shop.run("try")
+    assert isinstance(shop.run("try"), Ok)
+
+
+def identity_of(shop: Shop) -> Any:
+    with shop.engine.connect() as connection:
+        return FailoverMonitor("mariadb").identify(connection.connection.dbapi_connection).identity
 
 
 def test_galera_fence_commits_one_of_concurrent_tries(shops: tuple[Shop, Shop]) -> None:

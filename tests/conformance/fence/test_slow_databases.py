@@ -34,7 +34,7 @@ def early_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def proxy(request: pytest.FixtureRequest, name: str) -> Iterator[ProxyThread]:
-    server = "mariadb_server" if name in MARIADB else "postgres_server"
+    server = "mariadb_server" if name in (*MARIADB, "django mariadb") else "postgres_server"
     proxy = ProxyThread(request.getfixturevalue(server).port)
     yield proxy
     proxy.close()
@@ -93,6 +93,28 @@ def test_fence_stops_waiting_for_a_lock_on_its_whole_table(
             shop.run("try", timeout_ms=5_000)
 
     assert isinstance(shop.run("try"), Ok)
+
+
+@pytest.mark.parametrize("name", ["mariadb", "asyncmy", "django mariadb"])
+def test_fence_stops_waiting_for_a_metadata_lock_on_its_table(shop: Shop) -> None:
+    with shop.store.observer.connect() as migration:
+        migration.exec_driver_sql("LOCK TABLES trypact_fence WRITE")
+        with pytest.raises(FenceUnavailable, match="interrupted"):
+            shop.run("try")
+        migration.exec_driver_sql("UNLOCK TABLES")
+
+    assert isinstance(shop.run("try"), Ok)
+
+
+@pytest.mark.parametrize("name", ["mariadb"])
+def test_handler_keeps_waiting_for_a_metadata_lock_on_a_table_of_the_user(shop: Shop) -> None:
+    with shop.engine.connect() as migration:
+        migration.exec_driver_sql("LOCK TABLES stock WRITE")
+        tried = shop.start("try")
+        migration.exec_driver_sql("DO SLEEP(1.5)")
+        migration.exec_driver_sql("UNLOCK TABLES")
+
+    assert isinstance(tried.result(), Ok)
 
 
 @pytest.mark.parametrize("name", ["postgresql", "mariadb", "asyncmy"])

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import psycopg
 import trypact
 from psycopg_pool import ConnectionPool
 from redis import Redis
@@ -17,7 +18,6 @@ from sqlalchemy import Engine, MetaData, create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 from trypact import fence as fences
-from trypact.fence.rules import FenceRow
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 
@@ -112,6 +112,17 @@ async def psycopg_pool_fence(servers: Failover) -> tuple[Any, Any]:
     )
     await asyncio.to_thread(pool.wait)
     return fences.PsycopgFence(pool.connection), write_with_cursor
+
+
+async def psycopg_fence(servers: Failover) -> tuple[Any, Any]:
+    url, loop = url_of(servers, "postgresql"), asyncio.get_running_loop()
+
+    def connect() -> Any:
+        connection = psycopg.connect(url, connect_timeout=3)
+        asyncio.run_coroutine_threadsafe(servers.note_connection(), loop).result()
+        return connection
+
+    return fences.PsycopgFence(connect), write_with_cursor
 
 
 async def django_fence(driver: str, servers: Failover, *, pool: bool = False) -> tuple[Any, Any]:
@@ -231,27 +242,42 @@ async def fence_row(
         yield work
 
 
+class Unpooled(Transactions):
+    """Without a pool, a fault only affects the connections that are in use."""
+
+    async def inject(self) -> None:
+        await self.servers.inject_after_connect()
+
+
 class Cleaned(DatabaseWork):
     """A participant that receives no calls deletes the old rows of its fence."""
 
     client: trypact.Client
 
+    async def inject(self) -> None:
+        former = self.servers.current
+        await super().inject()
+        if self.servers.fault is Fault.READ_ONLY:
+            # The servers do not replicate, and only a write shows that a server is read-only.
+            await asyncio.to_thread(former.replicate, await self._insert_of_old_row())
+
+    async def _insert_of_old_row(self) -> str:
+        await self.client.decision(xid := trypact.new_xid(), cancel_if_unknown=True)
+        values = f"'{xid}', 'take', 'stock.take', 'saga', 'CANCELLED', '', '', 0, 0, 0"
+        return f"INSERT INTO trypact_fence VALUES ({values})"
+
     async def work(self) -> None:
-        server, xid, removed = self.servers.current, trypact.new_xid(), asyncio.Event()
+        server, removed = self.servers.current, asyncio.Event()
 
         def on_log(record: logging.LogRecord) -> bool:
             if "fence cleanup removed" in record.getMessage():
                 removed.set()
             return True
 
-        await self.client.decision(xid, cancel_if_unknown=True)
-        row = FenceRow(
-            xid, "take", "stock.take", "saga", str(fences.Status.CANCELLED), b"", "", 0, 0, 0
-        )
-        logger = logging.getLogger("trypact.participant")
-        logger.addFilter(on_log)
+        insert, logger = await self._insert_of_old_row(), logging.getLogger("trypact.participant")
         with self.direct[server].begin() as connection:
-            connection.execute(fences.fence_table(MetaData()).insert(), row._asdict())
+            connection.execute(text(insert))
+        logger.addFilter(on_log)
         await self.servers.until(removed, server)
         logger.removeFilter(on_log)
 
@@ -364,6 +390,7 @@ ROWS = [
         for name, (kind, driver) in ENGINES.items()
     ),
     row("psycopg fence, pool", fence_row, Postgres, psycopg_pool_fence, causes=POOL_CAUSES),
+    row("psycopg fence, no pool", partial(fence_row, load=Unpooled), Postgres, psycopg_fence),
     row("Django fence, psycopg", fence_row, Postgres, django_postgres),
     row(
         "Django fence, pool",
