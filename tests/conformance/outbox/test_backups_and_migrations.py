@@ -153,6 +153,24 @@ async def test_relay_retries_an_old_message_without_a_search_from_the_start(shop
     assert shop.publisher.topics == ["failing", "new", "failing"]
 
 
+@on_postgresql
+async def test_running_relay_finds_a_message_that_commits_late(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan_cursor, "PAUSE_MAX_S", 0.2)
+    with shop.engine.connect() as slow:
+        shop.outbox.add(slow, Message("late"))
+        add_messages(shop, 1_100)
+        execute(shop, "UPDATE trypact_outbox SET due_at = NULL")
+        shop.order("early")
+        async with shop.relay(poll_interval=0.05):
+            await shop.publisher.wait_batches(1)
+            slow.commit()
+            await shop.publisher.wait_batches(2)
+
+    assert shop.publisher.topics == ["early", "late"]
+
+
 @contextmanager
 def migration(shop: Shop, table: Table) -> Iterator[None]:
     is_mysql = shop.engine.name == "mysql"
