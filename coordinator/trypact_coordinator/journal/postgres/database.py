@@ -323,7 +323,7 @@ class Database:
         self._server = server
         for other in self._connections:
             if other.server not in (_UNKNOWN, server) and other.is_usable:
-                other.lost = f"another server has become the primary, at {name}"
+                other.lost = f"the primary was restarted or replaced, and is at {name}"
                 self._log_once(other.lost)
 
     async def _open(self, address: str, application_name: str) -> Connection:
