@@ -36,6 +36,8 @@ ResultT = TypeVar("ResultT")
 
 BACKOFF_BASE_S = 0.05
 BACKOFF_CAP_S = 2.0
+# After UNAVAILABLE. The timeouts of transactions keep running during this back-off.
+OUTAGE_BACKOFF_CAP_S = 1.0
 # The longest RetryInfo delay that is honoured.
 RETRY_AFTER_CAP_S = 30.0
 # The default `request_timeout`. With the final status and a rollback it stays below the 30 s after
@@ -414,15 +416,17 @@ def retry_wait(
         return None  # UNAVAILABLE, but from the coordinator's validation
     if failure.status == "UNAVAILABLE":
         rounds, tried = divmod(failures, addresses)
-        backoff = 0.0 if tried else _backoff(rounds, random)
+        backoff = 0.0 if tried else _backoff(rounds, random, OUTAGE_BACKOFF_CAP_S)
         return max(backoff, min(failure.retry_after or 0.0, RETRY_AFTER_CAP_S))
     if failure.status == "RESOURCE_EXHAUSTED" and failure.retry_after is not None:
-        return min(failure.retry_after, RETRY_AFTER_CAP_S) + _backoff(failures, random)
+        return min(failure.retry_after, RETRY_AFTER_CAP_S) + _backoff(
+            failures, random, BACKOFF_CAP_S
+        )
     return None
 
 
-def _backoff(attempt: int, random: float) -> float:
-    return min(BACKOFF_CAP_S, BACKOFF_BASE_S * 2.0 ** min(attempt - 1, 16)) * random
+def _backoff(attempt: int, random: float, cap_s: float) -> float:
+    return min(cap_s, BACKOFF_BASE_S * 2.0 ** min(attempt - 1, 16)) * random
 
 
 def failure_of(

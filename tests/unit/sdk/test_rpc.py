@@ -27,7 +27,7 @@ def test_rpc_retries_unavailable_with_exponential_backoff() -> None:
     script = Script([DOWN] * 8 + [REPLY])
 
     assert script.run(script.rpc_client(60.0).call(_rpc.GET, REQUEST)) is REPLY
-    assert script.sleeps == [0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0]
+    assert script.sleeps == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0]
     assert all(send.request is REQUEST for send in script.sent)
 
 
