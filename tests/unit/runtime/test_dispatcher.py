@@ -4,12 +4,13 @@ from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.core.events import Answered, Ok, Refused, Retry, Unknown
+from trypact_coordinator.core.events import Answer, Answered, Ok, Refused, Retry, Unknown
+from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Failure, Operation
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
-from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
+from trypact_coordinator.runtime.dispatch.dispatcher import AVOID_MS, Dispatcher
 from trypact_coordinator.runtime.dispatch.in_flight_limit import CALLS_MIN, InFlightLimit
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -308,6 +309,33 @@ def test_calls_skip_an_instance_at_its_limit() -> None:
     limits["i:2"].calls = 2
     bench.dispatcher._send_queued(bench.dispatcher._participant("inventory"))
     assert bench.transport.endpoints[-1] == "i:2"
+
+
+@pytest.mark.parametrize(
+    "failure", [Unknown("timeout"), Retry(0, "busy", Failure.OVERLOADED)], ids=["timeout", "busy"]
+)
+def test_hung_instance_gets_one_call_at_a_time_until_it_answers(failure: Answer) -> None:
+    bench = Bench()
+    bench.routes.routes["inventory"] = Route("hung", "healthy")
+    bench.dispatch(Operation.CONFIRM)
+    bench.transport.answer(failure)
+
+    def calls_to_hung() -> int:
+        before = len(bench.transport.endpoints)
+        for _ in range(2):
+            bench.dispatch(Operation.CONFIRM)
+        return bench.transport.endpoints[before:].count("hung")
+
+    def answer_all() -> None:
+        while bench.dispatcher.queue_status("inventory").in_flight:
+            bench.transport.answer(Ok())
+
+    assert calls_to_hung() == 0
+    answer_all()
+    bench.clock.us += AVOID_MS * MILLISECOND
+    assert (calls_to_hung(), calls_to_hung()) == (1, 0)
+    answer_all()
+    assert (calls_to_hung(), calls_to_hung()) == (1, 1)
 
 
 def test_overload_of_an_instance_lowers_its_limit_and_opens_no_circuit() -> None:

@@ -59,6 +59,9 @@ class Routes(Protocol):
 # Above this number of endpoints of one action, those without calls in flight are removed.
 INSTANCES_MAX = 64
 
+# After a timeout or an overload, an instance gets one call in this time while others have capacity.
+AVOID_MS = 5_000
+
 # The share of the calls in flight, to a participant and to each instance, that retries can use.
 RETRY_SHARE = 0.5
 
@@ -166,6 +169,19 @@ class InstanceCalls:
         self.in_flight = 0
         self.retries_in_flight = 0
         self.limit = InFlightLimit(concurrency)
+        # When a handler last returned a result.
+        self.worked_at = 0
+        # 0 unless a call has ended with a timeout or an overload since then.
+        self.avoided_until = 0
+
+    def is_avoided(self, now: int) -> bool:
+        """Whether the instance may be hung, and is not due for a call that shows it."""
+        return bool(self.avoided_until) and (now < self.avoided_until or self.in_flight > 0)
+
+    def on_timeout(self, now: int) -> None:
+        """Send fewer calls after one has ended with a timeout or an overload."""
+        self.limit.on_timeout(self.in_flight)
+        self.avoided_until = now + AVOID_MS * MILLISECOND
 
     def has_capacity(self, is_retry: bool) -> bool:
         """Whether a further call may be sent."""
@@ -367,7 +383,7 @@ class Dispatcher:
         return True
 
     def _next_instance(self, queue: ActionQueue, is_retry: bool, now: int) -> InstanceCalls | None:
-        """Return the next instance with capacity, or any if none has; None if there is none."""
+        """Return the next instance with capacity, an avoided one last. Else any, or None."""
         participant = queue.participant
         if participant.route is None:
             participant.route = self._routes.route(participant.name)
@@ -375,13 +391,17 @@ class Dispatcher:
                 return None
         participant.instances = len(participant.route.live(now)) or 1
         first = endpoint = participant.route.next_endpoint(now)
+        avoided = None
         while endpoint is not None:
             instance = queue.instances.get(endpoint) or self._add_instance(queue, endpoint)
             if instance.has_capacity(is_retry):
-                return instance
+                if not instance.is_avoided(now):
+                    return instance
+                if avoided is None or instance.worked_at > avoided.worked_at:
+                    avoided = instance
             endpoint = participant.route.next_endpoint(now)
             if endpoint == first:
-                return instance
+                return avoided or instance
         return None
 
     def _add_instance(self, queue: ActionQueue, endpoint: Endpoint) -> InstanceCalls:
@@ -424,15 +444,17 @@ class Dispatcher:
             queue.breaker.failed(self._clock.now())
             queue.last_error = answer
             queue.participant.failures += 1
-            limit.on_timeout(instance.in_flight)
+            instance.on_timeout(self._clock.now())
             if answer.unavailable and queue.participant.route is not None:
                 queue.participant.route.on_unreachable(instance.endpoint)
             return
         queue.participant.responses += 1
         if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
-            limit.on_timeout(instance.in_flight)
+            instance.on_timeout(self._clock.now())
         elif limit.calls < self._concurrency:
             limit.on_response()
+        if type(answer) is not Retry:
+            instance.worked_at, instance.avoided_until = self._clock.now(), 0
         if queue.breaker.failures and queue.breaker.succeeded():
             for other in queue.participant.queues:
                 other.breaker.succeeded()
