@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from trypact.testing.crashable_coordinator import SequentialIds, report_positions
+from trypact.testing.crashable_coordinator import SequentialIds, report_positions, wait_forever
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core import answers
 from trypact_coordinator.core.errors import ShuttingDown
@@ -29,6 +29,7 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import LoopbackTransport
@@ -45,6 +46,7 @@ class Setup:
         self.store = MemoryStore(lambda: self.clock_offset_us + loop.now_us, shared=True)
         self.store.put(Instance("shop", "i", "shop", (("do", tuple(Kind)),), 0))
         self.answers: dict[tuple[Operation, str], Answer] = {}
+        self.hanging: set[tuple[Operation, str]] = set()
         self.calls: list[tuple[Operation, str]] = []
         # The time of the first call of each operation.
         self.first_called_at: dict[tuple[Operation, str], int] = {}
@@ -76,6 +78,8 @@ class Setup:
         key = (call.operation, call.branch_id)
         self.calls.append(key)
         self.first_called_at.setdefault(key, self.coordinator.clock.now())
+        if key in self.hanging:
+            await wait_forever()
         return self.answers.get(key, Ok(b"done"))
 
 
@@ -340,5 +344,30 @@ def test_cancel_names_the_clock_when_its_step_skips_the_deadline():
         setup.clock_offset_us += HOUR_US
         tx = await coordinator.wait("x", WaitUntil.SETTLED)
         assert cancel_reason(tx) == "the journal's clock was set forward beyond the deadline"
+
+    run_scenario(scene)
+
+
+def test_pivot_is_retried_beside_failing_confirms_when_memory_is_scarce():
+    """The Confirms open the circuit, and use all capacity for retries at the pivot's next call."""
+
+    async def scene(setup: Setup) -> None:
+        coordinator = setup.coordinator
+        pivot = BranchSpec("pivot", Kind.SAGA, "shop.do", pivot=True)
+        setup.hanging = {(Operation.CONFIRM, "a"), (Operation.TRY, "pivot")}
+        requests = []
+        # Waiting requests keep the transactions in memory.
+        for xid, branch in (("x", tcc("a")), ("y", tcc("a")), ("z", pivot)):
+            spec = Spec(xid, "order", 60_000, fingerprint("order", 60_000, (branch,)))
+            request = coordinator.execute(spec, (branch,), WaitUntil.SETTLED)
+            requests.append(asyncio.ensure_future(request))
+        await asyncio.sleep(1)
+        assert coordinator.queue_status("shop").breaker is CircuitState.OPEN
+        for _ in range(10):
+            setup.calls.clear()
+            await asyncio.sleep(3)
+            assert (Operation.TRY, "pivot") in setup.calls
+        setup.hanging.clear()
+        await asyncio.gather(*requests)
 
     run_scenario(scene)

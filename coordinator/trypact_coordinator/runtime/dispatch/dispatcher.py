@@ -266,7 +266,7 @@ class Dispatcher:
             if has_capacity and self._send(queue, call, now):
                 continue
             is_unadmitted = call.operation is Operation.DELIVER or waiting is queue.retries
-            if is_unadmitted and self._must_defer_backlog(queue, waiting):
+            if is_unadmitted and self._must_defer_backlog(queue, waiting, call):
                 answer = replace(_QUEUE_FULL, after_ms=BACKLOG_DEFERRAL_MS)
                 if queue.breaker.state is not CircuitState.CLOSED:
                     answer = queue.circuit_open(BACKLOG_DEFERRAL_MS)
@@ -277,9 +277,12 @@ class Dispatcher:
             else:
                 self._defer_call(participant, call, _QUEUE_FULL)
 
-    def _must_defer_backlog(self, queue: ActionQueue, waiting: deque[Call]) -> bool:
-        """Whether memory is scarce, and the action has an open circuit or a long queue."""
-        is_open = queue.breaker.state is not CircuitState.CLOSED
+    def _must_defer_backlog(self, queue: ActionQueue, waiting: deque[Call], call: Call) -> bool:
+        """Whether memory is scarce, and the action has an open circuit or a long queue.
+
+        Only a long queue defers a pivot, because its initiator and all reservations wait for it.
+        """
+        is_open = queue.breaker.state is not CircuitState.CLOSED and not call.branch.pivot
         has_backlog = is_open or len(waiting) >= self._concurrency
         return has_backlog and self._load.memory_use(self._settings) >= BACKLOG_MEMORY_SHARE
 
