@@ -94,6 +94,8 @@ class Health(msgspec.Struct, frozen=True, gc=False):
     reached: tuple[str, ...] = ()
     # The unreachable participants that it has called in this term.
     awaited: tuple[str, ...] = ()
+    # Its time, which is ahead of the database's after that clock was set back.
+    time: int = 0
 
     @property
     def uses_journal(self) -> bool:

@@ -319,6 +319,43 @@ def test_idle_coordinator_follows_a_step_of_the_clock():
     run_scenario(scene)
 
 
+@pytest.mark.parametrize("started_after_s", [0, 5])
+def test_new_coordinator_continues_the_time_of_the_others(started_after_s: int):
+    """Otherwise a participant that follows the first one rejects all its Tries as too late."""
+
+    async def scene(setup: Setup) -> None:
+        first, second = setup.coordinator, setup._coordinator()
+        await asyncio.sleep(0.1)
+        setup.clock_offset_us -= 600_000_000
+        await asyncio.sleep(started_after_s)
+        await second.start("second")
+        for _ in range(100):
+            assert 0 <= first.clock.now() - second.clock.now() <= 500_000
+            await asyncio.sleep(0.3)
+        await first.stop(0)
+        setup.coordinator = second
+        await asyncio.sleep(5)
+        assert second.clock.now() - setup.store.now_us() > 590_000_000
+
+    run_scenario(scene)
+
+
+def test_coordinators_agree_when_one_has_missed_a_short_step_of_the_clock():
+    async def scene(setup: Setup) -> None:
+        first, second = setup.coordinator, setup._coordinator()
+        await second.start("second")
+        await asyncio.sleep(0.1)
+        setup.clock_offset_us += HOUR_US
+        await first.begin(INTERACTIVE)
+        setup.clock_offset_us -= HOUR_US
+        await asyncio.sleep(2)
+        assert first.clock.now() > setup.store.now_us() + HOUR_US / 2
+        assert 0 <= first.clock.now() - second.clock.now() <= 500_000
+        await second.stop(0)
+
+    run_scenario(scene)
+
+
 def test_transaction_keeps_its_timeout_when_the_clock_steps_before_its_first_try():
     async def scene(setup: Setup) -> None:
         report_positions(setup.coordinator)

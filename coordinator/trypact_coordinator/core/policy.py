@@ -20,6 +20,11 @@ class ClockStep(msgspec.Struct, frozen=True):
     before: int
     after: int
 
+    @property
+    def seconds(self) -> float:
+        """The length of the step, rounded for a message."""
+        return round((self.after - self.before) / SECOND, 1)
+
     def has_skipped(self, instant: int) -> bool:
         """Return whether an instant has passed only because of the step."""
         return self.before < instant <= self.after

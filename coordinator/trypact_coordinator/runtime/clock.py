@@ -18,7 +18,8 @@ class JournalClock:
 
     Deadlines are stored in the database's time, so that they are valid in every process. If the
     database's clock is set back, this clock runs at nine tenths of its speed until the database's
-    clock has caught up. It does not stop, so that deadlines and back-offs still end.
+    clock has caught up. It does not stop, so that deadlines and back-offs still end. A
+    coordinator that starts meanwhile follows the others, because participants assume one time.
 
     Args:
         monotonic_ns: a monotonic clock in nanoseconds, which also counts while the machine is
@@ -39,6 +40,17 @@ class JournalClock:
         """
         before = self.now()
         self._offset = at - self._monotonic_ns() // 1000
+        return ClockStep(before, at) if at - before > _STEP_US_MIN else None
+
+    def follow(self, at: int) -> ClockStep | None:
+        """Advance to a time that another coordinator has had, if this clock is behind it.
+
+        Returns the step if this clock is set forward by more than a second.
+        """
+        before = self.now()
+        if at > before:
+            self._synchronous_at = self._monotonic_ns() // 1000
+            self._synchronous_offset = at - self._synchronous_at
         return ClockStep(before, at) if at - before > _STEP_US_MIN else None
 
     def elapsed(self) -> float:

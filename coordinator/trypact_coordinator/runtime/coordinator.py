@@ -46,7 +46,7 @@ from trypact_coordinator.core.events import (
     RollbackRequested,
     Unknown,
 )
-from trypact_coordinator.core.policy import SECOND, Policy
+from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
@@ -308,6 +308,7 @@ class Coordinator:
         self.membership.start(term, term_id, address)
         self._lease.renewed(began_at)
         self.clock.observe(term.database_time)
+        self._follow_clocks(await self.membership.read_members())
         self._driver.start_term(term.epoch)
         self._sweeper.add_shards(term.shards)
         self.pruner.start()
@@ -376,7 +377,7 @@ class Coordinator:
         self.fatal.set_result(error)
 
     def _health(self) -> Health:
-        return self.readiness.health()
+        return replace(self.readiness.health(), time=self.clock.now())
 
     def _on_taken_over(self, shards: Sequence[int]) -> None:
         self._sweeper.add_shards(shards)
@@ -402,10 +403,17 @@ class Coordinator:
 
     def _observe_time(self, database_time: int) -> None:
         if step := self.clock.observe(database_time):
-            step_us = step.after - step.before
-            log.warning("the journal's clock was set forward", seconds=round(step_us / SECOND, 1))
-            self._driver.on_clock_step(step)
-            self.registry.postpone_expiry(step_us)
+            log.warning("the journal's clock was set forward", seconds=step.seconds)
+            self._on_clock_step(step)
+
+    def _follow_clocks(self, members: Sequence[Member]) -> ClockStep | None:
+        if step := self.clock.follow(max((each.health.time for each in members), default=0)):
+            log.warning("time advances to that of another coordinator", seconds=step.seconds)
+        return step
+
+    def _on_clock_step(self, step: ClockStep) -> None:
+        self._driver.on_clock_step(step)
+        self.registry.postpone_expiry(step.after - step.before)
 
     async def _read_database_status(self, cluster: Cluster) -> None:
         status = await cluster.read_status()
@@ -439,6 +447,8 @@ class Coordinator:
         return check()
 
     async def _on_renewed(self, members: Sequence[Member]) -> None:
+        if step := self._follow_clocks(members):
+            self._on_clock_step(step)
         self._dispatcher.resume()
         await self.history.on_members(members)
 
