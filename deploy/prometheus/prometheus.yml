@@ -1,6 +1,6 @@
 # Scrapes one coordinator on this machine: `trypact serve --http-listen 127.0.0.1:7080`.
 #   prometheus --config.file=deploy/prometheus/prometheus.yml
-# In the network of the Compose file, the target is coordinator:7080.
+# In the network of the Compose file, use dns_sd_configs for the name coordinator and port 7080.
 global:
   scrape_interval: 10s
   evaluation_interval: 10s

@@ -3,29 +3,16 @@
 import asyncio
 from contextlib import ExitStack
 
-import httpx
 import pytest
-from trypact_coordinator.console.admin_api import AdminApi
-from trypact_coordinator.console.app import console
 
 from tests.integration.cli.process import run
-from tests.integration.console.conftest import text_of
+from tests.integration.console.conftest import overview_of
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import SECONDS_MAX, start_coordinator
 
 pytestmark = pytest.mark.postgres
 
 WARNING = "can lose decisions"
-
-
-async def overview(address: str) -> str:
-    api = AdminApi(address)
-    transport = httpx.ASGITransport(console(api, "ada"))
-    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
-        page = await client.get("/")
-    await api.close()
-    assert page.status_code == 200
-    return text_of(page.text)
 
 
 async def test_log_command_and_console_warn_until_a_standby_is_synchronous() -> None:
@@ -48,11 +35,11 @@ async def test_log_command_and_console_warn_until_a_standby_is_synchronous() -> 
         assert WARNING in process.output
         cause = "because no standby of the journal is synchronous (db2, stopped)"
         assert cause in (await run("cluster", server=address)).err
-        assert cause in await overview(address)
+        assert cause in await overview_of(address)
 
         await asyncio.to_thread(primary.replicate_synchronously)
         async with asyncio.timeout(SECONDS_MAX):
             while WARNING in (await run("cluster", server=address)).err:
                 pass
-        assert WARNING not in await overview(address)
+        assert WARNING not in await overview_of(address)
         assert process.output.count(WARNING) == 1

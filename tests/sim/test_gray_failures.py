@@ -133,7 +133,7 @@ def runs(
 
 def test_isolated_coordinator_leaves_clients_and_heartbeats_to_the_others():
     for run in runs(lambda run: [run.processes[BUSY].database]):
-        assert "c3 cannot renew its lease" in [line for _, line in run.trace]
+        assert any(line.startswith("c3 cannot renew its lease (") for _, line in run.trace)
         assert run.ready_min == 2
 
 

@@ -43,7 +43,8 @@ def cluster(output: Format, server: str, timeout: int) -> None:
     if standbys := ", ".join(response.asynchronous_standbys):
         click.echo(
             "warning: a failover can lose decisions, because no standby of the journal is "
-            f"synchronous ({standbys}). Set synchronous_standby_names on the primary.",
+            f"synchronous ({standbys}). Name them in synchronous_standby_names; commits then "
+            "wait for them.",
             err=True,
         )
 

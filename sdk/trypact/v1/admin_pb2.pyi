@@ -837,6 +837,7 @@ class GetActivityResponse(_message.Message):
     P99_DURATION_US_FIELD_NUMBER: _builtins.int
     PARTICIPANTS_FIELD_NUMBER: _builtins.int
     ASYNCHRONOUS_STANDBYS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     open_transactions: _builtins.int
     """Unset while the journal cannot be read. Updated every 2 seconds or less often."""
     stuck_transactions: _builtins.int
@@ -844,6 +845,8 @@ class GetActivityResponse(_message.Message):
     median_duration_us: _builtins.int
     """Duration of the transactions that were settled in these intervals; 0 without any."""
     p99_duration_us: _builtins.int
+    problem: _builtins.str
+    """Why the responding coordinator rejects requests; empty if it is ready."""
     @_builtins.property
     def traffic(self) -> _containers.RepeatedCompositeFieldContainer[Global___Traffic]:
         """Settled transactions in each interval, oldest first. Empty before the coordinator started."""
@@ -865,10 +868,11 @@ class GetActivityResponse(_message.Message):
         p99_duration_us: _builtins.int = ...,
         participants: _abc.Iterable[Global___ParticipantActivity] | None = ...,
         asynchronous_standbys: _abc.Iterable[_builtins.str] | None = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "open_transactions", b"open_transactions", "stuck_transactions", b"stuck_transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "asynchronous_standbys", b"asynchronous_standbys", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "asynchronous_standbys", b"asynchronous_standbys", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "problem", b"problem", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__open_transactions: _TypeAlias = _typing.Literal["open_transactions"]  # noqa: Y015
     _WhichOneofArgType__open_transactions: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions"]  # noqa: Y015

@@ -84,3 +84,14 @@ async def execute_until_stuck(harness: Harness, xid: str, **begin: Any) -> str:
         if stuck and stuck[0].xid == xid:
             return xid
     raise AssertionError(f"transaction {xid} is not stuck")
+
+
+async def overview_of(address: str) -> str:
+    """Return the text of the first page of a console for a coordinator."""
+    api = AdminApi(address)
+    transport = httpx.ASGITransport(console(api, "ada"))
+    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
+        page = await client.get("/")
+    await api.close()
+    assert page.status_code == 200
+    return text_of(page.text)

@@ -22,6 +22,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.settings import load_settings
 
 from tests.integration.cli.process import run
+from tests.integration.console.conftest import overview_of
 from tests.integration.server.harness import SETTINGS, Harness, refused, run_harness
 from tests.integration.server.scripted_participant import ScriptedParticipant
 from tests.servers.postgres import PostgresServer
@@ -201,6 +202,7 @@ async def test_coordinator_hands_over_until_it_reaches_the_participant(
             while "not ready: cannot reach stock" not in (await run("cluster", server=healthy)).out:
                 pass
         assert await probes(http_url) == [200, 503]
+        assert "is not ready , because it cannot reach stock." in await overview_of(cut)
         page = await asyncio.to_thread(httpx.get, f"{http_url}/metrics", timeout=60)
         assert "trypact_coordinator_ready 0.0" in page.text
         (tmp_path / cut[-5:] / "stock").symlink_to(reachable)

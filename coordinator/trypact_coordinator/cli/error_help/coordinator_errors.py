@@ -258,8 +258,8 @@ COORDINATOR_ERRORS = {
         "This coordinator cannot reach a participant or cannot use the journal, and another "
         "coordinator can. It has handed its transactions over, and rejects requests until the "
         "fault ends. The SDK repeats the request at another coordinator, with the same xid.",
-        "This coordinator cannot reach inventory. The request may have been applied; retry with "
-        "the same xid, at another coordinator if there is one.",
+        "This coordinator cannot reach inventory. The request may have been applied. Repeat it, "
+        "at another coordinator if there is one.",
         "NotReady",
     ),
     "OTHER_INSTALLATION": ErrorHelp(

@@ -23,7 +23,8 @@ def require_not_rescued(path: Path) -> None:
     if (rescued := rescued_path(path)).exists():
         raise JournalUnavailable(
             f"the journal {path} was deleted or replaced while a coordinator used it. To continue "
-            f"with its transactions, rename {rescued} to {path.name}. To discard them, delete it"
+            f"with its transactions, rename {rescued} to {path.name}. To discard them, delete "
+            f"{rescued.name}"
         )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable
 from trypact_coordinator.ports import Cluster, Health, Member, Term
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.periodic_task import repeat
@@ -94,6 +94,8 @@ class Membership:
         self._detector = FailureDetector(lease.duration_s, gap_s)
         # As of the last heartbeat.
         self.members: Sequence[Member] = ()
+        # Of the last heartbeat that has ended; "" after a success.
+        self.renewal_error = ""
         # Set while this coordinator stops: it takes over no further shards.
         self.is_stopping = False
         # The result of the last takeover is unknown.
@@ -154,7 +156,12 @@ class Membership:
     async def _renew(self) -> None:
         began_at = self._lease.elapsed()
         if self._cluster:
-            self.members = await self._cluster.renew(self._health())
+            try:
+                self.members = await self._cluster.renew(self._health())
+            except JournalUnavailable as error:
+                self.renewal_error = str(error)
+                raise
+            self.renewal_error = ""
         self._lease.renewed(began_at)
         await self._on_renewed(self.members)
         if self._cluster and not self.is_stopping:

@@ -24,6 +24,7 @@ log = structlog.get_logger(__name__)
 
 # A write without an error may take this many leases, because a busy disk is slow but works.
 _SLOW_WRITE_LEASES = 3
+_COMMIT_WAITS = "no response; the database may wait for a synchronous standby or for a lock"
 
 
 class Readiness:
@@ -145,7 +146,9 @@ class Readiness:
     def _lease_problem(self) -> str:
         # Two checks, so that a process that was paused can renew its lease in between.
         had_expired, self._lease_had_expired = self._lease_had_expired, not self._lease.is_valid()
-        return "cannot renew its lease" if had_expired and self._lease_had_expired else ""
+        if not (had_expired and self._lease_had_expired):
+            return ""
+        return f"cannot renew its lease ({self._membership.renewal_error or _COMMIT_WAITS})"
 
     def _write_problem(self) -> str:
         seconds, error = self._writer.stalled_for() or (0.0, "")
@@ -180,5 +183,5 @@ class Readiness:
     def _error(self) -> CoordinatorError:
         return (JournalUnavailable if self.lacks_journal else NotReady)(
             f"This coordinator {self.problem or 'was not ready'}. The request may have been "
-            "applied; retry with the same xid, at another coordinator if there is one."
+            "applied. Repeat it, at another coordinator if there is one."
         )

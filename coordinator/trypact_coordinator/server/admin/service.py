@@ -207,6 +207,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Return the number of open and stuck transactions, and the latest traffic."""
         response = self._activity.response()
         response.asynchronous_standbys[:] = self._coordinator.asynchronous_standbys
+        response.problem = self._coordinator.readiness.problem
         backlog = await self._backlog.latest()
         if backlog is not None:
             response.open_transactions = sum(group.count for group in backlog.open)
