@@ -9,7 +9,7 @@ from typing import Any
 
 from trypact_shop import seed
 from trypact_shop.demo import invariants
-from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.cluster import DemoFailed, ShopCluster
 from trypact_shop.demo.orders import BLOCKED_BUYER, Answers, buyers_of, place, planned
 from trypact_shop.demo.processes import Children
 from trypact_shop.v1 import order_pb2
@@ -87,8 +87,15 @@ class ShopOrders(Load):
         request.CopyFrom(self._plan[(number * self.buyers + buyer) % len(self._plan)])
         request.request_id = f"order-{buyer}-{number}"
         loop = asyncio.get_running_loop()
-        answer = await loop.run_in_executor(self._threads, place, self._services, request)
-        self._answers.add(request, answer)
+        while True:
+            try:
+                answer = await loop.run_in_executor(self._threads, place, self._services, request)
+            except DemoFailed:
+                # A frozen database outlasts the time for which the demo repeats an order.
+                self.errors["no answer within a minute"] += 1
+            else:
+                self._answers.add(request, answer)
+                return
 
     async def check(self) -> None:
         await asyncio.to_thread(invariants.wait_for_warehouses, self._services)
