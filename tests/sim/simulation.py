@@ -355,8 +355,11 @@ class Simulation:
                 still = [c for c in waiting if self._job_of(c, clients).spec.xid not in blocked]
                 if not still:
                     break
-            bound = HEALTHY_US if self.poisoned else CONVERGE_US
-            invariant = "L3" if self.poisoned else "L1"
+            # Work that fails at the poisoned site is not healthy. It must become stuck (L1), which
+            # takes longer than the bound of L3 if its retries are deferred as a backlog.
+            only_failing = healthy and all(map(self._fails_on_poisoned_site, healthy))
+            is_beside_poison = self.poisoned and not only_failing
+            bound, invariant = (HEALTHY_US, "L3") if is_beside_poison else (CONVERGE_US, "L1")
             if waited_us > bound:
                 self.oracle.check(False, invariant, f"still open: {sorted(healthy) or waiting}")
         self._check_stuck(blocked)
@@ -403,6 +406,13 @@ class Simulation:
         if tx is None or not tx.decided or self.poisoned is None:
             return False
         return any(b.spec.participant == self.poisoned and b.stuck for b in tx.branches)
+
+    def _fails_on_poisoned_site(self, xid: str) -> bool:
+        tx = self.oracle.durable(xid)
+        if tx is None or not tx.decided:
+            return False
+        unsettled = (b for b in tx.branches if b.state not in SETTLED)
+        return any(b.spec.participant == self.poisoned and b.failures for b in unsettled)
 
     def _check_stuck(self, blocked: set[str]) -> None:
         """Check that transactions blocked by the poisoned site have a reason, and exempt them."""
