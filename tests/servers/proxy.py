@@ -36,6 +36,8 @@ class Proxy:
         self.cuts = 0
         # Drop all data in both directions, as if the network or the server had stopped.
         self.is_silent = False
+        # Whether the server notices that the client has closed a connection.
+        self.forwards_close = True
         self._abandoned: set[asyncio.StreamWriter] = set()
         self.host = host
         self.port = own_port
@@ -100,7 +102,8 @@ class Proxy:
                 self.cuts += 1
                 client_writer.transport.abort()
                 return
-        server.close()
+        if self.forwards_close:
+            server.close()
 
     async def _forward_reply(
         self, server: asyncio.StreamReader, client: asyncio.StreamWriter

@@ -16,10 +16,11 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from trypact._database.errors import driver_message, is_read_only
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Probe
 from trypact._database.poolers import adapt_checkout, prepare_engine
+from trypact._database.sqlite_file import watch_file
 from trypact.errors import FenceUnavailable, TrypactError
 
 # Engines with other execution options share the dialect and the pool.
-_monitors: "WeakKeyDictionary[Dialect, FailoverMonitor]" = WeakKeyDictionary()
+_monitors: "WeakKeyDictionary[Dialect, FailoverMonitor | None]" = WeakKeyDictionary()
 # Whether trypact, and not the user, takes a connection from a pool.
 _is_own_checkout = ContextVar("trypact_is_own_checkout", default=False)
 
@@ -29,9 +30,7 @@ class EngineConnections:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        if engine.dialect.name != "sqlite" and engine.dialect not in _monitors:
-            _monitors[engine.dialect] = _monitor(engine)
-        self._monitor = _monitors.get(engine.dialect)
+        self._monitor = watch_engine(engine)
 
     @contextmanager
     def connect(self, table: str) -> Iterator[Connection]:
@@ -61,6 +60,16 @@ class EngineConnections:
                 examine(connection.dbapi_connection)
         finally:
             pool.dispose()
+
+
+def watch_engine(engine: Engine) -> FailoverMonitor | None:
+    """Watch an engine's server or SQLite file, once; return the monitor of a server."""
+    if engine.dialect not in _monitors:
+        is_sqlite = engine.dialect.name == "sqlite"
+        _monitors[engine.dialect] = None if is_sqlite else _monitor(engine)
+        if is_sqlite:
+            watch_file(engine)
+    return _monitors[engine.dialect]
 
 
 def _on_loop(probe: Probe, loop: asyncio.AbstractEventLoop, examine: Callable[[Any], None]) -> None:
@@ -99,12 +108,15 @@ def _monitor(engine: Engine) -> FailoverMonitor:
         except dialect.loaded_dbapi.Error as error:
             raise InvalidatePoolError(driver_message(error)) from error
         if session.is_obsolete:
-            raise InvalidatePoolError("the server is no longer the primary")
+            raise InvalidatePoolError("the connection may be silent, or lead to a former primary")
         adapt_checkout(dialect, record, session.id)
 
     prepare_engine(engine)
     # Before the user's listeners, which may begin a transaction.
     event.listen(engine, "checkout", on_checkout, insert=True)
+    if dialect.driver == "asyncpg":
+        # It would wait 2 s for the server to close each silent connection.
+        event.listen(engine, "close", lambda connection, _: monitor.drop_if_obsolete(connection))
     # A listener of `do_connect` could not limit the time without replacing those of the user.
     dialect.connect = partial(_connect, dialect, dialect.connect)  # type: ignore[method-assign]
     dialect.do_ping = monitor.watched_ping(dialect.do_ping)  # type: ignore[method-assign,assignment]

@@ -1,9 +1,9 @@
-"""Replaces pooled connections to a server that is no longer the primary.
+"""Replaces pooled connections that are silent, or lead to a server that is no longer the primary.
 
-A server that hangs causes no error, and a timeout could not tell it from a slow statement of the
-user. So while a local transaction is slow, a probe opens a new connection. Only if the probe finds
-that another server has replaced the former one, the sockets to the former one are shut down.
-docs/decisions/0030-detect-a-replaced-database.md has the alternatives.
+Neither causes an error, and a timeout could not tell them from a slow statement of the user. So
+while a local transaction is slow, a probe opens a new connection. A socket is shut down only if the
+probe finds that another server has replaced its server, or that the server is not working on the
+reply for which the client waits. docs/decisions/0030-detect-a-replaced-database.md has the reasons.
 
 The probe also ends waits for a lock on a whole table of trypact. A timeout would cost each call a
 round trip, and would apply to the user's statements too.
@@ -20,9 +20,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
-from trypact._database.errors import driver_message
+from trypact._database.errors import driver_message, error_code
 from trypact._database.outage_log import OutageLog
 
 logger = logging.getLogger("trypact.database")
@@ -36,7 +36,17 @@ CONNECT_TIMEOUT_S = 3
 # With psycopg's default timeout of 130 s, this many probes can wait for a connection.
 _PROBES_MAX = 65
 _CHECK_INTERVAL_S = 0.5
-_FIRST_ANSWER_MAX_S = 30.0
+# A connection is suspected when its client has waited this long without any traffic.
+_QUIET_S = 3.0
+# The time for a reply to arrive from an idle session; shorter once a connection has proved silent.
+_REPLY_S, _NEXT_REPLY_S = 1.0, 0.2
+# The methods in which drivers wait for a reply: psycopg; PyMySQL; asyncmy; asyncpg's protocol.
+_WAITS = ("wait", "_read_packet", "read_packet")
+_ASYNCPG_WAITS = ("query", "prepare", "bind", "execute", "bind_execute", "bind_execute_many")
+# libpq's status during a statement, and MySQL's error for the session of another account.
+_ACTIVE, _NOT_OWNER = 1, 1095
+# The bytes acknowledged and received, in Linux's `tcp_info`.
+_TRAFFIC = slice(120, 136)
 
 _POSTGRESQL = """SELECT pg_backend_pid(), current_setting('transaction_read_only'),
     CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS started_at"""
@@ -54,6 +64,12 @@ _POSTGRESQL_CANCEL = """SELECT pg_blocking_pids(pid), pg_cancel_backend(pid)
     WHERE NOT granted AND locktype = 'relation' AND mode <> 'AccessExclusiveLock'
     AND relation = to_regclass($table${table}$table$) AND pid IN ({ids})
     AND query_start < clock_timestamp() - interval '{seconds} s'"""
+# An unknown state counts as busy. The start time excludes a later process with the same id.
+_POSTGRESQL_SESSION = """FROM pg_stat_activity WHERE pid = {id}
+    AND coalesce(backend_start < clock_timestamp() - interval '{age_s:f} s', true)"""
+_POSTGRESQL_BUSY = f"SELECT 1 {_POSTGRESQL_SESSION} AND coalesce(state, '') NOT LIKE 'idle%'"
+_POSTGRESQL_END = f"SELECT pg_terminate_backend(pid) {_POSTGRESQL_SESSION}"
+_MYSQL_BUSY = "SELECT 1 FROM information_schema.processlist WHERE id = {id} AND command <> 'Sleep'"
 _MYSQL_WAITS = """SELECT /*M! CONCAT('ID ', query_id) */ /*!80000 id */, info
     FROM information_schema.processlist
     WHERE id IN ({ids}) AND state LIKE 'Waiting for % lock' AND time >= {seconds}"""
@@ -97,7 +113,7 @@ def _identify_mysql(connection: Any) -> Identity:
     return Identity(session_id, server, nodes[index], nodes)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Session:
     """A connection's socket, and the server behind it."""
 
@@ -108,8 +124,12 @@ class Session:
     # None until the server has answered.
     identity: Identity | None = None
     is_obsolete: bool = False
-    # When the running ping or identification began; infinite while there is none.
-    asked_at: float = math.inf
+    # Each is a new object during a ping or the identification, and during any wait for a reply.
+    question: object = None
+    wait: object = None
+    # The last result of `progress`, and since when it has not changed.
+    seen: object = None
+    quiet_since: float = math.inf
     # While trypact has taken the connection, the quoted name of its own table.
     table: str = ""
 
@@ -121,11 +141,21 @@ class Session:
     @contextmanager
     def asking(self) -> Iterator[None]:
         """Note that the block waits for the answer to a quick statement."""
-        self.asked_at = time.monotonic()
+        self.question = object()
         try:
             yield
         finally:
-            self.asked_at = math.inf
+            self.question = None
+
+    def progress(self, driver: Any) -> object:
+        """Return None unless the client waits; else a value that changes with any traffic."""
+        # psycopg also waits for notifications, and for the user's generator of parameters.
+        status = driver.pgconn.transaction_status if hasattr(driver, "pgconn") else _ACTIVE
+        if not (waiting := self.question or (status == _ACTIVE and self.wait)):
+            return None
+        with suppress(OSError, ValueError, AttributeError), _duplicate(self.descriptor) as copy:
+            return waiting, copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)[_TRAFFIC]
+        return waiting
 
     @contextmanager
     def taken(self, table: str) -> Iterator[None]:
@@ -157,8 +187,6 @@ class FailoverMonitor:
         # The start and the probe of each running local transaction, the oldest first.
         self._running: dict[object, tuple[float, Probe]] = {}
         self._watcher: threading.Thread | None = None
-        # The primary that the newest session has reached, and when it replaced another one.
-        self._primary, self._replaced_at = Identity(), -math.inf
         self.pool: Any = None
 
     def identify(self, connection: Any) -> Session:
@@ -176,10 +204,7 @@ class FailoverMonitor:
                 # A server or a proxy that rejects the statement is usable. This fails if it is not.
                 connection.rollback()
                 session.identity = Identity()
-            if session.identity.replaces(self._primary):
-                self._replaced_at = time.monotonic()
-            if session.identity.writers:
-                self._primary = session.identity
+            _note_waits(connection, session)
         return session
 
     def knows(self, connection: Any) -> bool:
@@ -229,6 +254,12 @@ class FailoverMonitor:
         if hasattr(self.pool, "drain"):
             self.pool.drain()
 
+    def drop_if_obsolete(self, connection: Any) -> None:
+        """Shut down the socket of an obsolete connection, which is about to be closed."""
+        session = self._sessions.get(connection.driver_connection)
+        if session and session.is_obsolete:
+            _shut_down(session)
+
     @contextmanager
     def watching(self, probe: Probe) -> Iterator[None]:
         """Probe the database while the block is slow, including its wait for a connection."""
@@ -256,6 +287,7 @@ class FailoverMonitor:
                     return
                 started_at, probe = next(iter(self._running.values()))
             now = time.monotonic()
+            self._quiet_sessions(now)
             probes = [(at, thread) for at, thread in probes if thread.is_alive()]
             if now - max(started_at, probed_at) < SLOW_S:
                 continue
@@ -267,6 +299,16 @@ class FailoverMonitor:
                 probed_at = now
                 probes.append((now, _start_thread(self._probe, probe, now)))
 
+    def _quiet_sessions(self, since: float) -> list[Session]:
+        """Note the progress of all sessions; return those that have had none since a time."""
+        with self._lock:
+            sessions = list(self._sessions.items())
+        for driver, each in sessions:
+            if (progress := each.progress(driver)) != each.seen:
+                each.quiet_since, each.seen = time.monotonic(), progress
+        waiting = [each for _, each in sessions if each.seen and each.fingerprint]
+        return [each for each in waiting if each.quiet_since <= since]
+
     def _probe(self, probe: Probe, started_at: float) -> None:
         try:
             probe(partial(self._examine, started_at))
@@ -275,23 +317,21 @@ class FailoverMonitor:
             self._log.warn(subject, driver_message(error))
 
     def _examine(self, started_at: float, connection: Any) -> None:
-        """Free the local transactions that wait for a former primary, or for a table lock."""
+        """Free the local transactions that wait for a lost reply, or for a table lock."""
         current = self.identify(connection).identity or Identity()
         with self._lock:
             sessions = list(self._sessions.values())
         # A younger session may have reached a newer primary than the probe did.
         older = [each for each in sessions if each.opened_at <= started_at - SLOW_S]
         former = [each for each in older if each.identity and current.replaces(each.identity)]
-        if current.writers:
-            # Without a sign of a failover, a session that awaits its first answer may only be slow.
-            limit = started_at - _FIRST_ANSWER_MAX_S
-            limit = started_at if former or self._replaced_at > limit else limit
-            former += [each for each in older if not each.identity and each.asked_at <= limit]
+        if former:
+            former += [each for each in older if not each.identity and each.question]
         if sum(map(_shut_down, former)):
             self._log.warn(
                 "the database does not answer",
                 "new connections reach another primary, so those to the former one are closed",
             )
+        self._close_silent(connection, current, started_at - _QUIET_S)
         ids: dict[str, list[str]] = {}
         for each in sessions:
             if (table := each.table) and each.identity and each.identity.server == current.server:
@@ -299,6 +339,54 @@ class FailoverMonitor:
         for table, waiting in ids.items() if current.session_id else ():
             if holder := self._cancel_waits(connection, table, ",".join(waiting)):
                 self._log.warn("statements are cancelled", f"{table} is locked by {holder}")
+
+    def _close_silent(self, connection: Any, current: Identity, since: float) -> None:
+        """Close the connections whose clients wait although the server has no work for them.
+
+        Repeats while it finds some, because a session that gets their locks may be silent too.
+        """
+        sleep = "SELECT pg_sleep({})" if self._is_postgresql else "SELECT SLEEP({})"
+        suspects: set[Session] = set()
+        reply_s = _REPLY_S
+        while idle := {
+            each
+            for each in self._quiet_sessions(since)
+            # The probe has received its own answer to a quick statement, although it began later.
+            if each.question or self._is_idle(connection, each, current)
+        }:
+            silent = idle.intersection(suspects, self._quiet_sessions(since))
+            if ended := [each for each in silent if each.question or self._end(connection, each)]:
+                self._log.warn(
+                    "the database does not answer",
+                    "a connection is silent while new ones work, so the pool's are replaced; check "
+                    "the idle timeouts of firewalls, NAT and proxies",
+                )
+                # The idle connections would each cost the same wait.
+                self.replace_connections()
+                for each in ended:
+                    _shut_down(each)
+                reply_s = _NEXT_REPLY_S
+            elif idle <= suspects:
+                return
+            suspects = idle
+            _query(connection, sleep.format(reply_s))
+
+    def _is_idle(self, connection: Any, session: Session, current: Identity) -> bool:
+        """Return whether the probe's server has a session without a statement, or has ended it."""
+        if not session.identity or session.identity.server != current.server:
+            return False
+        statement = _POSTGRESQL_BUSY if self._is_postgresql else _MYSQL_BUSY
+        return not _query(connection, _about(session, statement))
+
+    def _end(self, connection: Any, session: Session) -> bool:
+        """Release a session's locks on the server; return False if the probe cannot see it."""
+        statement = _POSTGRESQL_END if self._is_postgresql else "KILL {id}"
+        try:
+            _query(connection, _about(session, statement))
+        except Exception as error:
+            connection.rollback()
+            return error_code(error) != _NOT_OWNER
+        return True
 
     def _cancel_waits(self, connection: Any, table: str, ids: str) -> str:
         """Cancel the statements that wait for a lock on a whole table; return the lock's holder."""
@@ -313,6 +401,50 @@ class FailoverMonitor:
             with suppress(Exception):
                 _query(connection, f"KILL QUERY {query}")
         return "another session; see SHOW PROCESSLIST" if queries else ""
+
+
+def _about(session: Session, statement: str) -> str:
+    # One second less, because the statement's way to the server takes time.
+    return statement.format(id=session.id, age_s=time.monotonic() - session.opened_at - 1)
+
+
+def _note_waits(connection: Any, session: Session) -> None:
+    """Make a driver set `Session.wait`, so that a lost reply differs from a slow handler."""
+    driver = getattr(connection, "driver_connection", connection)
+    owner, announced_id = driver, None
+    names: Sequence[str] = _WAITS
+    if hasattr(driver, "get_server_pid"):
+        owner, names = driver._protocol, _ASYNCPG_WAITS  # noqa: SLF001
+        announced_id = driver.get_server_pid()
+    elif hasattr(driver, "pgconn"):
+        announced_id = driver.info.backend_pid
+    elif hasattr(driver, "server_thread_id"):
+        announced_id = driver.server_thread_id[0]
+    # A pooler announces an id of its own, and runs statements in changing sessions.
+    if announced_id != session.id:
+        return
+    noted = _wait if driver is connection else _wait_async
+    for name in names:
+        if method := getattr(type(owner), name, None):
+            setattr(owner, name, partial(noted, session, method, ref(owner)))
+
+
+def _wait(session: Session, method: Any, owner: Any, /, *arguments: Any, **options: Any) -> Any:
+    session.wait = object()
+    try:
+        return method(owner(), *arguments, **options)
+    finally:
+        session.wait = None
+
+
+async def _wait_async(
+    session: Session, method: Any, owner: Any, /, *arguments: Any, **options: Any
+) -> Any:
+    session.wait = object()
+    try:
+        return await method(owner(), *arguments, **options)
+    finally:
+        session.wait = None
 
 
 def _query(connection: Any, statement: str) -> list[Any]:

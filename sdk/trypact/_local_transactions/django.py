@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from contextvars import ContextVar
+from functools import cache
 from typing import Any
 
 from django.db import (
@@ -23,6 +24,7 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
+from trypact._database.sqlite_file import SqliteFile
 from trypact._local_transactions.guard import (
     SqlDatabase,
     SqlTransaction,
@@ -53,6 +55,8 @@ class DjangoDatabase(SqlDatabase):
         super().__init__(dialect)
         self._monitor = None if dialect.name == "sqlite" else FailoverMonitor(dialect.name)
         self._using = using
+        # By name, because Django's tests change the name after the fence is created.
+        self._file_of = cache(SqliteFile)
 
     @contextmanager
     def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
@@ -76,7 +80,10 @@ class DjangoDatabase(SqlDatabase):
     def _current_connection(self) -> Iterator[Any]:
         """Provide the thread's connection, and reopen it if a failover has made it obsolete."""
         if self._monitor is None:
+            file = self._file_of(connections[self._using].settings_dict["NAME"])
+            file.require_unchanged()
             yield self._idle_connection()
+            file.require_unchanged()
             return
         with self._monitor.watching(self._probe):
             while True:

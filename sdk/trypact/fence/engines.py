@@ -8,6 +8,8 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import InvalidatePoolError
 
+from trypact._database.engine_connections import watch_engine
+from trypact._database.sqlite_file import LOG
 from trypact._local_transactions.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._optional_imports import requires_extra
 
@@ -29,7 +31,7 @@ def sqlite_engine(database: str | Path | URL, **arguments: Any) -> Engine:
     """Return an engine for a SQLite file: WAL, synchronous=FULL, foreign keys, BEGIN IMMEDIATE.
 
     Every transaction takes the write lock at its start, so it cannot fail later because of a
-    concurrent writer.
+    concurrent writer. Once the file is deleted or replaced, transactions raise FenceUnavailable.
 
     Args:
         database: a path, or a URL such as "sqlite:///inventory.db".
@@ -73,6 +75,8 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> "AsyncE
 
 
 def _set_up_sqlite(engine: Engine) -> None:
+    watch_engine(engine)
+
     @event.listens_for(engine, "connect")
     def _connected(connection: Any, record: Any) -> None:
         # Disables the driver's implicit transactions; `_begun` opens them.
@@ -83,10 +87,12 @@ def _set_up_sqlite(engine: Engine) -> None:
             "journal_mode = WAL",
             "synchronous = FULL",
             "foreign_keys = ON",
+            # Opens the write-ahead log, which SQLite then keeps until the connection is closed.
+            "schema_version",
         ):
             cursor.execute(f"PRAGMA {pragma}")
         cursor.close()
-        record.info.update({DURABLE: True, IMMEDIATE: True})
+        record.info.update({DURABLE: True, IMMEDIATE: True, LOG: {}})
 
     @event.listens_for(engine, "begin")
     def _begun(connection: Connection) -> None:

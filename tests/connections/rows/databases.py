@@ -6,6 +6,7 @@ import os
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,7 +33,7 @@ _LOST = (
 )
 CAUSES = {
     Fault.READ_ONLY: "read.only",
-    Fault.HANG: "reach another primary|Timeout reading",
+    Fault.HANG: "reach another primary|a connection is silent|Timeout reading",
     Fault.NEW_ADDRESS: _LOST,
     Fault.LONG_OUTAGE: _LOST,
     Fault.CERTIFICATES: "certificate verify failed",
@@ -378,6 +379,20 @@ ENGINES = {
 SAMPLE = {"psycopg": [Fault.HANG], "asyncmy": [Fault.READ_ONLY]}
 django_postgres = partial(django_fence, "postgresql")
 
+
+def with_same_server(row: Row) -> Row:
+    """Return a row whose connections hang while their server accepts new ones, as behind NAT."""
+    kind, how = row.start.args
+    same = type(kind.__name__, (kind,), {"is_replaced_when_hung": False})
+    return replace(
+        row,
+        name=f"{row.name}, same server",
+        start=partial(row.start.func, same, how, **row.start.keywords),
+        causes={Fault.HANG: "a connection is silent"},
+        reasons=dict.fromkeys(set(Fault) - {Fault.HANG}, "The row differs only in its hang."),
+    )
+
+
 ROWS = [
     *(
         row(
@@ -414,3 +429,4 @@ ROWS = [
     *(row(f"outbox relay, {name}", relay_row, *ENGINES[name]) for name in ("psycopg", "asyncmy")),
     *(row(f"inbox, {name}", inbox_row, *ENGINES[name]) for name in ("asyncpg", "PyMySQL")),
 ]
+ROWS += [with_same_server(each) for each in ROWS if "redis" not in each.programs]
