@@ -112,9 +112,11 @@ class Scene(Connection):
         self._foreign_banks.append(bank)
         return coordinator.address, await self.serve_bank(bank, coordinator.address)
 
-    async def named_coordinator(self, *, with_bank: bool = True) -> tuple[RunningServer, str]:
+    async def named_coordinator(
+        self, *, with_bank: bool = True, **settings: Any
+    ) -> tuple[RunningServer, str]:
         """Start a coordinator; return it with the address that has the faults."""
-        own = await self.coordinator(tls=self.has_tls)
+        own = await self.coordinator(tls=self.has_tls, **settings)
         if with_bank:
             await self.serve_bank(self.bank(), own.address)
         foreign, _ = await self.foreign_installation()
@@ -227,7 +229,8 @@ async def registration(scene: Scene) -> Work:
 
 
 async def fence_cleanup(scene: Scene) -> Work:
-    own, address = await scene.named_coordinator(with_bank=False)
+    # The registration has the same fault, and must not expire.
+    own, address = await scene.named_coordinator(with_bank=False, heartbeat_timeout_ms=600_000)
     bank = scene.bank()
     bank.participant.fence_retention = 60.0
     # The regular pause between two runs is no property of the connection.
