@@ -426,7 +426,9 @@ def _note_waits(connection: Any, session: Session) -> None:
     noted = _wait if driver is connection else _wait_async
     for name in names:
         if method := getattr(type(owner), name, None):
-            setattr(owner, name, partial(noted, session, method, ref(owner)))
+            # Another version of the driver may not allow this. Only its pings are watched then.
+            with suppress(AttributeError, TypeError):
+                setattr(owner, name, partial(noted, session, method, ref(owner)))
 
 
 def _wait(session: Session, method: Any, owner: Any, /, *arguments: Any, **options: Any) -> Any:
