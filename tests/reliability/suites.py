@@ -22,6 +22,7 @@ from tests.repo_rules.repository import ROOT
 from tests.shop_sim.runner import run_seeds
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.lost_commits import LostCommits
+from tests.sim.oracle import OracleFailed
 from tests.sim.simulation import Simulation, run_seed
 
 
@@ -74,20 +75,29 @@ def simulation(extent: Extent) -> Table:
         "Simulation",
         "The coordinator runs on virtual time. Processes crash and pause, networks lose, delay and "
         "repeat messages, the journal fails, and clocks jump. All transactions must close "
-        "afterwards. `make sim SEED=17` repeats one run.",
+        "afterwards. `make sim SEED=17` repeats one run. After a failover that loses commits, "
+        "[a transaction can be decided again](how-to/postgresql-standby.md#asynchronous-standbys), "
+        "and each run with such a contradiction counts as a violation.",
         ["coordinators", "runs", "transactions", "virtual hours", "violations"],
         [[name, *_simulate(kind, extent.seeds)] for name, kind in kinds.items()],
     )
 
 
 def _simulate(kind: type[Simulation], seeds: int) -> Iterator[str]:
-    runs = [
-        (len(run.jobs), run.loop.now_us) for run in (run_seed(s + 1, kind) for s in range(seeds))
-    ]
-    yield f"{seeds:,}"
-    yield f"{sum(jobs for jobs, _ in runs):,}"
-    yield f"{sum(us for _, us in runs) / 3.6e9:.1f}"
-    yield "0"
+    jobs = virtual_us = violations = 0
+    for seed in range(1, seeds + 1):
+        try:
+            run = run_seed(seed, kind)
+        except OracleFailed as error:
+            # The documented risk of an asynchronous standby. Every other violation is a bug.
+            if kind is not LostCommits or not str(error).startswith("R9"):
+                raise
+            print(error, flush=True)
+            violations += 1
+        else:
+            jobs += len(run.jobs)
+            virtual_us += run.loop.now_us
+    yield from (f"{seeds:,}", f"{jobs:,}", f"{virtual_us / 3.6e9:.1f}", str(violations))
 
 
 def shop_simulation(extent: Extent) -> Table:
