@@ -129,8 +129,8 @@ async def test_statements_read_few_pages_when_tables_have_grown_since_analyze(
         if plan := (notice.message_primary or "").partition("plan:")[2]:
             plans.append(json.loads(plan))
 
-    async def connect_and_listen(database: Database, name: str) -> Connection:
-        sessions.append(await connect(database, name))
+    async def connect_and_listen(database: Database, *arguments: Any) -> Connection:
+        sessions.append(await connect(database, *arguments))
         sessions[-1].add_notice_handler(on_notice)
         return sessions[-1]
 
