@@ -91,7 +91,9 @@ async def test_call_receives_its_answer_when_the_participant_was_paused(
 
     with capture_logs() as logged:
         sent = asyncio.create_task(send(transport, endpoint, a_call(Operation.CONFIRM, 90_000, 4)))
-        await last_for(BUSY_S)
+        # Longer than a probe, and shorter than the timeout of a ping. gRPC sends one after data, to
+        # measure the bandwidth, and closes the connection if the pause has left it unanswered.
+        await last_for(6.0)
         processes[0].signal(signal.SIGCONT)
         assert await sent == Ok()
 
