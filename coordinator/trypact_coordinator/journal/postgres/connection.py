@@ -433,7 +433,7 @@ class ReaderPool:
         size: the maximum number of connections. Further queries wait for a free one.
     """
 
-    def __init__(self, database: Database, size: int = 3) -> None:
+    def __init__(self, database: Database, size: int) -> None:
         self._database = database
         self._idle: list[Connection] = []
         self._slots = asyncio.Semaphore(size)

@@ -94,7 +94,7 @@ class Membership:
         self._detector = FailureDetector(lease.duration_s, gap_s)
         # As of the last heartbeat.
         self.members: Sequence[Member] = ()
-        # Of the last heartbeat that has ended; "" after a success.
+        # The error of the last heartbeat; "" if it succeeded.
         self.renewal_error = ""
         # Set while this coordinator stops: it takes over no further shards.
         self.is_stopping = False

@@ -24,7 +24,7 @@ log = structlog.get_logger(__name__)
 
 # A write without an error may take this many leases, because a busy disk is slow but works.
 _SLOW_WRITE_LEASES = 3
-_COMMIT_WAITS = "no response; the database may wait for a synchronous standby or for a lock"
+_NO_RESPONSE = "no response; the database may wait for a synchronous standby or for a lock"
 
 
 class Readiness:
@@ -148,7 +148,7 @@ class Readiness:
         had_expired, self._lease_had_expired = self._lease_had_expired, not self._lease.is_valid()
         if not (had_expired and self._lease_had_expired):
             return ""
-        return f"cannot renew its lease ({self._membership.renewal_error or _COMMIT_WAITS})"
+        return f"cannot renew its lease ({self._membership.renewal_error or _NO_RESPONSE})"
 
     def _write_problem(self) -> str:
         seconds, error = self._writer.stalled_for() or (0.0, "")
