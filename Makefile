@@ -40,7 +40,7 @@ PYTEST = $(BIN)/pytest -n $(JOBS) --dist worksteal
 .PHONY: test
 test: .venv/.dev ## Run the tests that need only Python
 	@$(PYTEST) -m quick $(ARGS)
-	@echo "'make test-all' adds the tests with PostgreSQL, MariaDB, Redis, brokers, a browser"
+	@echo "'make test-all' adds the tests with database servers, brokers, a browser"
 	@echo "or Node, the tests that start or kill processes, and the long simulations."
 
 .PHONY: test-all

@@ -13,7 +13,7 @@ import grpc
 import hypothesis
 import pytest
 
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer, MySqlServer
 from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.rabbitmq import RabbitMqServer
@@ -90,6 +90,14 @@ def postgres_url(postgres_server: PostgresServer) -> Iterator[str]:
 def mariadb_server() -> Iterator[MariaDbServer]:
     """A MariaDB server for this session, one for each xdist worker."""
     server = MariaDbServer()
+    yield server
+    server.remove()
+
+
+@pytest.fixture(scope="session")
+def mysql_server() -> Iterator[MySqlServer]:
+    """A MySQL server for this session, one for each xdist worker."""
+    server = MySqlServer()
     yield server
     server.remove()
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs of tests/servers/programs.py, as root on Debian or Ubuntu, and the packages
 # of the Node participant. It starts no servers; the tests run temporary instances on free ports.
+# Where micromamba exists, it installs MySQL for the current user.
 # With --soak, it also installs the programs that only `make soak` needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -34,6 +35,13 @@ if [ -n "$missing" ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; the
     [[ $missing != *prometheus* ]] || fetch_promtool
     read -ra others <<<"${missing/prometheus/}"
     [ "${#others[@]}" -eq 0 ] || install_packages "${others[@]}"
+fi
+
+# Debian has no MySQL. Version 8.4 has long-term support.
+mysql="${XDG_CACHE_HOME:-$HOME/.cache}/trypact/mysql"
+if ! [ -x "$mysql/bin/mysqld" ] && command -v micromamba >/dev/null; then
+    echo "==> installing mysql-server in $mysql (micromamba)" >&2
+    micromamba create -y -q -p "$mysql" --override-channels -c conda-forge mysql-server=8.4
 fi
 
 # Install the packages again when the lock file is newer than npm's record of the installation.

@@ -6,7 +6,7 @@ import pymysql
 from redis import Redis
 
 from tests.connections.failover import Installation
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_port

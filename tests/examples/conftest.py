@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.examples.sessions import EXAMPLES, Step
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 from tests.servers.nats import NatsServer
 from tests.servers.process import BIN, MINIMAL_ENVIRONMENT, SECONDS_MAX, ServerProcess
 from tests.servers.rabbitmq import RabbitMqServer

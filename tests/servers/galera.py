@@ -8,7 +8,7 @@ import os
 import signal
 from pathlib import Path
 
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 from tests.servers.process import free_port
 from tests.servers.programs import require
 

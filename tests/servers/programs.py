@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 _PATH = f"{os.environ.get('PATH', '')}:/usr/sbin"
 _POSTGRES_VERSIONS = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")), reverse=True)
+# Programs without a Debian package, shared by all checkouts; tools/servers.sh installs them.
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "trypact"
 
 
 class Program(NamedTuple):
@@ -22,6 +24,8 @@ class Program(NamedTuple):
     packages: str
     path: str = _PATH
     is_for_soak: bool = False
+    # How to install a program that has no Debian package.
+    advice: str = ""
 
 
 # The key is also the marker of the tests that need the program.
@@ -30,6 +34,10 @@ PROGRAMS = {
     "pgbouncer": Program(("pgbouncer",), "pgbouncer"),
     "patroni": Program(("patroni", "etcd"), "patroni python3-etcd etcd-server", is_for_soak=True),
     "mariadb": Program(("mariadbd", "mariadb-install-db"), "mariadb-server"),
+    # Not from PATH, because MariaDB installs a `mysqld` too.
+    "mysql": Program(
+        ("mysqld",), "", f"{CACHE}/mysql/bin", advice="install micromamba, and run tools/servers.sh"
+    ),
     "galera": Program(("libgalera_smm.so",), "galera-4", "/usr/lib/galera:/usr/lib64/galera"),
     "redis": Program(("redis-server",), "redis-server"),
     "nats": Program(("nats-server",), "nats-server"),
@@ -74,10 +82,12 @@ def require(name: str) -> tuple[Path, ...]:
 
 def install_command(names: list[str]) -> str:
     """Return the advice on how to install programs."""
-    packages = " ".join(PROGRAMS[name].packages for name in names)
-    return f"on Debian or Ubuntu: sudo apt-get install {packages}"
+    packages = " ".join(filter(None, (PROGRAMS[name].packages for name in names)))
+    debian = [f"on Debian or Ubuntu: sudo apt-get install {packages}"] if packages else []
+    others = [f"with {name}: {PROGRAMS[name].advice}" for name in names if PROGRAMS[name].advice]
+    return "; ".join(debian + others)
 
 
 if __name__ == "__main__":
     needed = [name for name in PROGRAMS if "--soak" in sys.argv or not PROGRAMS[name].is_for_soak]
-    print(*(PROGRAMS[name].packages for name in needed if not find(name)))
+    print(*filter(None, (PROGRAMS[name].packages for name in needed if not find(name))))

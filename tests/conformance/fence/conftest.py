@@ -36,7 +36,7 @@ from tests.conformance.fence.databases import (
     savepoint,
 )
 from tests.conformance.fence.django_stock import DjangoStock
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.redis import RedisServer
 

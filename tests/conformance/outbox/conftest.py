@@ -12,7 +12,7 @@ from sqlalchemy.pool import NullPool
 from trypact.fence import sqlite_engine
 from trypact.outbox import Delivered, Message, Outbox, PublishResult, Relay, RelayConfig, State
 
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
 
 DATABASES = ("sqlite", "sqlite with a default engine", "postgresql", "mariadb")

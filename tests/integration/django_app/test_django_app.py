@@ -15,7 +15,7 @@ from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 
 from tests.repo_rules.repository import ROOT
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 
 pytestmark = pytest.mark.processes
 

@@ -22,7 +22,7 @@ from trypact.fence import (
 from trypact.testing import Environment
 
 from tests.integration.sdk.conftest import World
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 
 
 def sql(engine: sa.Engine, *statements: str) -> list[Any]:

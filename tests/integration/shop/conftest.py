@@ -19,7 +19,7 @@ from tests.integration.shop.storefront_user import (
     register_platform,
     register_seller,
 )
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
 
 

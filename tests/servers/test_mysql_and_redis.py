@@ -1,10 +1,10 @@
-"""Tests of the temporary MariaDB and Redis servers."""
+"""Tests of the temporary MySQL, MariaDB and Redis servers."""
 
 import pymysql
 import pytest
 import redis
 
-from tests.servers.mariadb import MariaDbServer
+from tests.servers.mysql import MariaDbServer, MySqlServer
 from tests.servers.redis import RedisServer
 
 
@@ -19,6 +19,14 @@ def test_mariadb_databases_are_empty_and_separate(mariadb_server: MariaDbServer)
         assert connection.cursor().execute("SHOW TABLES") == 0
     for url in urls:
         mariadb_server.drop_database(url)
+
+
+def test_mysql_server_has_defaults_of_production(mysql_server: MySqlServer) -> None:
+    facts = "plugin, authentication_string > '', @@log_bin, @@collation_server, @@sql_mode"
+    ((*found, sql_mode),) = mysql_server.execute(f"SELECT {facts} FROM mysql.user WHERE host = '%'")
+
+    assert found == ["caching_sha2_password", 1, 1, "utf8mb4_0900_ai_ci"]
+    assert "ONLY_FULL_GROUP_BY" in str(sql_mode)
 
 
 @pytest.mark.redis
