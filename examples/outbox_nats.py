@@ -14,8 +14,8 @@ from sqlalchemy import Connection, text
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import (
-    JetStreamDelivery,
     JetStreamPublisher,
+    JetStreamSubscription,
     Message,
     Outbox,
     Relay,
@@ -54,11 +54,13 @@ async def main(url: str) -> None:
         await jetstream.add_stream(
             name="orders", subjects=["order.placed"], duplicate_window=7 * 86_400.0
         )
-        subscription = await jetstream.pull_subscribe("order.placed", durable="warehouse")
+        subscription = JetStreamSubscription(jetstream, "order.placed", "warehouse")
         async with Relay(orders, outbox, JetStreamPublisher(jetstream)):
             place(17)
-            (delivered,) = await subscription.fetch(timeout=30.0)
-            await consumer.handle(JetStreamDelivery(delivered))
+            # A service would call `await consumer.run(subscription)`, which does not return.
+            async for delivery in subscription:
+                if await consumer.handle(delivery):
+                    break
 
 
 if __name__ == "__main__":

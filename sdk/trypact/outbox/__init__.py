@@ -22,7 +22,12 @@ from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult
 
 if TYPE_CHECKING:
     from trypact.outbox.branches import BranchPublisher
-    from trypact.outbox.jetstream import JetStreamDelivery, JetStreamPublisher, connect_nats
+    from trypact.outbox.jetstream import (
+        JetStreamDelivery,
+        JetStreamPublisher,
+        JetStreamSubscription,
+        connect_nats,
+    )
     from trypact.outbox.outbox import Count, Entry, Outbox
     from trypact.outbox.rabbitmq import (
         RabbitDelivery,
@@ -43,6 +48,7 @@ __all__ = [
     "Failed",
     "JetStreamDelivery",
     "JetStreamPublisher",
+    "JetStreamSubscription",
     "Message",
     "Outbox",
     "PublishResult",
@@ -72,6 +78,7 @@ __getattr__ = lazy_exports(
         "Entry": "outbox",
         "JetStreamDelivery": "jetstream",
         "JetStreamPublisher": "jetstream",
+        "JetStreamSubscription": "jetstream",
         "Outbox": "outbox",
         "RabbitDelivery": "rabbitmq",
         "RabbitPublisher": "rabbitmq",

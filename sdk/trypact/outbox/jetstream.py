@@ -1,17 +1,22 @@
-"""Connection, publisher and delivery for NATS JetStream. Needs the extra `trypact[nats]`."""
+"""Connection, publisher and subscription for NATS JetStream. Needs the extra `trypact[nats]`."""
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import AsyncIterator, Callable, Sequence
 from ssl import SSLContext
 from typing import TYPE_CHECKING, Any
 
 from nats.aio.client import Client
-from nats.errors import BadHeaderError, BadSubjectError, MaxPayloadError
+from nats.errors import BadHeaderError, BadSubjectError, ConnectionClosedError, MaxPayloadError
 from nats.errors import Error as NatsError
+from nats.js.api import ConsumerConfig
 from nats.js.errors import APIError, NoStreamResponseError, ServerError, ServiceUnavailableError
 
 from trypact._database.outage_log import OutageLog
+from trypact._validation import require_number
+from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
@@ -27,6 +32,9 @@ _HEADERS = {"key": "Trypact-Key", "tag": "Trypact-Tag", "group": "Trypact-Group"
 # By default, nats-py closes its client after 60 attempts, and waits 6 minutes for a server that
 # hangs.
 _OPTIONS = {"max_reconnect_attempts": -1, "ping_interval": 2, "reconnect_time_wait": 1}
+_DAY_S = 86_400
+_FETCH_TIMEOUT_S = 2.0
+_RETRY_DELAY_S = 1.0
 
 
 async def connect_nats(
@@ -156,3 +164,97 @@ class JetStreamDelivery:
     async def ack(self) -> None:
         """Acknowledge the message. Call it after your own commit."""
         await self._delivered.ack()
+
+
+class JetStreamSubscription:
+    """An endless iterator over the messages of a topic, for one consumer of a group.
+
+    The group is a durable pull consumer of the topic's stream, named GROUP_TOPIC with "-" for each
+    character that NATS does not allow. It is created if necessary, and starts at the beginning of
+    the stream. Messages that no `JetStreamPublisher` has published are logged and terminated.
+
+    Args:
+        jetstream: the result of `nats.jetstream()`.
+        topic: the topic of the messages to receive; may contain the wildcards of NATS.
+        group: the name of the consumer group.
+        prefix: the `prefix` of the `JetStreamPublisher`.
+        idle: seconds until an unacknowledged message is delivered again; the `ack_wait` with which
+            the durable consumer is created.
+
+    Attributes:
+        name: the topic.
+
+    >>> from trypact.outbox import connect_nats
+    >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
+    ...     jetstream = connection.jetstream()
+    ...     _ = await jetstream.add_stream(name="losses", subjects=["order.lost"])
+    ...     _ = await JetStreamPublisher(jetstream).publish([Message("order.lost", {"order": 17})])
+    ...     async for delivery in JetStreamSubscription(jetstream, "order.lost", "insurance"):
+    ...         print(delivery.message.topic)
+    ...         await delivery.ack()
+    ...         break
+    order.lost
+    """
+
+    def __init__(
+        self,
+        jetstream: "JetStreamContext",
+        topic: str,
+        group: str,
+        *,
+        prefix: str = "",
+        idle: float = 60.0,
+    ) -> None:
+        require_number("idle", idle, 0.001, _DAY_S, "seconds")
+        self.name = topic
+        self._jetstream = jetstream
+        self._prefix = prefix
+        self._config = ConsumerConfig(
+            durable_name=re.sub(r"[\s.*>/\\]", "-", f"{group}_{topic}"),
+            filter_subject=prefix + topic,
+            ack_wait=idle,
+        )
+
+    async def __aiter__(self) -> AsyncIterator[JetStreamDelivery]:
+        """Yield deliveries until the connection is closed. Retries while NATS is unavailable.
+
+        Raises InvalidRequest if the durable consumer exists for another subject.
+        """
+        outage_log = OutageLog(logger)
+        while True:
+            try:
+                async for received in self._receive():
+                    try:
+                        delivery = JetStreamDelivery(received, self._prefix)
+                    except TrypactError as error:
+                        logger.error("a message of %s is rejected: %s", received.subject, error)
+                        await received.term()
+                    else:
+                        yield delivery
+            except ConnectionClosedError:
+                return
+            except (NatsError, OSError) as error:
+                outage_log.warn(f"{self.name} cannot be read", f"{type(error).__name__}: {error}")
+                await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def _receive(self) -> AsyncIterator["Msg"]:
+        """Yield messages until an error occurs, such as the loss of the durable consumer."""
+        subject, durable = str(self._config.filter_subject), self._config.durable_name
+        pull = await self._jetstream.pull_subscribe(subject, durable, config=self._config)
+        task = asyncio.current_task()
+        try:
+            while True:
+                if (other := (await pull.consumer_info()).config.filter_subject) != subject:
+                    raise InvalidRequest(
+                        f"group: its consumer {durable!r} reads {other!r}; allowed: {subject!r}"
+                    )
+                with contextlib.suppress(TimeoutError):
+                    while True:
+                        # Before Python 3.12, nats-py can swallow a cancellation.
+                        if task and task.cancelling():
+                            raise asyncio.CancelledError
+                        # A fetch of several messages would wait until it has them all.
+                        yield (await pull.fetch(timeout=_FETCH_TIMEOUT_S))[0]
+        finally:
+            with contextlib.suppress(NatsError):
+                await pull.unsubscribe()

@@ -221,6 +221,9 @@ class RabbitSubscription:
             unacknowledged messages.
         idle: seconds after which an unacknowledged message returns to the queue.
 
+    Attributes:
+        name: the name of the queue.
+
         >>> from trypact.outbox import connect_rabbitmq
         >>> async with await connect_rabbitmq("amqp://127.0.0.1:5672") as connection:
         ...     channel = await connection.channel()
@@ -237,6 +240,7 @@ class RabbitSubscription:
 
     def __init__(self, queue: "AbstractQueue", *, idle: float = 60.0) -> None:
         require_number("idle", idle, 0, _DAY_S, "seconds")
+        self.name = queue.name
         self._queue = queue
         self._idle = idle
         self._returning: set[asyncio.Task[None]] = set()
@@ -249,7 +253,7 @@ class RabbitSubscription:
                 try:
                     delivery = RabbitDelivery(received)
                 except TrypactError as error:
-                    logger.error("a message of %s is rejected: %s", self._queue.name, error)
+                    logger.error("a message of %s is rejected: %s", self.name, error)
                     # After a lost connection, the message is delivered again.
                     with contextlib.suppress(*CONNECTION_EXCEPTIONS), _lost_connection_as_error():
                         await received.reject()

@@ -252,6 +252,9 @@ class RedisSubscription:
             needed to handle a whole batch.
         batch_size: entries to fetch at a time, at most 1 000.
 
+    Attributes:
+        name: the topic.
+
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
         ...     _ = await RedisPublisher(redis).publish([Message("order.lost", {"order": 17})])
@@ -279,6 +282,7 @@ class RedisSubscription:
         require_number("idle", idle, 0, DAY_S, "seconds")
         require_number("batch_size", batch_size, 1, 1_000)
         self._redis = redis
+        self.name = topic
         self._stream = stream_of(topic, prefix)
         self._group = group
         self._consumer = consumer

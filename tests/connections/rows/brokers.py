@@ -4,14 +4,13 @@ import asyncio
 import ssl
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import aio_pika
 import nats
-from nats.js.api import ConsumerConfig
 from redis.asyncio import Redis
 from trypact import outbox
 from trypact.fence import sqlite_engine
@@ -67,8 +66,6 @@ class JetStream:
         tls = ssl.create_default_context(cafile=server.authority) if server.authority else None
         jetstream = (await nats.connect(server.server.url, token=PASSWORD, tls=tls)).jetstream()
         await jetstream.add_stream(name="orders", subjects=[TOPIC])
-        # A message that was sent to a lost connection is delivered again after this time.
-        await jetstream.add_consumer("orders", ConsumerConfig(durable_name="shop", ack_wait=5))
         return outbox.JetStreamPublisher(jetstream)
 
     async def connect(self, servers: Failover) -> None:
@@ -81,12 +78,9 @@ class JetStream:
     def publisher(self) -> Any:
         return outbox.JetStreamPublisher(self._jetstream)
 
-    async def subscription(self) -> AsyncIterator[outbox.JetStreamDelivery]:
-        pull = await self._jetstream.pull_subscribe_bind("shop", "orders")
-        while True:
-            with suppress(TimeoutError):
-                for received in await pull.fetch(timeout=2):
-                    yield outbox.JetStreamDelivery(received)
+    def subscription(self) -> Any:
+        # A message that was sent to a lost connection is delivered again after this time.
+        return outbox.JetStreamSubscription(self._jetstream, TOPIC, "shop", idle=5)
 
 
 class Queues:

@@ -6,6 +6,7 @@ import itertools
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,8 @@ from trypact.inbox import Consumer, Inbox
 from trypact.outbox import (
     Delivered,
     Failed,
-    JetStreamDelivery,
     JetStreamPublisher,
+    JetStreamSubscription,
     Message,
     Outbox,
     RabbitDelivery,
@@ -282,29 +283,27 @@ async def test_redis_publisher_returns_unknown_for_temporary_server_errors(
     assert await publisher.publish([message]) == [Delivered()]
 
 
-async def test_jetstream_delivery_reports_redelivery(nats_server: NatsServer) -> None:
-    connection = await nats.connect(nats_server.url)
-    jetstream = connection.jetstream()
-    subject = f"receiving.{TOPIC}"
-    await jetstream.add_stream(name="receiving", subjects=[subject])
-    consumer = await jetstream.pull_subscribe(subject, durable="members")
+async def test_jetstream_subscription_repeats_unacknowledged_messages_and_rejects_foreign_ones(
+    nats_server: NatsServer, caplog: pytest.LogCaptureFixture
+) -> None:
     message = Message(TOPIC, {"order": 17}, key="17")
-    await JetStreamPublisher(jetstream, prefix="receiving.").publish([message])
-
-    (received,) = await consumer.fetch(1, timeout=20)
-    first = JetStreamDelivery(received, "receiving.")
-    await received.nak()
-    (again,) = await consumer.fetch(1, timeout=20)
-    second = JetStreamDelivery(again, "receiving.")
-    await second.ack()
-    await jetstream.publish(subject, b"{}")
-    (foreign,) = await consumer.fetch(1, timeout=20)
-    with pytest.raises(trypact.errors.InvalidRequest, match="id: is empty"):
-        JetStreamDelivery(foreign, "receiving.")
-    await connection.drain()
+    async with await nats.connect(nats_server.url) as connection, asyncio.timeout(20):
+        jetstream = connection.jetstream()
+        await jetstream.add_stream(name="receiving", subjects=["receiving.>"])
+        await jetstream.publish(f"receiving.{TOPIC}", b"{}")
+        await JetStreamPublisher(jetstream, prefix="receiving.").publish([message])
+        subscribe = partial(JetStreamSubscription, jetstream, group="members", prefix="receiving.")
+        deliveries = aiter(subscribe(TOPIC, idle=0.1))
+        first, second = await anext(deliveries), await anext(deliveries)
+        await jetstream.delete_consumer("receiving", "members_order-paid")
+        after_loss = await anext(deliveries)
+        with pytest.raises(trypact.errors.InvalidRequest, match=r"reads 'receiving\.order\.paid'"):
+            await anext(aiter(subscribe("order-paid")))
 
     assert (first.message, first.redelivered) == (message, False)
     assert (second.message, second.redelivered) == (message, True)
+    assert after_loss.message == message
+    assert "is rejected: id: is empty" in caplog.text
 
 
 async def test_rabbitmq_subscription_returns_unacknowledged_messages_to_the_queue(
