@@ -94,12 +94,28 @@ def mariadb_server() -> Iterator[MariaDbServer]:
     server.remove()
 
 
+@pytest.fixture
+def mariadb_url(mariadb_server: MariaDbServer) -> Iterator[str]:
+    """The URL of an empty database for one test."""
+    url = mariadb_server.create_database()
+    yield url
+    mariadb_server.drop_database(url)
+
+
 @pytest.fixture(scope="session")
 def mysql_server() -> Iterator[MySqlServer]:
     """A MySQL server for this session, one for each xdist worker."""
     server = MySqlServer()
     yield server
     server.remove()
+
+
+@pytest.fixture
+def mysql_url(mysql_server: MySqlServer) -> Iterator[str]:
+    """The URL of an empty database for one test."""
+    url = mysql_server.create_database()
+    yield url
+    mysql_server.drop_database(url)
 
 
 @pytest.fixture(scope="session")

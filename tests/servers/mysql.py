@@ -17,6 +17,8 @@ import pymysql
 from tests.servers.process import command_prefix, give_to_server, start_on_port
 from tests.servers.programs import CACHE, require
 
+# Not UTC, so that tests notice a local time. Summer time ends on the last Sunday of October.
+_TIME_ZONE = "CET-1CEST,M3.5.0,M10.5.0/3"
 _SETTINGS = {
     "bind-address": "127.0.0.1",
     "skip-name-resolve": "1",
@@ -78,7 +80,7 @@ class Server(ABC):
         }
         options = _options({**_SETTINGS, **paths, **(settings or {})})
         self._process, self.port = start_on_port(
-            lambda port: [*command, *options, f"--port={port}"], ready
+            lambda port: ["env", f"TZ={_TIME_ZONE}", *command, *options, f"--port={port}"], ready
         )
 
     @property

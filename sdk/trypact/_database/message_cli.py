@@ -8,6 +8,8 @@ import click
 from sqlalchemy import Connection, create_engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
+from trypact._database.locking import begin_read_committed
+
 ResultT = TypeVar("ResultT")
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 # The drivers that the extras of trypact install, for URLs that name none.
@@ -83,7 +85,7 @@ def run_in_transaction(database: str, table: str, work: Callable[[Connection], R
     except (ArgumentError, NoSuchModuleError, ImportError) as error:
         raise click.UsageError(f"--database: {error}") from error
     try:
-        with engine.begin() as connection:
+        with engine.connect() as connection, begin_read_committed(connection):
             return work(connection)
     except SQLAlchemyError as error:
         cause = error.orig if isinstance(error, DBAPIError) and error.orig else error

@@ -17,6 +17,7 @@ from trypact._database.compiled import Parameters, Schemas, compiled, dialect_na
 from trypact._database.engine_connections import EngineConnections
 from trypact._database.errors import BEGIN_FIRST, cancel_as_outage
 from trypact._database.loaded_types import is_loaded_type, is_orm_session
+from trypact._database.locking import begin_read_committed
 from trypact._database.queries import Queries as Queries
 from trypact._database.queries import Query as Query
 from trypact._database.queries import Result as Result
@@ -99,14 +100,14 @@ class LocalDatabase:
         self._table = table_name(table, engine.dialect, schemas_of(engine))
 
     async def run(self, work: Callable[[Connection], ResultT]) -> ResultT:
-        """Run `work` in a new transaction and commit it."""
+        """Run `work` in a new transaction at READ COMMITTED, and commit it."""
         if self._is_async:
             return await greenlet_spawn(self._run, work)
         return await asyncio.to_thread(self._run, work)
 
     def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
         connecting = self._connections.connect(self._table)
-        with connecting as connection, cancel_as_outage(), connection.begin():
+        with connecting as connection, cancel_as_outage(), begin_read_committed(connection):
             return work(connection)
 
 

@@ -24,6 +24,7 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
+from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.sqlite_file import SqliteFile
 from trypact._local_transactions.guard import (
     SqlDatabase,
@@ -59,11 +60,15 @@ class DjangoDatabase(SqlDatabase):
         self._file_of = cache(SqliteFile)
 
     @contextmanager
-    def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
+    def begin(
+        self, *, read_only: bool = False, read_committed: bool = False
+    ) -> Iterator[SqlTransaction]:
         with self._current_connection() as connection, ExitStack() as turn:
             opened = DjangoTransaction(connection)
             turn.enter_context(self._write_turn(read_only=read_only))
             opened.begin()
+            if read_committed and self.dialect.name != "sqlite":
+                opened.defer(SET_READ_COMMITTED)
             # Before the handler's callbacks, which may be slow.
             opened.handle.on_commit(turn.close)
             try:

@@ -316,10 +316,13 @@ class SqlDatabase(ABC):
         return self._turn_to_write() if queues else nullcontext()
 
     @abstractmethod
-    def begin(self, *, read_only: bool = False) -> AbstractContextManager[SqlTransaction]:
+    def begin(
+        self, *, read_only: bool = False, read_committed: bool = False
+    ) -> AbstractContextManager[SqlTransaction]:
         """Begin a local transaction. Leaving the context without a commit rolls it back.
 
-        On SQLite the transaction takes the write lock at once, unless it is `read_only`.
+        On SQLite the transaction takes the write lock at once, unless it is `read_only`. It has the
+        application's isolation level unless it is `read_committed`, so handlers must not run then.
         """
 
     @abstractmethod

@@ -22,6 +22,7 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
+from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
 from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
@@ -52,10 +53,14 @@ class PsycopgDatabase(SqlDatabase):
         self._connect = connect
 
     @contextmanager
-    def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
+    def begin(
+        self, *, read_only: bool = False, read_committed: bool = False
+    ) -> Iterator[SqlTransaction]:
         # The driver's own BEGIN has the connection's isolation level.
         with self._connection(autocommit=False) as connection:
             transaction = PsycopgTransaction(connection)
+            if read_committed:
+                transaction.defer(SET_READ_COMMITTED)
             try:
                 yield transaction
             finally:

@@ -18,6 +18,7 @@ from trypact._database.errors import (
     classify,
     not_a_connection,
 )
+from trypact._database.locking import begin_read_committed
 from trypact._database.schema import create_table, lacking
 from trypact._database.transactions import is_autocommit, schemas_of
 from trypact._local_transactions.guard import (
@@ -63,12 +64,14 @@ class SqlAlchemyDatabase(SqlDatabase):
         self.engine = engine
 
     @contextmanager
-    def begin(self, *, read_only: bool = False) -> Iterator[SqlTransaction]:
+    def begin(
+        self, *, read_only: bool = False, read_committed: bool = False
+    ) -> Iterator[SqlTransaction]:
         with self._connect(self._table) as connection, ExitStack() as turn:
             turn.enter_context(self._write_turn(read_only=read_only))
             if read_only:
                 connection.execution_options(**{READ_ONLY: True})
-            connection.begin()
+            begin_read_committed(connection) if read_committed else connection.begin()
             if self.dialect.name == "sqlite" and not read_only:
                 _begin_immediate(connection)
             transaction = SqlAlchemyTransaction(connection)

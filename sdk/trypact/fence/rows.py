@@ -92,7 +92,7 @@ class FenceTable:
         self, inserted_at: int, deleted: Sequence[Key], updated: Sequence[FenceRow]
     ) -> None:
         own = {"inserted_at": inserted_at}
-        with self.database.begin() as transaction:
+        with self.database.begin(read_committed=True) as transaction:
             for key in deleted:
                 transaction.execute(self.sql.delete_own, {**key_values(*key), **own})
             for row in updated:
@@ -103,7 +103,7 @@ class FenceTable:
     def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
         values = {"after": after, "before_us": before_us, "limit": limit}
         # Read-only, because SQLite's write lock would block all handlers.
-        with self.database.begin(read_only=True) as transaction:
+        with self.database.begin(read_only=True, read_committed=True) as transaction:
             ((last, count),) = transaction.execute(self.sql.select_range, values).rows
             found = transaction.execute(self.sql.select_expired, {**values, "last": last or ""})
         return ExpiredPage(list(map(ExpiredRow._make, found.rows)), last if count == limit else "")
@@ -112,7 +112,7 @@ class FenceTable:
         xids = list(dict.fromkeys([row.xid for row in rows]))
         kinds, statuses = list(map(str, removable.kinds)), list(map(str, removable.statuses))
         values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
-        with self.database.begin() as transaction:
+        with self.database.begin(read_committed=True) as transaction:
             deleted = transaction.execute(self.sql.delete_removable, values).changed
             transaction.commit()
         return deleted

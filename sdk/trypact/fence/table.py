@@ -24,6 +24,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
+from trypact._database.locking import by_primary_key
 from trypact._local_transactions.guard import MYSQL
 from trypact.fence import rules
 from trypact.fence.rules import FenceRow, Status
@@ -144,12 +145,13 @@ class Statements:
             .where(follows, columns.xid <= bindparam("last"), checked, *expired)
             .order_by(columns.xid)
         )
-        self.delete_removable = delete(table).where(
+        removable = delete(table).where(
             columns.xid.in_(bindparam("xids", expanding=True)),
             columns.kind.in_(bindparam("kinds", expanding=True)),
             columns.status.in_(bindparam("statuses", expanding=True)),
             *expired,
         )
+        self.delete_removable = by_primary_key(removable)
 
 
 def _insert(table: Table, dialect: str) -> Any:

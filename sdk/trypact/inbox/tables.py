@@ -20,6 +20,7 @@ from sqlalchemy import (
     update,
 )
 
+from trypact._database.locking import by_primary_key
 from trypact.fence.table import INSERTS, later_than_created
 from trypact.outbox.message import (
     GROUP_BYTES_MAX,
@@ -126,10 +127,8 @@ class Statements:
             .order_by(columns.updated_at)
             .limit(bindparam("limit", type_=Integer))
         )
-        self.delete = delete(table).where(
-            *expired,
-            columns.message_id.in_(bindparam("ids", expanding=True)),
-        )
+        at_ids = columns.message_id.in_(bindparam("ids", expanding=True))
+        self.delete = by_primary_key(delete(table).where(*expired, at_ids))
         self._build_operator_statements(table)
         self._inserts = {dialect: self._build_insert(dialect) for dialect in INSERTS}
 

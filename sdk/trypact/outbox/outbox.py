@@ -12,6 +12,7 @@ from sqlalchemy import Connection, MetaData, Table, event
 
 from trypact._database.django import is_django_connection, notify_after_commit
 from trypact._database.loaded_types import is_orm_session
+from trypact._database.locking import by_primary_key
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.schema import create_table
 from trypact._database.transactions import Queries, Query, QueryPlan, run_queries, run_queries_async
@@ -262,7 +263,8 @@ class Outbox:
             rows = find(State.DELIVERED, since, PAGE_MAX)
         cursor.position = rows[0].updated_at if rows else before
         seqs = [row.seq for row in (*rows, *find(State.SKIPPED, 0, PAGE_MAX - len(rows)))]
-        return connection.execute(self.statements.delete, {"seqs": seqs}).rowcount if seqs else 0
+        delete = by_primary_key(self.statements.delete)
+        return connection.execute(delete, {"seqs": seqs}).rowcount if seqs else 0
 
 
 def _on_checkin(_: Any, record: Any) -> None:

@@ -56,7 +56,10 @@ _PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *_MYSQL)
 # Microseconds since 1970-01-01T00:00Z by the database clock. SQLite uses the clock of this process.
 CLOCKS: dict[str, Any] = {
     "postgresql": text("SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"),
-    **dict.fromkeys(_MYSQL, text("SELECT CAST(UNIX_TIMESTAMP(NOW(6)) * 1000000 AS SIGNED)")),
+    # NOW() is a local time, and one hour of it occurs twice when summer time ends.
+    **dict.fromkeys(
+        _MYSQL, text("SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))")
+    ),
 }
 
 

@@ -12,10 +12,10 @@ from sqlalchemy.pool import NullPool
 from trypact.fence import sqlite_engine
 from trypact.outbox import Delivered, Message, Outbox, PublishResult, Relay, RelayConfig, State
 
-from tests.servers.mysql import MariaDbServer
+from tests.servers.mysql import Server
 from tests.servers.postgres import PostgresServer
 
-DATABASES = ("sqlite", "sqlite with a default engine", "postgresql", "mariadb")
+DATABASES = ("sqlite", "sqlite with a default engine", "postgresql", "mariadb", "mysql")
 SECOND_US = 1_000_000
 CONFIG = RelayConfig(
     poll_interval=60.0, publish_timeout=10.0, retry_initial=1.0, retry_max=8.0, failures_max=3
@@ -129,12 +129,12 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
         engine = create_engine(url.set(drivername="postgresql+psycopg"))
         shop = Shop(engine, url.set(drivername="postgresql+asyncpg"))
         give_back: Callable[[str], None] = postgres.return_database
-    elif name == "mariadb":
-        mariadb: MariaDbServer = request.getfixturevalue("mariadb_server")
-        url = make_url(mariadb.create_database())
+    elif name in ("mariadb", "mysql"):
+        server: Server = request.getfixturevalue(f"{name}_server")
+        url = make_url(server.create_database())
         engine = create_engine(url.set(drivername="mysql+pymysql"))
         shop = Shop(engine, url.set(drivername="mysql+asyncmy"))
-        give_back = mariadb.drop_database
+        give_back = server.drop_database
     else:
         engine = sqlite_engine(path) if name == "sqlite" else _default_sqlite_engine(path)
         url = make_url(f"sqlite+aiosqlite:///{path}")

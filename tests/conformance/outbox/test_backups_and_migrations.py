@@ -18,7 +18,7 @@ from tests.conformance.outbox.conftest import Shop
 from tests.conformance.outbox.test_inbox_on_databases import Delivery, row_of, ship
 from tests.conformance.outbox.test_inbox_on_databases import inbox as inbox
 
-on_servers = pytest.mark.parametrize("shop", ["postgresql", "mariadb"], indirect=True)
+on_servers = pytest.mark.parametrize("shop", ["postgresql", "mariadb", "mysql"], indirect=True)
 on_postgresql = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
 
 ROWS = 20_000
@@ -26,7 +26,8 @@ _PAGES = """SELECT sum(heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_
     FROM pg_statio_user_tables"""
 _NUMBERS = {
     "postgresql": "generate_series(1, {0}) AS numbers (n)",
-    "mysql": "(SELECT seq AS n FROM seq_1_to_{0}) AS numbers",
+    "mysql": "JSON_TABLE(CONCAT('[0', REPEAT(',0', {0} - 1), ']'), '$[*]'"
+    " COLUMNS (n FOR ORDINALITY)) AS numbers",
 }
 
 

@@ -13,7 +13,7 @@ from trypact.outbox import Message, Outbox
 from tests.conformance.fence.django_stock import add_database
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
+@pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])
 def alias(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """The alias of an empty database in Django's settings."""
     if request.param == "sqlite":
@@ -21,8 +21,7 @@ def alias(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     elif request.param == "postgresql":
         url = make_url(request.getfixturevalue("postgres_url"))
     else:
-        server = request.getfixturevalue("mariadb_server")
-        url = make_url(server.create_database())
+        url = make_url(request.getfixturevalue(f"{request.param}_url"))
     name = add_database(url)
     yield name
     connections[name].close()
