@@ -13,6 +13,7 @@ import grpc
 import hypothesis
 import pytest
 
+from tests.servers.kafka import KafkaServer
 from tests.servers.mysql import MariaDbServer, MySqlServer
 from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
@@ -138,5 +139,13 @@ def nats_server() -> Iterator[NatsServer]:
 def rabbitmq_server() -> Iterator[RabbitMqServer]:
     """A RabbitMQ server for this session, one for each xdist worker."""
     server = RabbitMqServer()
+    yield server
+    server.remove()
+
+
+@pytest.fixture(scope="session")
+def kafka_server() -> Iterator[KafkaServer]:
+    """A Kafka server for this session, one for each xdist worker."""
+    server = KafkaServer()
     yield server
     server.remove()

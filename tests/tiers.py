@@ -46,6 +46,7 @@ MARKER_OF_FIXTURE = {
     "redis_server": "redis",
     "nats_server": "nats",
     "rabbitmq_server": "rabbitmq",
+    "kafka_server": "kafka",
     "chromium": "chromium",
     "node": "node",
 }
@@ -60,6 +61,7 @@ PARAMETERS_OF_MARKER = {
     "redis": {"redis"},
     "nats": {"jetstream"},
     "rabbitmq": {"rabbitmq"},
+    "kafka": {"kafka"},
 }
 _AND = " & "
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the programs of tests/servers/programs.py, as root on Debian or Ubuntu, and the packages
 # of the Node participant. It starts no servers; the tests run temporary instances on free ports.
-# Where micromamba exists, it installs MySQL for the current user.
+# Where micromamba exists, it installs MySQL for the current user, and with Maven also Kafka.
 # With --soak, it also installs the programs that only `make soak` needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -42,6 +42,17 @@ mysql="${XDG_CACHE_HOME:-$HOME/.cache}/trypact/mysql"
 if ! [ -x "$mysql/bin/mysqld" ] && command -v micromamba >/dev/null; then
     echo "==> installing mysql-server in $mysql (micromamba)" >&2
     micromamba create -y -q -p "$mysql" --override-channels -c conda-forge mysql-server=8.4
+fi
+
+# Debian has no Kafka. The folder gets its name when it is complete.
+kafka="${XDG_CACHE_HOME:-$HOME/.cache}/trypact/kafka"
+pom=tests/servers/kafka.pom.xml
+if ! cmp -s "$pom" "$kafka/pom.xml" && command -v mvn >/dev/null; then
+    echo "==> fetching Kafka into $kafka (mvn)" >&2
+    rm -rf "$kafka" "$kafka.new"
+    mvn -B -q -f "$pom" dependency:copy-dependencies -DoutputDirectory="$kafka.new"
+    cp "$pom" "$kafka.new/pom.xml"
+    mv "$kafka.new" "$kafka"
 fi
 
 # Install the packages again when the lock file is newer than npm's record of the installation.

@@ -10,6 +10,7 @@ from typing import Any
 _INSTALLED_BY = {
     "aio_pika": "trypact[rabbitmq]",
     "aiosqlite": "aiosqlite",
+    "confluent_kafka": "trypact[kafka]",
     "django": "trypact[django]",
     "nats": "trypact[nats]",
     "opentelemetry": "trypact[otel]",

@@ -29,6 +29,7 @@ from tests.conformance.fence.django_stock import add_database
 from tests.docs.sdk_reference import documented_modules, exported
 from tests.examples.conftest import NATS_SHOWN, POSTGRES_SHOWN, RABBITMQ_SHOWN, REDIS_SHOWN
 from tests.examples.services import participants, serving
+from tests.servers.kafka import KafkaServer
 from tests.servers.nats import NatsServer
 from tests.servers.programs import PROGRAMS
 from tests.servers.rabbitmq import RabbitMqServer
@@ -37,6 +38,7 @@ from tests.servers.redis import RedisServer
 # Address in the examples -> the fixture with the real address.
 SERVERS = {
     "127.0.0.1:7000": "coordinator",
+    "127.0.0.1:9092": "kafka_url",
     NATS_SHOWN: "nats_url",
     RABBITMQ_SHOWN: "rabbitmq_url",
     REDIS_SHOWN: "redis_url",
@@ -94,6 +96,13 @@ def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a coordinator with registered participants."""
     with serving(tmp_path_factory.mktemp("services")) as address:
         yield address
+
+
+@pytest.fixture(scope="module")
+def kafka_url(kafka_server: KafkaServer) -> str:
+    """The address of a Kafka server with the topics of the examples."""
+    kafka_server.create_topics("order.due", "order.lost", "order.sent")
+    return kafka_server.address
 
 
 @pytest.fixture

@@ -43,6 +43,14 @@ PROGRAMS = {
     "nats": Program(("nats-server",), "nats-server"),
     # Debian's program on PATH runs only as the user `rabbitmq`.
     "rabbitmq": Program(("rabbitmq-server",), "rabbitmq-server", f"/usr/lib/rabbitmq/bin:{_PATH}"),
+    "kafka": Program(
+        ("java", "kafka_2.13-4.4.0.jar"),
+        "",
+        f"{CACHE}/kafka:{_PATH}",
+        advice="install Java 17 and Maven, and run tools/servers.sh",
+    ),
+    # Fetches the jars of Kafka.
+    "maven": Program(("mvn",), "default-jre-headless maven"),
     "chromium": Program(("chromium",), "chromium"),
     "node": Program(("node", "npm"), "nodejs npm"),
     "promtool": Program(("promtool",), "prometheus", f"{Path(sys.executable).parent}:{_PATH}"),

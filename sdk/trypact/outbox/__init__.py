@@ -1,8 +1,8 @@
 """The transactional outbox: publishes each message whose local transaction has committed.
 
 `Outbox` writes messages into a table next to the business rows. `Relay` publishes committed
-messages through a `Publisher`: to participants, Redis Streams, NATS JetStream, RabbitMQ, or your
-own class. Consumers use `trypact.inbox` to detect duplicates.
+messages through a `Publisher`: to participants, Redis Streams, NATS JetStream, RabbitMQ, Kafka,
+or your own class. Consumers use `trypact.inbox` to detect duplicates.
 
 Needs the extra `trypact[sqlalchemy]`; some publishers need a further extra. Modules are imported on
 first use, which keeps `import trypact` fast.
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         JetStreamSubscription,
         connect_nats,
     )
+    from trypact.outbox.kafka import KafkaDelivery, KafkaPublisher, KafkaSubscription
     from trypact.outbox.outbox import Count, Entry, Outbox
     from trypact.outbox.rabbitmq import (
         RabbitDelivery,
@@ -49,6 +50,9 @@ __all__ = [
     "JetStreamDelivery",
     "JetStreamPublisher",
     "JetStreamSubscription",
+    "KafkaDelivery",
+    "KafkaPublisher",
+    "KafkaSubscription",
     "Message",
     "Outbox",
     "PublishResult",
@@ -79,6 +83,9 @@ __getattr__ = lazy_exports(
         "JetStreamDelivery": "jetstream",
         "JetStreamPublisher": "jetstream",
         "JetStreamSubscription": "jetstream",
+        "KafkaDelivery": "kafka",
+        "KafkaPublisher": "kafka",
+        "KafkaSubscription": "kafka",
         "Outbox": "outbox",
         "RabbitDelivery": "rabbitmq",
         "RabbitPublisher": "rabbitmq",

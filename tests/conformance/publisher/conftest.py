@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import itertools
 from abc import abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol, Self
 
@@ -16,28 +16,32 @@ from nats.js.api import StreamConfig
 from redis.asyncio import Redis
 from sqlalchemy import Connection
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.inbox import Consumer, Inbox
+from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
     BranchPublisher,
+    Delivered,
     JetStreamDelivery,
     JetStreamPublisher,
+    KafkaPublisher,
+    KafkaSubscription,
     Message,
     Publisher,
+    PublishResult,
     RabbitPublisher,
     RabbitSubscription,
     RedisPublisher,
     RedisSubscription,
+    Unknown,
 )
 from trypact.outbox.redis_streams import stream_of
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 
 from tests.servers.nats import NatsServer
-from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 
 TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
-DESTINATIONS = ("branches", "redis", "jetstream", "rabbitmq")
+DESTINATIONS = ("branches", "redis", "jetstream", "rabbitmq", "kafka")
 WAIT_S_MAX = 20
 
 
@@ -61,6 +65,29 @@ class Destination(Protocol):
     @abstractmethod
     async def start(self) -> None:
         """Start the server again with its durable data."""
+
+
+class Broker(Destination, Protocol):
+    """A destination with a consumer group."""
+
+    @abstractmethod
+    def subscription(self) -> AsyncIterable[Delivery]:
+        """Return a new subscription of TOPIC for the group."""
+
+
+async def publish_until_delivered(destination: Destination, messages: Sequence[Message]) -> None:
+    """Publish like a relay: repeat until every message is delivered."""
+    async with asyncio.timeout(WAIT_S_MAX):
+        while not all(isinstance(one, Delivered) for one in await publish(destination, messages)):
+            pass
+
+
+async def publish(destination: Destination, messages: Sequence[Message]) -> list[PublishResult]:
+    """Publish; an exception counts as `Unknown`."""
+    try:
+        return list(await destination.publisher.publish(messages))
+    except Exception as error:
+        return [Unknown(str(error))] * len(messages)
 
 
 class Branches(Destination):
@@ -126,7 +153,7 @@ class Branches(Destination):
         self._settings["listen"] = coordinator.address
 
 
-class Streams(Destination):
+class Streams(Broker):
     """A Redis server, and a consumer group."""
 
     def __init__(self, server: RedisServer, prefix: str) -> None:
@@ -141,11 +168,14 @@ class Streams(Destination):
             self.publisher = RedisPublisher(redis, prefix=self._prefix)
             yield self
 
+    def subscription(self) -> RedisSubscription:
+        consumer = f"mail-{next(_numbers)}"
+        return RedisSubscription(self._redis, TOPIC, "mail", consumer, prefix=self._prefix)
+
     async def received(self, count: int) -> list[Message]:
-        group = RedisSubscription(self._redis, TOPIC, "mail", "mail-1", prefix=self._prefix)
         messages: list[Message] = []
         async with asyncio.timeout(WAIT_S_MAX):
-            async for delivery in group:
+            async for delivery in self.subscription():
                 await delivery.ack()
                 messages.append(delivery.message)
                 if len(messages) == count:
@@ -205,34 +235,34 @@ class JetStream(Destination):
         self._server.start()
 
 
-class Rabbit(Destination):
-    """A RabbitMQ server, and a queue whose consumer detects duplicates with an inbox."""
+class WithInbox(Broker):
+    """A broker that does not detect duplicates, so that its consumer needs an inbox.
 
-    def __init__(self, server: RabbitMqServer, name: str, folder: Path) -> None:
+    The consumer starts with the first call of `received` or `total`.
+    """
+
+    def __init__(self, server: Any, name: str, folder: Path) -> None:
         self._server = server
         self._name = name
         self._engine, self._inbox = sqlite_engine(folder / "mail.db"), Inbox("mail")
         self._handled: list[Message] = []
         self._changed = asyncio.Condition()
         self._loop = asyncio.get_running_loop()
+        self._consuming: asyncio.Task[None] | None = None
+
+    @abstractmethod
+    def _connected(self) -> contextlib.AbstractAsyncContextManager[Publisher]:
+        """Create TOPIC, and yield a publisher."""
 
     @contextlib.asynccontextmanager
     async def opened(self) -> AsyncIterator[Self]:
         with self._engine.begin() as connection:
             self._inbox.create_tables(connection)
-        async with await aio_pika.connect_robust(
-            self._server.url, reconnect_interval=0.05
-        ) as connected:
-            channel = await connected.channel()
-            exchange = await channel.declare_exchange(self._name, "topic", durable=True)
-            queue = await channel.declare_queue(self._name, durable=True)
-            await queue.bind(exchange, TOPIC)
-            self.publisher = RabbitPublisher(exchange, timeout=1.0)
-            consumer = Consumer(self._engine, self._inbox, self._handle)
-            consuming = asyncio.create_task(consumer.run(RabbitSubscription(queue)))
+        async with self._connected() as self.publisher:
             yield self
-            consuming.cancel()
-            await asyncio.wait([consuming])
+            if self._consuming is not None:
+                self._consuming.cancel()
+                await asyncio.wait([self._consuming])
         self._engine.dispose()
 
     def _handle(self, message: Message, connection: Connection) -> None:
@@ -243,17 +273,22 @@ class Rabbit(Destination):
             self._handled.append(message)
             self._changed.notify_all()
 
-    async def received(self, count: int) -> list[Message]:
+    async def _consume_until(self, condition: Callable[[], bool]) -> None:
+        if self._consuming is None:
+            consumer = Consumer(self._engine, self._inbox, self._handle)
+            self._consuming = asyncio.create_task(consumer.run(self.subscription()))
         async with self._changed, asyncio.timeout(WAIT_S_MAX):
-            await self._changed.wait_for(lambda: len(self._handled) >= count)
+            await self._changed.wait_for(condition)
+
+    async def received(self, count: int) -> list[Message]:
+        await self._consume_until(lambda: len(self._handled) >= count)
         return list(self._handled)
 
     async def total(self) -> int:
-        # The queue is in order: after the last message, all others have been handled.
+        # TOPIC is in order: after the last message, all others have been handled.
         last = Message(TOPIC, "last")
-        await self.publisher.publish([last])
-        async with self._changed, asyncio.timeout(WAIT_S_MAX):
-            await self._changed.wait_for(lambda: last in self._handled)
+        await publish_until_delivered(self, [last])
+        await self._consume_until(lambda: last in self._handled)
         return len(self._handled) - 1
 
     async def stop(self) -> None:
@@ -263,10 +298,41 @@ class Rabbit(Destination):
         self._server.start()
 
 
+class Rabbit(WithInbox):
+    """A RabbitMQ server, and a queue."""
+
+    @contextlib.asynccontextmanager
+    async def _connected(self) -> AsyncIterator[Publisher]:
+        async with await aio_pika.connect_robust(
+            self._server.url, reconnect_interval=0.05
+        ) as connected:
+            channel = await connected.channel()
+            exchange = await channel.declare_exchange(self._name, "topic", durable=True)
+            self._queue = await channel.declare_queue(self._name, durable=True)
+            await self._queue.bind(exchange, TOPIC)
+            yield RabbitPublisher(exchange, timeout=1.0)
+
+    def subscription(self) -> RabbitSubscription:
+        return RabbitSubscription(self._queue)
+
+
+class Kafka(WithInbox):
+    """A Kafka server, and a topic with one partition."""
+
+    @contextlib.asynccontextmanager
+    async def _connected(self) -> AsyncIterator[Publisher]:
+        self._server.create_topics(f"{self._name}.{TOPIC}")
+        yield KafkaPublisher(self._server.settings, prefix=f"{self._name}.", timeout=5.0)
+
+    def subscription(self) -> KafkaSubscription:
+        return KafkaSubscription(self._server.settings, TOPIC, self._name, prefix=f"{self._name}.")
+
+
 async def _ignore(error: Exception) -> None:
     """Ignore errors while a test has stopped the server."""
 
 
+_WITH_INBOX = {"rabbitmq": Rabbit, "kafka": Kafka}
 _numbers = itertools.count(1)
 
 
@@ -279,9 +345,9 @@ async def destination(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
         opened: Any = Streams(redis, f"test{number}:").opened()
     elif name == "jetstream":
         opened = JetStream(request.getfixturevalue("nats_server"), f"test{number}.").opened()
-    elif name == "rabbitmq":
-        server = request.getfixturevalue("rabbitmq_server")
-        opened = Rabbit(server, f"test{number}", tmp_path).opened()
+    elif name in _WITH_INBOX:
+        server = request.getfixturevalue(f"{name}_server")
+        opened = _WITH_INBOX[name](server, f"test{number}", tmp_path).opened()
     else:
         opened = Branches(tmp_path).opened()
     async with opened as destination:

@@ -1,7 +1,6 @@
 """The contract of publishers, tested with real servers."""
 
 import asyncio
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,6 @@ from trypact.outbox import (
     Failed,
     Message,
     Outbox,
-    PublishResult,
     Relay,
     RelayConfig,
     State,
@@ -21,22 +19,15 @@ from trypact.outbox import (
     transaction_message,
 )
 
-from tests.conformance.publisher.conftest import NO_TOPIC, TOPIC, WAIT_S_MAX, Branches, Destination
-
-
-async def publish_until_delivered(destination: Destination, messages: Sequence[Message]) -> None:
-    """Publish like a relay: repeat until every message is delivered."""
-    async with asyncio.timeout(WAIT_S_MAX):
-        while not all(isinstance(one, Delivered) for one in await publish(destination, messages)):
-            pass
-
-
-async def publish(destination: Destination, messages: Sequence[Message]) -> list[PublishResult]:
-    """Publish; an exception counts as `Unknown`."""
-    try:
-        return list(await destination.publisher.publish(messages))
-    except Exception as error:
-        return [Unknown(str(error))] * len(messages)
+from tests.conformance.publisher.conftest import (
+    NO_TOPIC,
+    TOPIC,
+    WAIT_S_MAX,
+    Branches,
+    Destination,
+    publish,
+    publish_until_delivered,
+)
 
 
 async def test_publisher_preserves_every_field_of_a_message(destination: Destination) -> None:

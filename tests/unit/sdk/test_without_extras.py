@@ -24,6 +24,7 @@ def without(library: str, code: str) -> "subprocess.CompletedProcess[str]":
         ("redis", "outbox.RedisPublisher", "redis"),
         ("nats", "outbox.JetStreamPublisher", "nats"),
         ("aio_pika", "outbox.RabbitPublisher", "rabbitmq"),
+        ("confluent_kafka", "outbox.KafkaPublisher", "kafka"),
         ("sqlalchemy", "inbox.Inbox", "sqlalchemy"),
     ],
 )
