@@ -131,6 +131,7 @@ services:
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///member:7000
       TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_member
+      TRYPACT_SHOP_EVENTS: redis://redis/0
     ports: ["127.0.0.1:7014:7000"]
 
   notification:

@@ -98,7 +98,8 @@ _PER_PROCESS = {
     "--events",
     envvar=EVENTS_VARIABLE,
     default="",
-    help="URL of a message broker for the events of orders: redis://..., nats://... or amqp://...",
+    help="URL of a message broker for the events of orders: redis://..., nats://... or amqp://..."
+    " By default the Redis server of `checkout`.",
 )
 @databases_option
 def up(
@@ -121,7 +122,7 @@ def up(
 
     from trypact_shop.demo.processes import ChildFailed, Children
 
-    settings = _settings() | {EVENTS_VARIABLE: events}
+    settings = _settings() | ({EVENTS_VARIABLE: events} if events else {})
     source = click.get_current_context().get_parameter_source("coordinator")
     has_coordinator = source is not ParameterSource.DEFAULT or _is_open(coordinator)
     if has_coordinator:
@@ -203,6 +204,7 @@ def _start(
     payment = children.payment_environment(sandbox.endpoint, payment_http)
     defaults = children.redis_environment(databases.get("checkout", "")) | _console_of(coordinator)
     defaults |= provider_environment(sandbox.endpoint)
+    defaults[EVENTS_VARIABLE] = settings.get(REDIS_VARIABLE) or defaults[REDIS_VARIABLE]
     defaults[QUERY_INTERVAL_VARIABLE] = _QUERY_INTERVAL_S
     environment = defaults | settings | addresses | payment | {STOREFRONT_VARIABLE: storefront}
     endpoints = {name: endpoint_of(name) for name in ENDPOINTS}

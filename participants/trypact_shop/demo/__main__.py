@@ -19,8 +19,10 @@ from trypact_shop.demo.processes import ChildFailed, Children
 from trypact_shop.demo.steps import Demo
 from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
+    EVENTS_VARIABLE,
     PAY_WITHIN_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
+    REDIS_VARIABLE,
     RETURN_WITHIN_VARIABLE,
 )
 
@@ -39,7 +41,7 @@ _SETTINGS = {
 @click.option("--buyers", type=click.IntRange(4, 64), default=12, show_default=True)
 @click.option("--keep", is_flag=True, help="Keep the databases and logs.")
 def demo(orders: int, buyers: int, keep: bool) -> None:
-    """Place orders, crash three processes, recover, refund, and check the invariants."""
+    """Place orders, crash four processes, recover, refund, and check the invariants."""
     signal.signal(signal.SIGTERM, _interrupt)
     console = Console(highlight=False)
     folder = Path(tempfile.mkdtemp(prefix="trypact-demo-"))
@@ -65,7 +67,8 @@ def demo(orders: int, buyers: int, keep: bool) -> None:
 
 def _run(console: Console, folder: Path, orders: int, buyers: int) -> int:
     with Children(folder) as children:
-        cluster = ShopCluster(children, folder, settings=_SETTINGS, with_console=True)
+        settings = _SETTINGS | {EVENTS_VARIABLE: children.redis_environment()[REDIS_VARIABLE]}
+        cluster = ShopCluster(children, folder, settings=settings, with_console=True)
         pool = ThreadPoolExecutor(buyers, "buyer")
         try:
             return 0 if Demo(cluster, DemoConsole(console), pool, buyers).run(orders) else 1

@@ -20,7 +20,7 @@ from rich.text import Text
 
 from trypact_shop.demo.invariants import Section
 
-STEPS = 8
+STEPS = 9
 _INDENT = (0, 0, 0, 5)
 # The width of a panel's frame.
 _FRAME = 4

@@ -4,11 +4,12 @@ The numbers come from the participants' own databases and from the answers that 
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from trypact_shop.demo import payments
 from trypact_shop.demo.clients import ShopClients
-from trypact_shop.demo.cluster import wait_for
+from trypact_shop.demo.cluster import DemoFailed, wait_for
 from trypact_shop.demo.orders import Answers
 from trypact_shop.flows.pay import points_of
 from trypact_shop.v1 import (
@@ -22,6 +23,11 @@ from trypact_shop.v1 import (
 )
 
 _TIMEOUT_S = 10.0
+_UNPAID = (
+    order_pb2.ORDER_STATUS_PENDING,
+    order_pb2.ORDER_STATUS_CREATED,
+    order_pb2.ORDER_STATUS_CANCELLED,
+)
 
 
 @dataclass(frozen=True)
@@ -53,12 +59,7 @@ def _adds_up(what: str, parts: Sequence[int], total: int) -> Invariant:
 def sections(cluster: ShopClients, answers: Answers) -> list[Section]:
     """Check every invariant."""
     totals = cluster.order.GetOrderTotals(order_pb2.GetOrderTotalsRequest(), timeout=_TIMEOUT_S)
-    stored = [
-        cluster.order.GetOrder(
-            order_pb2.GetOrderRequest(order_id=order.order_id), timeout=_TIMEOUT_S
-        ).order
-        for order in answers.orders.values()
-    ]
+    stored = _stored(cluster, answers)
     return [
         Section("Orders", _of_orders(answers, stored, totals)),
         Section("Prices on three levels, in cents", _of_levels(stored)),
@@ -70,6 +71,28 @@ def sections(cluster: ShopClients, answers: Answers) -> list[Section]:
         Section("Settlements, in cents", _of_settlements(cluster, stored)),
         Section("Points", _of_points(cluster, totals, stored)),
     ]
+
+
+def _stored(cluster: ShopClients, answers: Answers) -> list[order_pb2.Order]:
+    requests = (order_pb2.GetOrderRequest(order_id=o.order_id) for o in answers.orders.values())
+    return [cluster.order.GetOrder(request, timeout=_TIMEOUT_S).order for request in requests]
+
+
+def wait_for_events(cluster: ShopClients, answers: Answers, timeout: float = 30.0) -> Section:
+    """Compare the sums of the member service with the orders, once it has their events."""
+    paid = [order for order in _stored(cluster, answers) if order.status not in _UNPAID]
+    cents = sum(o.price_cents + o.ship_expense_cents - o.refunded_cents for o in paid)
+
+    def checks() -> tuple[Invariant, ...]:
+        sums = cluster.member.GetSpending(member_pb2.GetSpendingRequest(), timeout=_TIMEOUT_S)
+        return (
+            _equal("counted = paid orders", sums.paid_orders, len(paid)),
+            _equal("spent = paid - refunded, in cents", sums.spent_cents, cents),
+        )
+
+    with suppress(DemoFailed):
+        wait_for("the events", lambda: all(check.holds for check in checks()), timeout)
+    return Section("Events that the member service has consumed", checks())
 
 
 def _of_orders(
@@ -311,15 +334,10 @@ def _of_points(
     stored: Sequence[order_pb2.Order],
 ) -> tuple[Invariant, ...]:
     points = cluster.member.GetPointsTotals(member_pb2.GetPointsTotalsRequest(), timeout=_TIMEOUT_S)
-    unpaid = (
-        order_pb2.ORDER_STATUS_PENDING,
-        order_pb2.ORDER_STATUS_CREATED,
-        order_pb2.ORDER_STATUS_CANCELLED,
-    )
     earned = sum(
         points_of(sum(i.cost_cents - i.refunded_cents for shop in order.shops for i in shop.items))
         for order in stored
-        if order.status not in unpaid
+        if order.status not in _UNPAID
     )
     return (
         _equal("deliveries = paid orders", points.deliveries, totals.paid),

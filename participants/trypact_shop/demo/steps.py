@@ -5,17 +5,20 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 
 from trypact_shop import seed
-from trypact_shop.demo import first_order, invariants, money_back, orders, payments
+from trypact_shop.demo import backlog, first_order, invariants, money_back, orders, payments
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
 from trypact_shop.demo.console import DemoConsole
 from trypact_shop.demo.endings import Ending, end, outcome
 from trypact_shop.demo.orders import Answers
+from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 from trypact_shop.runtime.failpoint import VARIABLE as PARTICIPANT_FAILPOINT
 from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2
 
 COORDINATOR_FAILPOINT = "TRYPACT_FAILPOINT"
 # Orders of which a part or all is refunded.
 REFUNDS = 30
+# Orders that are placed while the consumer of their events is down.
+BACKLOG = 20
 # Orders in flight when a process is killed.
 IN_FLIGHT = 4
 # Time limit for a crash, its detection and the recovery, in seconds.
@@ -49,6 +52,7 @@ class Demo:
         self.crash_payment()
         self.crash_participant()
         self.crash_coordinator()
+        self.crash_consumer()
         self.give_money_back()
         return self.check_invariants()
 
@@ -181,6 +185,29 @@ class Demo:
         )
         self._run("tx", "show", self._first_decided(pending))
 
+    def crash_consumer(self) -> None:
+        """Kill the member service, and let it drain a backlog with duplicates."""
+        self._show.step(
+            "The consumer of the order events is killed",
+            "The member service sums what each buyer has spent, so it must add each event once.",
+        )
+        cluster, member = self._cluster, self._cluster.participants["member"]
+        broker = cluster.environment()[EVENTS_VARIABLE]
+        member.kill()
+        self._collect(self._place_all(self._simple_orders("consumer-crash", BACKLOG)))
+        wait_for("a backlog", lambda: backlog.waiting(broker) >= BACKLOG, _CRASH_TIMEOUT_S)
+        self._show.crash(f"member was killed (kill -9); {backlog.waiting(broker)} events wait")
+        backlog.rewind(broker)
+        self._show.crash(
+            f"the broker also repeats all earlier events: {backlog.waiting(broker)} events wait"
+        )
+        started_at = time.monotonic()
+        member.start(cluster.environment())
+        wait_for("no event waits", lambda: not backlog.waiting(broker), _SETTLE_TIMEOUT_S)
+        self._show.success(
+            f"member restarted: no event waits {time.monotonic() - started_at:.1f} s later"
+        )
+
     def give_money_back(self) -> None:
         """Refund and return pieces of paid orders."""
         self._show.step(
@@ -222,6 +249,7 @@ class Demo:
         )
         invariants.wait_for_warehouses(self._cluster)
         sections = invariants.sections(self._cluster, self._answers)
+        sections.append(invariants.wait_for_events(self._cluster, self._answers))
         self._show.invariants(sections)
         checks = [check for section in sections for check in section.checks]
         broken = sum(not check.holds for check in checks)
@@ -292,9 +320,11 @@ class Demo:
         query = order_pb2.GetOrderRequest(order_id=order_id)
         return self._cluster.order.GetOrder(query, timeout=_CRASH_TIMEOUT_S).order
 
-    def _simple_orders(self, name: str) -> list[order_pb2.SubmitOrderRequest]:
+    def _simple_orders(
+        self, name: str, count: int = IN_FLIGHT
+    ) -> list[order_pb2.SubmitOrderRequest]:
         buyers = [1, 2, 3, 5]
-        return [orders.simple(f"{name}-{n}", buyers[n % len(buyers)]) for n in range(IN_FLIGHT)]
+        return [orders.simple(f"{name}-{n}", buyers[n % len(buyers)]) for n in range(count)]
 
     def _place_all(self, requests: list[order_pb2.SubmitOrderRequest]) -> Pending:
         return [

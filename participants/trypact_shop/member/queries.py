@@ -1,8 +1,8 @@
-"""MemberService: accounts, addresses and points."""
+"""MemberService: accounts, addresses, points and spending."""
 
 from sqlalchemy import Engine, case, func, select
 
-from trypact_shop.member import accounts, addresses
+from trypact_shop.member import accounts, addresses, spending
 from trypact_shop.member.tables import member, points_log
 from trypact_shop.runtime.callers import Role
 from trypact_shop.runtime.database import reading
@@ -72,6 +72,14 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         with self._reading.connect() as connection:
             found = addresses.of_user(connection, request.user_id)
         return member_pb2.ListAddressesResponse(addresses=found)
+
+    @threaded
+    def GetSpending(  # noqa: N802
+        self, request: member_pb2.GetSpendingRequest
+    ) -> member_pb2.GetSpendingResponse:
+        """Return the number and the amount of paid orders."""
+        with self._reading.connect() as connection:
+            return spending.of_user(connection, request.user_id)
 
     @threaded
     def GetPointsTotals(  # noqa: N802

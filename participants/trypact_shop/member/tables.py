@@ -18,12 +18,14 @@ from sqlalchemy import (
     false,
     func,
 )
+from trypact.inbox import Inbox, inbox_table
 
 from trypact_shop.runtime.callers import Role
 from trypact_shop.runtime.database import COUNTED
 
 metadata = MetaData()
-
+# The events of orders that are added to `spending`.
+inbox = Inbox("member", table=inbox_table(metadata))
 
 users = Table(
     "users",
@@ -63,6 +65,15 @@ member = Table(
     Column("points", BigInteger, nullable=False, server_default="0"),
     Column("growth", BigInteger, nullable=False, server_default="0"),
     CheckConstraint("points >= 0 AND growth >= 0", name="member_points"),
+)
+
+# The paid orders of each buyer, and their amounts less refunds; see `spending.py`.
+spending = Table(
+    "spending",
+    metadata,
+    Column("user_id", BigInteger, primary_key=True, autoincrement=False),
+    Column("paid_orders", BigInteger, nullable=False, server_default="0"),
+    Column("spent_cents", BigInteger, nullable=False, server_default="0"),
 )
 
 

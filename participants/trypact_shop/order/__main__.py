@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 import grpc.aio
 import trypact
 from sqlalchemy import Engine
-from trypact.outbox import Outbox, Relay, RelayConfig
+from trypact.outbox import Outbox, Relay
 from trypact.participant.server import AddServices
 
 from trypact_shop.flows.flow import TIMEOUT_S
@@ -24,7 +24,6 @@ from trypact_shop.flows.receive import RETURN_WITHIN_S
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S
 from trypact_shop.flows.ship import RECEIVED_AFTER_S
 from trypact_shop.order import actions, tables
-from trypact_shop.order.brokers import open_broker
 from trypact_shop.order.changes import Terms
 from trypact_shop.order.jobs import delete_old_logs, end_pending_orders
 from trypact_shop.order.price_lookup import GrpcPrices
@@ -33,6 +32,7 @@ from trypact_shop.order.relay import FlowPublisher
 from trypact_shop.order.return_service import ReturnService
 from trypact_shop.order.service import OrderService
 from trypact_shop.order.submit import PAY_WITHIN_S
+from trypact_shop.runtime.brokers import publishing
 from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     EVENTS_VARIABLE,
@@ -50,8 +50,6 @@ from trypact_shop.v1 import order_pb2_grpc, rating_pb2_grpc, return_pb2_grpc
 
 # Time limit of a request in seconds; longer than a transaction may stay undecided.
 REQUEST_TIMEOUT_S = TIMEOUT_S + 5.0
-# After a crash, claimed events are published again after twice the timeout.
-_EVENTS = RelayConfig(poll_interval=0.5, batch_size=500, publish_timeout=5.0, retry_max=30.0)
 
 
 def terms() -> Terms:
@@ -67,11 +65,14 @@ def terms() -> Terms:
 @asynccontextmanager
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
     """Open the client of the coordinator and the channels for look-ups."""
+    # An outbox of its own: the relay polls instead of being notified of each commit. A message
+    # costs less in a large batch.
+    events = Outbox(table=tables.order_event.table)
     async with (
         trypact.Client(coordinator, request_timeout=REQUEST_TIMEOUT_S) as client,
         channel_to("inventory") as inventory,
         channel_to("coupon") as coupon,
-        publishing_events(engine, os.environ.get(EVENTS_VARIABLE, "")),
+        publishing(os.environ.get(EVENTS_VARIABLE, ""), engine, events),
     ):
         prices = GrpcPrices(inventory, coupon)
         redis_url = os.environ.get(REDIS_VARIABLE, REDIS)
@@ -89,19 +90,6 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
             yield add_services
             for job in running:
                 job.cancel()
-
-
-@asynccontextmanager
-async def publishing_events(engine: Engine, broker: str) -> AsyncIterator[None]:
-    """Publish the events to a message broker, given by its URL; nothing without one."""
-    if not broker:
-        yield
-        return
-    # An outbox of its own: the relay polls instead of being notified of each commit. A message
-    # costs less in a large batch.
-    outbox = Outbox(table=tables.order_event.table)
-    async with open_broker(broker) as publisher, Relay(engine, outbox, publisher, config=_EVENTS):
-        yield
 
 
 def service() -> Service:

@@ -1,4 +1,4 @@
-"""Events: the changes of an order's status, for systems outside the shop.
+"""Events: the changes of an order's status, for the consumers of a message broker.
 
 An event is written into the table `order_event` in the local transaction of the change. Its key is
 the number of the payment order, so the relay publishes the events of an order one after another.
@@ -8,12 +8,12 @@ Without a message broker, events are only logged: a row costs 3 % of the CPU tim
 import logging
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import Connection
 from trypact.outbox import Message
 
+from trypact_shop.contracts.events import Event
 from trypact_shop.order.tables import Status, Visible, order_event
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 
@@ -33,23 +33,9 @@ _UNPAID = (None, Status.CREATED)
 _PAID = (Status.PAID, Status.SHIPPED, Status.RECEIVED)
 
 
-@dataclass(frozen=True, slots=True)
-class Event:
-    """The payload of an event."""
-
-    # The payment order.
-    order_id: int
-    buyer_user_id: int
-    # The order of one shop; 0 for the whole purchase.
-    shop_order_id: int
-    # The refunded amount, or the price after all discounts with the shipping fee.
-    amount_cents: int
-    # The reason of a failure.
-    reason: str = ""
-
-    def message(self, topic: str) -> Message:
-        """Return the message to publish."""
-        return Message(topic, self, key=str(self.order_id), group="order")
+def message(topic: str, event: Event) -> Message:
+    """Return the message to publish."""
+    return Message(topic, event, key=str(event.order_id), group="order")
 
 
 def write(connection: Connection, messages: Sequence[Message]) -> None:
@@ -57,17 +43,17 @@ def write(connection: Connection, messages: Sequence[Message]) -> None:
     if os.environ.get(EVENTS_VARIABLE):
         order_event.add_many(connection, messages)
     else:
-        for message in messages:
-            logger.info("%s %s", message.topic, message.payload.decode())
+        for each in messages:
+            logger.info("%s %s", each.topic, each.payload.decode())
 
 
 def of_change(old: Any, new: Any) -> Iterator[Message]:
     """Return the events for a change of an order, given by its rows before and after."""
     if topic := _topic(old, new):
-        yield _event(new, sum(_amounts(new))).message(topic)
+        yield message(topic, _event(new, sum(_amounts(new))))
     refunded_cents = new.refunded_cents - old.refunded_cents
     if new.level == 1 and refunded_cents:
-        yield _event(new, refunded_cents).message("order.refunded")
+        yield message("order.refunded", _event(new, refunded_cents))
 
 
 def _topic(old: Any, new: Any) -> str | None:

@@ -19,6 +19,7 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.contracts.errors import Conflict, PreconditionFailed
+from trypact_shop.contracts.events import Event
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import (
     ClientType,
@@ -285,8 +286,8 @@ def record_refusal(engine: Engine, order_id: int, refused: Refused) -> None:
         if recorded.rowcount:
             buyer = connection.scalars(select(order_submission.c.buyer_user_id).where(submitted))
             reason = f"{refused.participant}: {refused.reason}"
-            failed = events.Event(order_id, buyer.one(), 0, 0, reason)
-            events.write(connection, [failed.message(events.FAILED)])
+            failed = Event(order_id, buyer.one(), 0, 0, reason)
+            events.write(connection, [events.message(events.FAILED, failed)])
 
 
 # ---------------------------------------------------------------- the global transaction

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import ClassVar
 
+import redis.asyncio
 from redis import Redis
 from redis.backoff import ConstantBackoff
 from redis.exceptions import RedisError
@@ -33,6 +34,22 @@ def server_url(url: str) -> str:
     if not url.startswith(_EMBEDDED):
         return url
     return f"unix://{Path(url.removeprefix(_EMBEDDED), _SOCKET).resolve()}"
+
+
+def async_client(url: str) -> redis.asyncio.Redis:
+    """Return a client that also follows an embedded server to its socket after a restart.
+
+    Raises ValueError for a malformed URL.
+    """
+    if not url.startswith(_EMBEDDED):
+        return redis.asyncio.Redis.from_url(url)
+
+    class Connection(redis.asyncio.UnixDomainSocketConnection):
+        async def _connect(self) -> None:
+            self.path = server_url(url).removeprefix("unix://")
+            await super()._connect()  # type: ignore[no-untyped-call]
+
+    return redis.asyncio.Redis.from_pool(redis.asyncio.ConnectionPool(connection_class=Connection))
 
 
 class RedisStorage:

@@ -71,7 +71,8 @@ class Orders:
                 return visit.redirect(f"/orders/{order.order_id}")
             visit.problem = f"There is no order {query['number']}"
         deleted = "deleted" in query
-        orders, goods, returns = await asyncio.gather(
+        spending, orders, goods, returns = await asyncio.gather(
+            self._services.spending(visit.user.user_id),
             self._services.orders(visit.user.user_id, deleted=deleted),
             self._services.goods(),
             self._services.returns(user_id=visit.user.user_id),
@@ -79,7 +80,13 @@ class Orders:
         await self._services.query_trades(orders)
         steps = {order.order_id: next_steps(order, returns) for order in orders}
         return await self._site.render(
-            visit, "orders.html", orders=orders, goods=goods, deleted=deleted, next_steps=steps
+            visit,
+            "orders.html",
+            spending=spending,
+            orders=orders,
+            goods=goods,
+            deleted=deleted,
+            next_steps=steps,
         )
 
     async def _show(self, visit: Visit) -> Response:

@@ -125,6 +125,14 @@ class Services:
         request = member_pb2.DeleteAddressRequest(user_id=user_id, address_id=address_id)
         await self._member.DeleteAddress(request, timeout=TIMEOUT_S)
 
+    async def spending(self, user_id: int) -> member_pb2.GetSpendingResponse | None:
+        """Return the sums of a user's paid orders; None if the member service does not answer."""
+        request = member_pb2.GetSpendingRequest(user_id=user_id)
+        try:
+            return await self._member.GetSpending(request, timeout=_OPTIONAL_TIMEOUT_S)
+        except AioRpcError:
+            return None
+
     async def goods(self) -> dict[int, Goods]:
         """Return all goods by their sku."""
         request = inventory_pb2.GetStockRequest()

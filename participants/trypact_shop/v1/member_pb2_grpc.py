@@ -59,6 +59,11 @@ class MemberServiceStub(object):
                 request_serializer=trypact__shop_dot_v1_dot_member__pb2.ListAddressesRequest.SerializeToString,
                 response_deserializer=trypact__shop_dot_v1_dot_member__pb2.ListAddressesResponse.FromString,
                 _registered_method=True)
+        self.GetSpending = channel.unary_unary(
+                '/trypact_shop.v1.MemberService/GetSpending',
+                request_serializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingResponse.FromString,
+                _registered_method=True)
         self.GetPointsTotals = channel.unary_unary(
                 '/trypact_shop.v1.MemberService/GetPointsTotals',
                 request_serializer=trypact__shop_dot_v1_dot_member__pb2.GetPointsTotalsRequest.SerializeToString,
@@ -106,6 +111,13 @@ class MemberServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetSpending(self, request, context):
+        """The paid orders according to the events that the service has consumed from the message broker.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetPointsTotals(self, request, context):
         """Sums of earned points, for checks of consistency.
         """
@@ -140,6 +152,11 @@ def add_MemberServiceServicer_to_server(servicer, server):
                     servicer.ListAddresses,
                     request_deserializer=trypact__shop_dot_v1_dot_member__pb2.ListAddressesRequest.FromString,
                     response_serializer=trypact__shop_dot_v1_dot_member__pb2.ListAddressesResponse.SerializeToString,
+            ),
+            'GetSpending': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSpending,
+                    request_deserializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_member__pb2.GetSpendingResponse.SerializeToString,
             ),
             'GetPointsTotals': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPointsTotals,
@@ -282,6 +299,33 @@ class MemberService(object):
             '/trypact_shop.v1.MemberService/ListAddresses',
             trypact__shop_dot_v1_dot_member__pb2.ListAddressesRequest.SerializeToString,
             trypact__shop_dot_v1_dot_member__pb2.ListAddressesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSpending(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.MemberService/GetSpending',
+            trypact__shop_dot_v1_dot_member__pb2.GetSpendingRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_member__pb2.GetSpendingResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,6 +45,8 @@ class MemberServiceStub:
     """Idempotent. Orders keep their recipient."""
     ListAddresses: _grpc.UnaryUnaryMultiCallable[_member_pb2.ListAddressesRequest, _member_pb2.ListAddressesResponse]
     """The default address first."""
+    GetSpending: _grpc.UnaryUnaryMultiCallable[_member_pb2.GetSpendingRequest, _member_pb2.GetSpendingResponse]
+    """The paid orders according to the events that the service has consumed from the message broker."""
     GetPointsTotals: _grpc.UnaryUnaryMultiCallable[_member_pb2.GetPointsTotalsRequest, _member_pb2.GetPointsTotalsResponse]
     """Sums of earned points, for checks of consistency."""
 
@@ -65,6 +67,8 @@ class MemberServiceAsyncStub(MemberServiceStub):
     """Idempotent. Orders keep their recipient."""
     ListAddresses: _aio.UnaryUnaryMultiCallable[_member_pb2.ListAddressesRequest, _member_pb2.ListAddressesResponse]  # type: ignore[assignment]
     """The default address first."""
+    GetSpending: _aio.UnaryUnaryMultiCallable[_member_pb2.GetSpendingRequest, _member_pb2.GetSpendingResponse]  # type: ignore[assignment]
+    """The paid orders according to the events that the service has consumed from the message broker."""
     GetPointsTotals: _aio.UnaryUnaryMultiCallable[_member_pb2.GetPointsTotalsRequest, _member_pb2.GetPointsTotalsResponse]  # type: ignore[assignment]
     """Sums of earned points, for checks of consistency."""
 
@@ -112,6 +116,14 @@ class MemberServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_member_pb2.ListAddressesResponse, _abc.Awaitable[_member_pb2.ListAddressesResponse]]:
         """The default address first."""
+
+    @_abc_1.abstractmethod
+    def GetSpending(
+        self,
+        request: _member_pb2.GetSpendingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_member_pb2.GetSpendingResponse, _abc.Awaitable[_member_pb2.GetSpendingResponse]]:
+        """The paid orders according to the events that the service has consumed from the message broker."""
 
     @_abc_1.abstractmethod
     def GetPointsTotals(

@@ -32,7 +32,7 @@ def _children_of(folder: Path) -> list[int]:
     return found
 
 
-def test_demo_recovers_from_three_crashes_and_all_invariants_hold(tmp_path: Path) -> None:
+def test_demo_recovers_from_four_crashes_and_all_invariants_hold(tmp_path: Path) -> None:
     done = subprocess.run(
         _COMMAND, env=_environment(tmp_path), capture_output=True, text=True, timeout=TIMEOUT
     )
@@ -46,6 +46,8 @@ def test_demo_recovers_from_three_crashes_and_all_invariants_hold(tmp_path: Path
         "$ trypact tx explain order-",
         "the coordinator was killed (kill -9)",
         "the coordinator recovered from its journal: 4 orders were confirmed",
+        "member restarted: no event waits",
+        "spent = paid - refunded",
         "pieces returned after the shipment",
         "cancelled, and paid after that",
         "hold: no order was lost, duplicated or partially applied",
@@ -71,7 +73,7 @@ def test_demo_leaves_no_process_behind(tmp_path: Path, number: signal.Signals, c
     ) as demo:
         assert demo.stdout is not None
         for line in demo.stdout:
-            if line.startswith("3/8"):
+            if line.startswith("3/9"):
                 break
         assert len(_children_of(tmp_path)) >= 7
         demo.send_signal(number)

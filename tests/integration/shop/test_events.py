@@ -1,7 +1,8 @@
 """The events of orders for other systems: written with each change, published once and in order."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import aio_pika
@@ -19,12 +20,18 @@ from trypact.outbox import (
     RelayConfig,
 )
 from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.events import Event
+from trypact_shop.demo.cluster import wait_for
 from trypact_shop.flows.flow import Refused
-from trypact_shop.order.__main__ import publishing_events
-from trypact_shop.order.brokers import UNROUTED, open_broker
+from trypact_shop.member import spending
+from trypact_shop.member.tables import inbox, metadata
+from trypact_shop.order import events
 from trypact_shop.order.submit import record_refusal
 from trypact_shop.order.tables import order_event
+from trypact_shop.runtime.brokers import UNROUTED, consuming, open_broker, publishing
+from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
+from trypact_shop.runtime.redis_storage import RedisStorage
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture
@@ -111,9 +118,9 @@ def test_refusal_of_an_order_is_one_event(harness_of: HarnessOf) -> None:
     )
     for _ in range(2):
         record_refusal(harness.engine, 7, Refused("inventory", "out_of_stock: sku 1"))
-    (event,) = harness.rows()["order_event"]
-    assert event["topic"] == "order.failed"
-    assert Message("x", event["payload"]).read()["reason"] == "inventory: out_of_stock: sku 1"
+    (row,) = harness.rows()["order_event"]
+    assert row["topic"] == "order.failed"
+    assert Message("x", row["payload"]).read()["reason"] == "inventory: out_of_stock: sku 1"
 
 
 def test_event_is_only_logged_without_a_broker(
@@ -160,10 +167,10 @@ async def test_events_arrive_once_and_in_order_when_each_relay_is_killed(
         await redis.flushall()
         for count in range(1, len(LIFE) + 1):
             with pytest.raises(asyncio.CancelledError):
-                await OneBatch(broker, is_killed=True).relay(harness.engine)
+                await OneBatch(broker.publisher, is_killed=True).relay(harness.engine)
             assert await received(redis) == [topic for topic, _, _ in LIFE[:count]]
             # The next relay publishes the same event again, and records that it is delivered.
-            await OneBatch(broker, is_killed=False).relay(harness.engine)
+            await OneBatch(broker.publisher, is_killed=False).relay(harness.engine)
         assert await received(redis) == [topic for topic, _, _ in LIFE]
 
 
@@ -172,7 +179,7 @@ async def test_order_service_publishes_events_to_its_broker(
 ) -> None:
     harness = harness_of(harnesses.ORDER)
     async with (
-        publishing_events(harness.engine, redis_server.url),
+        publishing(redis_server.url, harness.engine, order_event),
         Redis.from_url(redis_server.url) as redis,
         asyncio.timeout(TIMEOUT_S),
     ):
@@ -198,32 +205,98 @@ async def test_event_arrives_at_nats_once(nats_server: NatsServer) -> None:
 
     first, paid = (Message("order.paid", {"order_id": number}, key="7") for number in (6, 7))
     async with open_broker(nats_server.url) as broker, asyncio.timeout(TIMEOUT_S):
-        await broker.publish([first])
+        await broker.publisher.publish([first])
         client = await nats.connect(nats_server.url)
         jetstream = client.jetstream()
         # Another test may have created a stream with the events' subjects.
         stream = await jetstream.find_stream_name_by_subject("order.paid")
         before = (await jetstream.stream_info(stream)).state.messages
         for _ in range(2):
-            await broker.publish([paid])
+            await broker.publisher.publish([paid])
         after = (await jetstream.stream_info(stream)).state.messages
         await client.close()
     assert after - before == 1
 
 
 async def test_rabbitmq_keeps_events_without_a_subscriber(rabbitmq_server: RabbitMqServer) -> None:
-    paid = Message("order.paid", {"order_id": 7}, key="7")
+    created = Message("order.created", {"order_id": 7}, key="7")
     async with (
         open_broker(rabbitmq_server.url) as broker,
         await aio_pika.connect_robust(rabbitmq_server.url) as connection,
         asyncio.timeout(TIMEOUT_S),
     ):
-        assert await broker.publish([paid]) == [Delivered()]
+        assert await broker.publisher.publish([created]) == [Delivered()]
         channel = await connection.channel()
         unrouted = await channel.get_queue(UNROUTED)
         delivery = RabbitDelivery(await unrouted.get())
         await delivery.ack()
-    assert delivery.message == paid
+    assert delivery.message == created
+
+
+@pytest.fixture(params=["redis", "jetstream", "rabbitmq"])
+def broker_url(request: pytest.FixtureRequest) -> Iterator[str]:
+    """The URL of each kind of broker."""
+    if request.param == "jetstream":
+        # The streams of other tests have some subjects of the events.
+        server = NatsServer()
+        yield server.url
+        server.remove()
+    else:
+        yield request.getfixturevalue(f"{request.param}_server").url
+
+
+@pytest.fixture
+def members(tmp_path: Path) -> Iterator[Engine]:
+    """The database of the member service."""
+    engine = open_database(f"sqlite:///{tmp_path}/member.db", metadata)
+    yield engine
+    engine.dispose()
+
+
+def event(topic: str, order_id: int, cents: int) -> Message:
+    """An event of buyer 77, who has no events in other tests."""
+    return events.message(topic, Event(order_id, 77, 0, cents))
+
+
+async def publish(url: str, *messages: Message) -> None:
+    async with open_broker(url) as broker, asyncio.timeout(TIMEOUT_S):
+        for message in messages:
+            assert await broker.publisher.publish([message]) == [Delivered()]
+
+
+async def wait_for_spending(members: Engine, orders: int, cents: int) -> None:
+    def has_sums() -> bool:
+        with members.connect() as connection:
+            sums = spending.of_user(connection, 77)
+        return (sums.paid_orders, sums.spent_cents) == (orders, cents)
+
+    await asyncio.to_thread(wait_for, f"{orders} orders cost {cents}", has_sums, TIMEOUT_S)
+
+
+async def test_member_service_adds_each_event_of_a_backlog_once(
+    broker_url: str, members: Engine
+) -> None:
+    first = event("order.paid", 1, 1)
+    # A consumer was killed between its commit and the acknowledgement.
+    with members.begin() as connection:
+        assert inbox.take(connection, first)
+        spending.add_event(first, connection)
+    await publish(broker_url, first, event("order.paid", 2, 1_000), event("order.refunded", 2, 300))
+
+    async with consuming(broker_url, members, inbox, spending.add_event):
+        await wait_for_spending(members, 2, 701)
+
+
+@pytest.mark.processes
+async def test_member_service_follows_an_embedded_broker_that_starts_later_and_restarts(
+    members: Engine, tmp_path: Path
+) -> None:
+    url = f"embedded:{tmp_path / 'redis'}"
+    async with consuming(url, members, inbox, spending.add_event):
+        for count in (1, 2):
+            with RedisStorage().open(url):
+                await publish(url, event("order.paid", count, 100))
+                await wait_for_spending(members, count, count * 100)
 
 
 @pytest.mark.parametrize("url", ["redis", "kafka://127.0.0.1:9092", "redis://127.0.0.1:x"])
