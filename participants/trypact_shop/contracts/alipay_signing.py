@@ -3,6 +3,9 @@
 RSA2 is RSA with SHA-256 and PKCS #1 v1.5 padding, in base64. The three signed contents differ: the
 merchant signs the parameters of a request, the gateway those of a callback and the JSON text of a
 response.
+
+A signature covers bytes, and Alipay sends them in UTF-8 or GBK. `received_text` therefore keeps the
+bytes that are not UTF-8, and `is_signed` verifies them unchanged.
 """
 
 import base64
@@ -22,11 +25,23 @@ def sign(content: str, key: rsa.RSAPrivateKey) -> str:
     ).decode()
 
 
+def received_text(body: bytes) -> str:
+    """Return a text in which each byte that is not UTF-8 is a lone surrogate."""
+    return body.decode(errors="surrogateescape")
+
+
+def printable(text: str) -> str:
+    """Return a received text with a replacement character for the bytes that are not UTF-8."""
+    return text.encode(errors="surrogateescape").decode(errors="replace")
+
+
 def is_signed(content: str, signature: str, key: rsa.RSAPublicKey) -> bool:
     """Whether the signature of a text is valid."""
     try:
         signed = base64.b64decode(signature, validate=True)
-        key.verify(signed, content.encode(), padding.PKCS1v15(), hashes.SHA256())
+        key.verify(
+            signed, content.encode(errors="surrogateescape"), padding.PKCS1v15(), hashes.SHA256()
+        )
     except (InvalidSignature, ValueError):
         return False
     return True
@@ -55,12 +70,18 @@ def response_body(method: str, response: Mapping[str, str], key: rsa.RSAPrivateK
     return f'{{"{_response_field(method)}":{content},"sign":"{sign(content, key)}"}}'
 
 
-def read_response(method: str, body: str, key: rsa.RSAPublicKey) -> dict[str, Any]:
+def read_response(method: str, received: bytes, key: rsa.RSAPublicKey) -> dict[str, Any]:
     """Return the response to an API method. Raises ValueError unless its signature is valid."""
+    # The second byte of a character in GBK can be a backslash, so JSON needs the right charset.
+    try:
+        charset, body = "utf-8", received.decode()
+    except UnicodeDecodeError:
+        # A superset of GBK and GB2312.
+        charset, body = "gb18030", received.decode("gb18030")
     start = body.index(f'"{_response_field(method)}":') + len(_response_field(method)) + 3
     response, length = json.JSONDecoder().raw_decode(body[start:])
     signature = json.loads(body)["sign"]
-    if not is_signed(body[start : start + length], signature, key):
+    if not is_signed(received_text(body[start : start + length].encode(charset)), signature, key):
         raise ValueError("the signature of the gateway's response is invalid")
     return dict(response)
 

@@ -15,6 +15,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.templating import Jinja2Templates
 
+from trypact_shop.contracts.alipay_signing import printable, received_text
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.errors import Invalid, PreconditionFailed, ShopError
 from trypact_shop.payment import payments
@@ -63,7 +64,7 @@ def application(
     async def notify(request: Request) -> Response:
         """Record a callback. It is answered after the commit."""
         name = choose(gateways, request.path_params.get("gateway", ""))
-        body = (await request.body()).decode(errors="replace")
+        body = received_text(await request.body())
         error = await asyncio.to_thread(
             receive_callback, engine, gateways, name, request.headers, body
         )
@@ -111,7 +112,7 @@ def receive_callback(
                 gateway=name,
                 out_trade_no=receipt.out_trade_no[:64] if receipt else "",
                 # PostgreSQL cannot store the character 0.
-                content=body[:_CONTENT_MAX].replace("\0", "\N{REPLACEMENT CHARACTER}"),
+                content=printable(body[:_CONTENT_MAX]).replace("\0", "\N{REPLACEMENT CHARACTER}"),
                 error=error[:255],
             )
         )

@@ -54,6 +54,6 @@ def test_response_signature_covers_the_json_text(key: rsa.RSAPrivateKey) -> None
     method, response = "alipay.trade.query", {"code": "10000", "subject": '茶 "}'}
     body = signing.response_body(method, response, key)
     assert body.startswith('{"alipay_trade_query_response":{"code":"10000"')
-    assert signing.read_response(method, body, key.public_key()) == response
+    assert signing.read_response(method, body.encode(), key.public_key()) == response
     with pytest.raises(ValueError, match="signature"):
-        signing.read_response(method, body.replace("10000", "40004"), key.public_key())
+        signing.read_response(method, body.replace("10000", "40004").encode(), key.public_key())

@@ -73,7 +73,8 @@ class Gateway(Protocol):
     def read_callback(self, headers: Mapping[str, str], body: str) -> Receipt | None:
         """Return the payment that a callback reports; None if it reports another event.
 
-        Raises Invalid for a wrong signature, another merchant or a malformed payment.
+        `body` is the result of `received_text`. Raises Invalid for a wrong signature, another
+        merchant or a malformed payment.
         """
         ...
 

@@ -70,13 +70,13 @@ class Alipay:
 
     def read_callback(self, headers: Mapping[str, str], body: str) -> Receipt | None:
         """Read a signed form."""
-        form = dict(parse_qsl(body, keep_blank_values=True))
+        form = dict(parse_qsl(body, keep_blank_values=True, errors="surrogateescape"))
         content = signing.callback_content(form)
         if not signing.is_signed(content, form.get("sign", ""), self._account.gateway_key):
             raise Invalid("sign", "the signature is not valid", "RSA2 by the gateway's key")
         if form.get("app_id") != self._account.app_id:
             raise Invalid("app_id", repr(form.get("app_id")), self._account.app_id)
-        return _receipt(form)
+        return _receipt({name: signing.printable(value) for name, value in form.items()})
 
     def answer(self, error: str) -> Response:
         """Return `success`; other texts let Alipay repeat the callback."""
@@ -134,7 +134,7 @@ class Alipay:
         try:
             response = await self._http.post(self._account.url, data=fields, timeout=TIMEOUT_S)
             response.raise_for_status()
-            found = signing.read_response(method, response.text, self._account.gateway_key)
+            found = signing.read_response(method, response.content, self._account.gateway_key)
         except (httpx.HTTPError, ValueError, KeyError) as error:
             raise NotAnswering(f"{method}: {type(error).__name__}: {error}") from None
         code, sub_code = found.get("code"), str(found.get("sub_code"))

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from starlette.responses import JSONResponse, Response
 
 from trypact_shop.contracts import wechat_signing
+from trypact_shop.contracts.alipay_signing import printable, received_text
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.payment.gateways import (
     EXPIRES_AFTER_S,
@@ -105,7 +106,7 @@ class WeChatPay:
     def read_callback(self, headers: Mapping[str, str], body: str) -> Receipt | None:
         """Read a signed message with an encrypted transaction."""
         wechat_signing.check_message(headers, body, self._account.gateway_key, self._now())
-        message = json.loads(body)
+        message = json.loads(printable(body))
         if message.get("event_type") != "TRANSACTION.SUCCESS":
             return None
         return self._receipt(wechat_signing.decrypt(message["resource"], self._account.secret))
@@ -194,10 +195,11 @@ class WeChatPay:
             )
             if response.is_server_error or response.status_code in _TEMPORARY:
                 response.raise_for_status()
+            text = received_text(response.content)
             if response.is_success:
                 key = self._account.gateway_key
-                wechat_signing.check_message(response.headers, response.text, key, self._now())
-            found = dict(response.json()) if response.content else {}
+                wechat_signing.check_message(response.headers, text, key, self._now())
+            found = dict(json.loads(printable(text))) if text else {}
         except (httpx.HTTPError, ValueError) as error:
             raise NotAnswering(f"{path}: {type(error).__name__}: {error}") from None
         if response.is_success:
