@@ -403,15 +403,15 @@ async def _reply(redis: "Redis", reply: Awaitable[Any]) -> Any:
     try:
         try:
             async with asyncio.timeout(None if has_timeout else _REPLY_TIMEOUT_S):
-                result = await reply
+                return await reply
         except TimeoutError:
             raise TimedOut(f"Timeout: no reply within {_REPLY_TIMEOUT_S:g} s") from None
     except (NoConnection, TimedOut, ReadOnlyError):
         await _disconnect(redis)
         raise
-    if task and task.cancelling() > before:
-        raise asyncio.CancelledError
-    return result
+    finally:
+        if task and task.cancelling() > before:
+            raise asyncio.CancelledError
 
 
 async def _disconnect(redis: "Redis") -> None:
