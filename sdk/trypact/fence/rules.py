@@ -189,7 +189,7 @@ class ExpiredPage(NamedTuple):
     """The expired rows in a range of xids."""
 
     rows: Sequence[ExpiredRow]
-    # The last xid of the range; "" if no range follows.
+    # The last xid of the range, or another cursor of the store; "" if no range follows.
     last_xid: str
 
 
@@ -310,10 +310,9 @@ def try_too_late(call: FenceRequest, now_us: int) -> TryTooLate | None:
 def _stored_answer(call: FenceRequest, row: Row | None) -> Answer | None:
     """Return the answer that follows from the stored row; None if the handler has to run."""
     if row is None:
-        # Instances with separate databases also end here.
         why = (
-            "there is no Try to confirm in this database; do all instances of the participant "
-            "share one?"
+            "there is no Try to confirm in this database; a failover or a restore has lost it, or "
+            "the participant's instances use different databases"
         )
         return _refused(call, "NOT_TRIED", why)
     if (row.action, row.kind) != (call.action, str(call.kind)):

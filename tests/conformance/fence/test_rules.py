@@ -90,13 +90,13 @@ def test_fence_refuses_confirm_without_try_and_stores_no_row(shop: Shop) -> None
     assert shop.run("try") == Ok(b"result of run 1")
 
 
-def test_fence_refusal_of_confirm_names_separate_databases(shop: Shop) -> None:
+def test_fence_refusal_of_confirm_names_failover_and_separate_databases(shop: Shop) -> None:
     answer = shop.run("confirm")
 
     assert isinstance(answer, Refused)
     assert answer.reason == (
-        "NOT_TRIED: the fence refused confirm: there is no Try to confirm in this database; do all "
-        "instances of the participant share one?"
+        "NOT_TRIED: the fence refused confirm: there is no Try to confirm in this database; a "
+        "failover or a restore has lost it, or the participant's instances use different databases"
     )
 
 

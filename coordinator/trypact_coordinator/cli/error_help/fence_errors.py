@@ -16,10 +16,12 @@ FENCE_ERRORS = {
             "Then run `trypact tx retry XID`.",
             "The coordinator sends Confirm only after the Try returned OK, so the fence had stored "
             "a row for the Try. Either the participant's instances use different databases, or the "
-            "database was restored from a backup, or rows of the fence table were deleted. The "
-            "Confirm had no effect, and the branch is stuck.",
-            "the fence refused confirm: there is no Try to confirm in this database; do all "
-            "instances of the participant share one?",
+            "database was restored from a backup, or a failover has promoted a replica that had "
+            "not received the Try, or rows of the fence table were deleted. The Confirm had no "
+            "effect, and the branch is stuck. Synchronous replication prevents the loss in a "
+            "failover; with Redis, pass `replicas` to `RedisFence`.",
+            "the fence refused confirm: there is no Try to confirm in this database; a failover "
+            "or a restore has lost it, or the participant's instances use different databases",
         ),
     ),
     "KEY_IN_USE": (
