@@ -18,7 +18,7 @@ from tests.servers.mysql import MariaDbServer, MySqlServer
 from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.rabbitmq import RabbitMqServer
-from tests.servers.redis import RedisServer
+from tests.servers.redis import RedisCluster, RedisSentinel, RedisServer
 
 pytest_plugins = ["tests.tiers"]
 
@@ -125,6 +125,22 @@ def redis_server() -> Iterator[RedisServer]:
     server = RedisServer()
     yield server
     server.remove()
+
+
+@pytest.fixture(scope="session")
+def redis_sentinel() -> Iterator[RedisSentinel]:
+    """A Redis primary with a replica and a Sentinel, one for each xdist worker."""
+    servers = RedisSentinel()
+    yield servers
+    servers.remove()
+
+
+@pytest.fixture(scope="session")
+def redis_cluster() -> Iterator[RedisCluster]:
+    """A Redis Cluster with three primaries, one for each xdist worker."""
+    servers = RedisCluster()
+    yield servers
+    servers.remove()
 
 
 @pytest.fixture(scope="session")

@@ -39,7 +39,7 @@ from tests.docs import inventory as generated
 from tests.docs.conftest import SHOWN, Sandbox
 from tests.docs.pages import Block, files, sections
 from tests.docs.test_blocks import shown
-from tests.servers.redis import RedisServer
+from tests.servers.redis import RedisCluster, RedisServer
 
 
 def exported(module: Any) -> dict[str, Any]:
@@ -539,6 +539,20 @@ async def test_fences_page_session_fragment_writes_entity(
         await env.run_until_idle()
     with Session(engine) as session:
         assert session.get_one(Seat, 12).guest == "ada"
+
+
+async def test_fences_page_cluster_fragment_keeps_row_and_data_in_one_slot(
+    redis_cluster: RedisCluster,
+) -> None:
+    (tagging,) = fragments("docs/how-to/fences.md", "Redis Cluster")
+    with redis_cluster.client() as cluster:
+        await run(tagging, names := {**NAMES, "cluster": cluster})
+        call = FenceRequest("x", "pen", "stock.reserve", trypact.Kind.TCC, trypact.Operation.TRY)
+        assert (
+            names["fence"].run(call, lambda redis, _: names["reserve"](call, redis) or b"") == Ok()
+        )
+        assert cluster.get("reserved:{pen}") == b"1"
+        cluster.flushall()
 
 
 async def test_fences_page_redis_fragment_completes_pending_operation(

@@ -1,1 +1,1 @@
-"""SQL helpers that the fence, the outbox and the inbox share."""
+"""Database helpers that the fence, the outbox and the inbox share."""

@@ -5,21 +5,24 @@ changed since it was read, and MULTI queues writes until EXEC. The handler reads
 queues its writes. The fence row is read before them and written with them. EXEC applies all writes
 or none.
 
-Each row is a JSON text. A sorted set contains the names of all rows, for cleanup.
+Each row is a JSON text. In a cluster, a transaction is limited to the slot of its row.
 """
 
 import json
 import logging
+import re
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
-from redis import Redis, exceptions
+from redis import Redis, RedisCluster, exceptions
 from redis.client import Pipeline
+from redis.cluster import ClusterPipeline
 
 from trypact._database.errors import ErrorClass
+from trypact._database.redis import PRIMARY_ERRORS, Replicas, is_server_error
 from trypact._local_transactions.results import ENDED_TRANSACTION, require_finished
 from trypact.call import FenceRequest
 from trypact.clock import now_us
@@ -38,12 +41,10 @@ _SEPARATOR: Final = " "
 _RANGE_END: Final = "!"
 # Rows that cleanup reads or deletes with one command, during which Redis serves no other client.
 _PAGE_ROWS: Final = 200
-_UNAVAILABLE = (
-    exceptions.ConnectionError,
-    exceptions.TimeoutError,
-    exceptions.ClusterDownError,
-    exceptions.OutOfMemoryError,
-)
+# Keys that cleanup visits with one SCAN, and the SCANs of one page.
+_SCAN_KEYS: Final = 1_000
+_SCANS_MAX: Final = 100
+_PIPELINES: Final = (Pipeline, ClusterPipeline)
 
 
 class RedisFence(LocalFence):
@@ -66,9 +67,14 @@ class RedisFence(LocalFence):
     `multi` raises ParticipantError, since it could not be rolled back.
 
     Args:
-        client: a client of one Redis server, or of a Sentinel's master. A cluster is not supported,
-            since the keys of one transaction can be on different nodes.
+        client: a `Redis`, a Sentinel's master or a `RedisCluster`.
         prefix: the prefix of all keys of the fence.
+        hash_tag: in a cluster, the hash tag of the fence rows, or a function that returns it for an
+            xid and a branch id. All keys of a handler must have the hash tag of its row, or else
+            the call raises ParticipantError and writes nothing. Keep it the same while rows exist.
+        replicas: the number of replicas that must have received a row before its call is answered,
+            at most 100. With fewer after 2 s, the call raises FenceUnavailable and is repeated.
+            With 0, a failover can lose a Try that has succeeded.
         now: returns microseconds since 1970-01-01T00:00Z.
 
     Raises TypeError for another client.
@@ -81,35 +87,27 @@ class RedisFence(LocalFence):
 
     def __init__(
         self,
-        client: Redis,
+        client: Redis | RedisCluster,
         *,
         prefix: str = "trypact:fence",
+        hash_tag: str | Callable[[str, str], str] = "trypact",
+        replicas: int = 0,
         now: Callable[[], int] = now_us,
     ) -> None:
-        if not isinstance(client, Redis) or isinstance(client, Pipeline):
+        if not isinstance(client, Redis | RedisCluster) or isinstance(client, _PIPELINES):
             given = f"{type(client).__module__}.{type(client).__name__}"
-            raise TypeError(f"client: is a {given}; allowed: a redis.Redis, which is not async")
-        self._database = _Database(client, prefix)
+            raise TypeError(
+                f"client: is a {given}; allowed: a redis.Redis or redis.RedisCluster, which are "
+                "not async"
+            )
+        self._database = _Database(
+            _Cluster(client, prefix, hash_tag)
+            if isinstance(client, RedisCluster)
+            else _Server(client, prefix),
+            Replicas(client, replicas),
+        )
         # `Event.wait` sleeps, since the event is never set.
         super().__init__(self._database, now=now, sleep=threading.Event().wait)
-
-    def run_with_retries(
-        self, attempt: Callable[[], ResultT], call: FenceRequest | None = None
-    ) -> ResultT:
-        """Run a local transaction; close the idle connections if the server may have changed."""
-
-        def attempt_or_disconnect() -> ResultT:
-            try:
-                return attempt()
-            except exceptions.ReadOnlyError as error:
-                self._database.disconnect()
-                # The error's own message contains the command with its data.
-                raise FenceUnavailable("Redis is a read-only replica") from error
-            except exceptions.TimeoutError:
-                self._database.disconnect()
-                raise
-
-        return super().run_with_retries(attempt_or_disconnect, call)
 
     def create_tables(self) -> None:
         """Log a warning unless Redis persists writes. The fence needs no tables."""
@@ -119,78 +117,55 @@ class RedisFence(LocalFence):
     def transaction(self) -> Iterator[Pipeline]:
         """Provide a pipeline for `complete`, and execute it unless the block raises.
 
-        Raises redis.WatchError if a watched key has changed; then nothing was written.
+        Raises redis.WatchError if a watched key has changed; then nothing was written. Raises
+        FenceUnavailable if fewer than `replicas` have received the writes.
         """
         with self._database.begin() as transaction:
             yield transaction.handle
             transaction.commit()
 
 
-class _Pipeline(Pipeline):
-    """A pipeline that rejects writes before `multi`."""
-
-    def __init__(self, client: Redis, read_commands: Callable[[], frozenset[str]]) -> None:
-        super().__init__(client.connection_pool, client.response_callbacks, True, None)
-        self._read_commands = read_commands
-        # The fence rows to write at EXEC; None deletes the row.
-        self.rows: dict[Key, FenceRow | None] = {}
-        # The error of a rejected write, which a handler may have caught.
-        self.rejected: ParticipantError | None = None
-
-    def immediate_execute_command(self, *args: Any, **options: Any) -> Any:
-        """Run a reading command; raise ParticipantError for any other."""
-        name = str(args[0]).upper()
-        if name not in self._read_commands():
-            self.rejected = ParticipantError(
-                f"{name} before multi() could not be rolled back; allowed: read first, then call "
-                "multi(), then write"
-            )
-            raise self.rejected
-        return super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
-
-
-class _Database:
-    """The `RowStore` of a Redis database."""
+class _Server:
+    """The place of the rows on a single primary, where a sorted set contains their names."""
 
     def __init__(self, client: Redis, prefix: str) -> None:
         self._client = client
         self._prefix = prefix
-        self._commands: frozenset[str] = frozenset()
 
-    def disconnect(self) -> None:
+    def key(self, key: Key) -> str:
+        """Return the Redis key of a row."""
+        return f"{self._prefix}:{_name(key)}"
+
+    def slot(self, key: Any) -> int:
+        """Return a number that is equal for the Redis keys that can share a transaction."""
+        return 0
+
+    def keys_of(self, command: Sequence[Any], client: Redis) -> Sequence[Any]:
+        """Return the Redis keys that determine the primary of a command; may query `client`."""
+        return ()
+
+    def primary(self, key: Any = None) -> Redis:
+        """Return the client of a Redis key's primary, or of any primary."""
+        return self._client
+
+    def primaries(self) -> list[Redis]:
+        return [self._client]
+
+    def forget_primaries(self) -> None:
+        """Make the next transaction look up its primary again."""
         # Before version 7, a BlockingConnectionPool can only close all its connections.
         with suppress(TypeError):
             self._client.connection_pool.disconnect(inuse_connections=False)
 
-    def check_durability(self) -> None:
-        persistence: Any = self._client.info("persistence")
-        if not int(persistence.get("aof_enabled", 0)):
-            logger.warning(
-                "Redis has no append-only file, so a crash can lose acknowledged writes and fence "
-                "rows; set appendonly to yes and appendfsync to always"
-            )
+    def index(self, pipeline: Pipeline, key: Key, *, exists: bool) -> None:
+        """Queue the commands that let `page` find a row, or no longer find it."""
+        if exists:
+            pipeline.zadd(self._prefix, {_name(key): 0})
+        else:
+            pipeline.zrem(self._prefix, _name(key))
 
-    @contextmanager
-    def begin(self, lock_timeout_ms: int = 0) -> Iterator["_Transaction"]:
-        # Redis has no locks to wait for.
-        pipeline = _Pipeline(self._client, self._read_commands)
-        try:
-            yield _Transaction(pipeline, self._prefix)
-        finally:
-            pipeline.reset()
-
-    def join(self, handle: Pipeline) -> "_Transaction":
-        if not isinstance(handle, _Pipeline):
-            raise TypeError("handle: allowed: the pipeline of `fence.transaction()`")
-        return _Transaction(handle, self._prefix)
-
-    def classify_error(self, error: Exception) -> ErrorClass:
-        if isinstance(error, exceptions.WatchError):
-            # Also raised if the connection was lost at EXEC. The row shows the outcome then.
-            return ErrorClass.RETRYABLE
-        return ErrorClass.UNAVAILABLE if isinstance(error, _UNAVAILABLE) else ErrorClass.NONE
-
-    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+    def page(self, after: str, limit: int) -> tuple[list[Any], str]:
+        """Return about `limit` stored rows after a cursor, and the next cursor; "" at both ends."""
         start, limit = f"[{after}{_RANGE_END}" if after else "-", min(limit, _PAGE_ROWS)
         names: list[Any] = self._client.zrangebylex(self._prefix, start, "+", 0, limit)
         last = ""
@@ -199,56 +174,266 @@ class _Database:
             names += self._client.zrangebylex(
                 self._prefix, f"({_text(names[-1])}", f"({last}{_RANGE_END}"
             )
-        expired = [
+        keys = [f"{self._prefix}:{_text(name)}" for name in names]
+        return self._client.mget(keys) if keys else [], last
+
+
+class _Cluster:
+    """The place of the rows in a cluster, with the methods of `_Server`.
+
+    No sorted set can be written together with the rows of all slots, so cleanup scans the nodes.
+    """
+
+    def __init__(
+        self, client: RedisCluster, prefix: str, hash_tag: str | Callable[[str, str], str]
+    ) -> None:
+        self._client: Any = client
+        self._prefix = prefix
+        self._hash_tag = hash_tag
+
+    def key(self, key: Key) -> str:
+        tag = self._hash_tag if isinstance(self._hash_tag, str) else self._hash_tag(*key)
+        return f"{self._prefix}:{{{tag}}}:{_name(key)}"
+
+    def slot(self, key: Any) -> int:
+        return int(self._client.keyslot(key))
+
+    def keys_of(self, command: Sequence[Any], client: Redis) -> Sequence[Any]:
+        if str(command[0]).upper().startswith(("EVAL", "FCALL")):
+            # redis-py would request the keys of these commands from a node.
+            return command[3 : 3 + int(command[2])]
+        return self._client.commands_parser.get_keys(client, *command) or ()
+
+    def primary(self, key: Any = None) -> Redis:
+        client = self._client
+        node = client.get_default_node() if key is None else client.get_node_from_key(key)
+        primary: Redis = client.get_redis_connection(node or client.get_random_node())
+        return primary
+
+    def primaries(self) -> list[Redis]:
+        nodes = sorted(self._client.get_primaries(), key=lambda node: node.name)
+        return list(map(self._client.get_redis_connection, nodes))
+
+    def forget_primaries(self) -> None:
+        with suppress(*PRIMARY_ERRORS):
+            self._client.nodes_manager.initialize()
+
+    def index(self, pipeline: Pipeline, key: Key, *, exists: bool) -> None:
+        pass
+
+    def page(self, after: str, limit: int) -> tuple[list[Any], str]:
+        if not after:
+            # SCAN is never redirected, so it would not reveal a new node or a failover.
+            self.forget_primaries()
+        primaries = self.primaries()
+        stored: list[Any] = []
+        pattern = re.sub(r"[][*?\\]", r"\\\g<0>", self._prefix) + f":{{*}}:*{_SEPARATOR}*"
+        at, cursor = map(int, (after or "0 0").split())
+        for _ in range(_SCANS_MAX):
+            if at >= len(primaries) or len(stored) >= limit:
+                break
+            cursor, keys = primaries[at].scan(cursor, pattern, _SCAN_KEYS)
+            with primaries[at].pipeline(transaction=False) as pipeline:
+                for key in keys:
+                    pipeline.get(key)
+                # The row of a slot that is being migrated is left to the next cleanup.
+                stored += [
+                    reply
+                    for reply in pipeline.execute(raise_on_error=False)
+                    if not isinstance(reply, exceptions.AskError)
+                ]
+            at += cursor == 0
+        if error := next((reply for reply in stored if isinstance(reply, Exception)), None):
+            raise error
+        return stored, f"{at} {cursor}" if at < len(primaries) else ""
+
+
+class _Pipeline(Pipeline):
+    """A pipeline to the primary of its first key. Rejects other slots and writes before `multi`."""
+
+    def __init__(self, place: _Server | _Cluster, read_commands: set[str]) -> None:
+        self._primary = primary = place.primary()
+        self._keeps_connection = False
+        super().__init__(primary.connection_pool, primary.response_callbacks, True, None)
+        self.place = place
+        self._read_commands = read_commands
+        self._first_key: Any = None
+        # The fence rows to write at EXEC; None deletes the row.
+        self.rows: dict[Key, FenceRow | None] = {}
+        # The error of a rejected command, which a handler may have caught.
+        self.rejected: ParticipantError | None = None
+
+    def execute_command(self, *args: Any, **options: Any) -> Any:
+        """Run or queue a command; raise ParticipantError for a key in another slot."""
+        for key in self.place.keys_of(args, self._primary):
+            if self._first_key is None:
+                self._first_key, self._primary = key, self.place.primary(key)
+                self.connection_pool = self._primary.connection_pool
+            elif self.place.slot(key) != self.place.slot(self._first_key):
+                self._reject(
+                    f"{args[0]}: the key {key!r} is in another slot of the cluster than "
+                    f"{self._first_key!r}; allowed: keys that contain the fence's {{hash_tag}}"
+                )
+        return super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
+
+    def immediate_execute_command(self, *args: Any, **options: Any) -> Any:
+        """Run a reading command; raise ParticipantError for any other."""
+        name = str(args[0]).upper()
+        if not self._read_commands:
+            self._read_commands.update(_read_commands(self._primary))
+        if name not in self._read_commands:
+            self._reject(
+                f"{name} before multi() could not be rolled back; allowed: read first, then call "
+                "multi(), then write"
+            )
+        return super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
+
+    def annotate_exception(self, *_: Any, **__: Any) -> None:
+        """Keep the command out of an error's message, because it contains the user's data."""
+
+    def execute_replicated(self, replicas: Replicas) -> list[Any]:
+        """Execute the queued commands, wait for the replicas, and return the replies.
+
+        Raises FenceUnavailable if a failover may lose the writes.
+        """
+        self._keeps_connection = True
+        try:
+            replies: list[Any] = self.execute(raise_on_error=False)
+            failure = replicas.failure(self._send(replicas.wait)) if replicas.wait else ""
+        finally:
+            self._keeps_connection = False
+            self.reset()
+        if failure:
+            # The replicas may follow a new primary.
+            self.place.forget_primaries()
+            raise FenceUnavailable(failure)
+        return replies
+
+    def reset(self) -> None:  # type: ignore[override]
+        """Return the connection to its pool, unless WAIT still needs it."""
+        if not self._keeps_connection:
+            super().reset()
+
+    def _send(self, command: Sequence[Any]) -> Any:
+        """Return the reply or the error of a command. Unlike redis-py, never reconnect for it."""
+        connection: Any = self.connection
+        try:
+            connection.send_command(*command, check_health=False)
+            return connection.read_response(disconnect_on_error=True)
+        except exceptions.RedisError as error:
+            return error
+
+    def _reject(self, reason: str) -> NoReturn:
+        self.rejected = ParticipantError(reason)
+        raise self.rejected
+
+
+class _Database:
+    """The `RowStore` of a Redis database."""
+
+    def __init__(self, place: _Server | _Cluster, replicas: Replicas) -> None:
+        self._place = place
+        self._replicas = replicas
+        # Filled by the first pipeline.
+        self._read_commands: set[str] = set()
+
+    def check_durability(self) -> None:
+        primaries, errors = self._place.primaries(), []
+        for primary in primaries:
+            try:
+                persistence: Any = primary.info("persistence")
+            except PRIMARY_ERRORS as error:
+                errors.append(error)
+                continue
+            if not int(persistence.get("aof_enabled", 0)):
+                logger.warning(
+                    "Redis has no append-only file, so a crash can lose acknowledged writes and "
+                    "fence rows; set appendonly to yes and appendfsync to always"
+                )
+                return
+        # A participant must be able to start while one node of its cluster is down.
+        if len(errors) == len(primaries):
+            raise errors[0]
+
+    @contextmanager
+    def begin(self, lock_timeout_ms: int = 0) -> Iterator["_Transaction"]:
+        # Redis has no locks to wait for.
+        with self._pipeline() as pipeline:
+            yield _Transaction(pipeline, self._replicas)
+
+    def join(self, handle: Pipeline) -> "_Transaction":
+        if not isinstance(handle, _Pipeline):
+            raise TypeError("handle: allowed: the pipeline of `fence.transaction()`")
+        return _Transaction(handle, self._replicas)
+
+    def classify_error(self, error: Exception) -> ErrorClass:
+        # WatchError is also raised if the connection was lost at EXEC. The row shows the outcome
+        # then. The other errors mean that a slot has moved or is moving, and nothing was written.
+        if isinstance(
+            error, exceptions.WatchError | exceptions.AskError | exceptions.TryAgainError
+        ):
+            return ErrorClass.RETRYABLE
+        # An OSError is the handler's own, since redis-py converts those of its sockets.
+        is_unavailable = is_server_error(error) and not isinstance(error, OSError)
+        if is_unavailable or isinstance(error, exceptions.ExecAbortError):
+            return ErrorClass.UNAVAILABLE
+        return ErrorClass.NONE
+
+    def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
+        with self._following_primaries():
+            stored, last = self._place.page(after, limit)
+        expired = {
             ExpiredRow(row.xid, row.branch_id, row.kind, row.status)
-            for row in self._read_rows(self._client, list(map(_text, names)))
+            for row in filter(None, map(_decode, stored))
             if _is_expired(row, before_us) and any(rows.matches(row) for rows in rules.CHECKED)
-        ]
-        return ExpiredPage(expired, last)
+        }
+        return ExpiredPage(sorted(expired), last)
 
     def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
-        names = [_name((row.xid, row.branch_id)) for row in rows]
-        with self._client.pipeline() as pipeline:
+        by_slot: dict[int, list[str]] = {}
+        for row in rows:
+            key = self._place.key((row.xid, row.branch_id))
+            by_slot.setdefault(self._place.slot(key), []).append(key)
+        return sum(self._delete(keys, before_us, removable) for keys in by_slot.values())
+
+    def _delete(self, keys: Sequence[str], before_us: int, removable: RowFilter) -> int:
+        with self._pipeline() as pipeline:
             # If a call changes one of the rows, EXEC fails and the fence repeats the deletion.
-            pipeline.watch(*self._keys(names))  # type: ignore[no-untyped-call]
-            names = [
-                _name((row.xid, row.branch_id))
-                for row in self._read_rows(pipeline, names)
+            pipeline.watch(*keys)  # type: ignore[no-untyped-call]
+            stored: Any = pipeline.mget(keys)
+            deleted = [
+                (row.xid, row.branch_id)
+                for row in filter(None, map(_decode, stored))
                 if _is_expired(row, before_us) and removable.matches(row)
             ]
-            if names:
+            if deleted:
                 pipeline.multi()
-                pipeline.delete(*self._keys(names))
-                pipeline.zrem(self._prefix, *names)
+                for key in deleted:
+                    _queue_row(pipeline, key, None)
                 pipeline.execute()
-        return len(names)
+        return len(deleted)
 
-    def _read_rows(self, client: Redis, names: Sequence[str]) -> list[FenceRow]:
-        texts: Any = client.mget(self._keys(names)) if names else ()
-        return [row for row in map(_decode, texts) if row is not None]
+    @contextmanager
+    def _pipeline(self) -> Iterator[_Pipeline]:
+        pipeline = _Pipeline(self._place, self._read_commands)
+        with self._following_primaries(), pipeline:
+            yield pipeline
 
-    def _keys(self, names: Sequence[str]) -> list[str]:
-        return [f"{self._prefix}:{name}" for name in names]
-
-    def _read_commands(self) -> frozenset[str]:
-        """Return the names of the commands that the server lists as read-only."""
-        if not self._commands:
-            commands: dict[Any, Any] = self._client.command()
-            read_only = [
-                _text(name).upper()
-                for name, details in commands.items()
-                if "readonly" in set(map(_text, details["flags"]))
-            ]
-            self._commands = frozenset([*read_only, "WATCH"])
-        return self._commands
+    @contextmanager
+    def _following_primaries(self) -> Iterator[None]:
+        try:
+            yield
+        except PRIMARY_ERRORS:
+            self._place.forget_primaries()
+            raise
 
 
 class _Transaction:
     """A `LocalTransaction` whose pipeline keeps changed rows until EXEC."""
 
-    def __init__(self, pipeline: _Pipeline, prefix: str) -> None:
+    def __init__(self, pipeline: _Pipeline, replicas: Replicas) -> None:
         self.handle = pipeline
-        self._prefix = prefix
+        self._replicas = replicas
         self._subject = "the transaction"
 
     def insert(self, row: FenceRow) -> bool:
@@ -292,9 +477,7 @@ class _Transaction:
         self._subject = subject
         result = handler(self.handle)
         require_finished(result, subject)
-        if self.handle.rejected is not None:
-            raise self.handle.rejected
-        self._require_watching()
+        self._require_intact()
         return result
 
     def undo(self) -> bool:
@@ -303,18 +486,13 @@ class _Transaction:
 
     def commit(self) -> None:
         pipeline, subject = self.handle, self._subject
-        self._require_watching()
+        self._require_intact()
         if not pipeline.explicit_transaction:
             pipeline.multi()
+        # A row that was only read is written too, so that WAIT covers it.
         for key, row in pipeline.rows.items():
-            name = _name(key)
-            if row is None:
-                pipeline.delete(f"{self._prefix}:{name}")
-                pipeline.zrem(self._prefix, name)
-            else:
-                pipeline.set(f"{self._prefix}:{name}", _encode(row))
-                pipeline.zadd(self._prefix, {name: 0})
-        for reply in pipeline.execute(raise_on_error=False):
+            _queue_row(pipeline, key, row)
+        for reply in pipeline.execute_replicated(self._replicas):
             if isinstance(reply, Exception):
                 # Redis has applied the other commands, including the fence row.
                 raise ParticipantError(f"a command of {subject} failed, and only that one: {reply}")
@@ -324,7 +502,7 @@ class _Transaction:
         if key not in pipeline.rows:
             if pipeline.explicit_transaction:
                 raise ParticipantError("the fence row must be read before multi() is called")
-            name = f"{self._prefix}:{_name(key)}"
+            name = pipeline.place.key(key)
             pipeline.watch(name)  # type: ignore[no-untyped-call]
             found: Any = pipeline.get(name)
             if found is None:
@@ -332,9 +510,32 @@ class _Transaction:
             pipeline.rows[key] = _decode(found)
         return pipeline.rows[key]
 
-    def _require_watching(self) -> None:
+    def _require_intact(self) -> None:
+        if self.handle.rejected is not None:
+            raise self.handle.rejected
         if not self.handle.watching:
             raise ParticipantError(f"{self._subject} {ENDED_TRANSACTION}")
+
+
+def _queue_row(pipeline: _Pipeline, key: Key, row: FenceRow | None) -> None:
+    """Queue the commands that write a row, or that delete it for None."""
+    if row is None:
+        pipeline.delete(pipeline.place.key(key))
+    else:
+        pipeline.set(pipeline.place.key(key), _encode(row))
+    pipeline.place.index(pipeline, key, exists=row is not None)
+
+
+def _read_commands(client: Redis) -> list[str]:
+    """Return the names of the commands that change no data."""
+    commands: dict[Any, Any] = client.command()
+    read_only = [
+        _text(name).upper()
+        for name, details in commands.items()
+        if "readonly" in set(map(_text, details["flags"]))
+    ]
+    # Before EXEC, redis-py loads the registered scripts that a new primary lacks.
+    return [*read_only, "WATCH", "SCRIPT EXISTS", "SCRIPT LOAD"]
 
 
 def _name(key: Key) -> str:

@@ -5,35 +5,27 @@ Entries survive a crash of the Redis server only with `appendonly yes` and `appe
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
-from inspect import iscoroutinefunction
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any
 
-from redis.asyncio import Redis
-from redis.exceptions import (
-    AuthenticationError,
-    AuthorizationError,
-    ClusterDownError,
-    OutOfMemoryError,
-    ReadOnlyError,
-    ResponseError,
-    TryAgainError,
-)
-from redis.exceptions import ConnectionError as NoConnection
-from redis.exceptions import TimeoutError as TimedOut
+from redis.asyncio import Redis, RedisCluster
+from redis.exceptions import AuthenticationError, AuthorizationError, ResponseError
 
 from trypact._database.outage_log import OutageLog
+from trypact._database.redis import Replicas, block_s, is_server_error
 from trypact._validation import require_number
 from trypact.errors import InvalidRequest, TrypactError
+from trypact.outbox._redis_routing import Command, router_of
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
 logger = logging.getLogger("trypact.outbox")
 
-# Adds an entry unless the message id was added within the last ARGV[1] seconds.
+# Adds an entry unless the message id was added within the last ARGV[1] seconds. A duplicate is
+# a write too, so that WAIT covers its entry.
 _ADD = """
 local seen = redis.call('GET', KEYS[2])
-if seen then return seen end
+if seen then return redis.call('SET', KEYS[2], seen, 'KEEPTTL') end
 local limits = {}
 if tonumber(ARGV[2]) > 0 then limits = {'MAXLEN', '~', ARGV[2]} end
 local command = {'XADD', KEYS[1]}
@@ -71,29 +63,13 @@ if redis.call('XTRIM', KEYS[1], 'MINID', '~', id, 'LIMIT', 10000) == 0 then
 end
 return expired - kept
 """
-# Errors of the server, whatever the message.
-_SERVER_ERRORS = (
-    NoConnection,
-    TimedOut,
-    OutOfMemoryError,
-    ReadOnlyError,
-    ClusterDownError,
-    TryAgainError,
-    OSError,
-)
-# The same, without a class in redis-py: too few replicas, a full disk, a long-running script,
-# and a blocking read on a server that has become a replica.
-_SERVER_ERROR_CODES = ("NOREPLICAS", "MISCONF", "BUSY ", "UNBLOCKED")
+_LOGIN_ERRORS = (AuthenticationError, AuthorizationError)
 DAY_S = 86_400
 _FIELDS = ("id", "topic", "key", "tag", "group", "payload")
 # First entry id; as the cursor of XAUTOCLAIM it marks the start and the end of a scan.
 _FIRST = b"0-0"
 # Instead of an id: the entries that no consumer of the group has received.
 _NEW = b">"
-# A blocking read must return before the client's `socket_timeout`, 5 s by default.
-_BLOCK_S_MAX = 2.0
-# For a client without a `socket_timeout`.
-_REPLY_TIMEOUT_S = 5.0
 _RETRY_DELAY_MAX_S = 1.0
 
 
@@ -106,7 +82,7 @@ class RedisPublisher:
     """Adds each message once to the stream of its topic.
 
     Args:
-        redis: a client of `redis.asyncio`.
+        redis: a client of `redis.asyncio`: a `Redis`, a Sentinel's master or a `RedisCluster`.
         prefix: the prefix of all keys in Redis.
         duplicate_window: seconds during which a message id is not added again. Make it longer than
             the longest outage of a relay; the maximum is a year.
@@ -114,6 +90,8 @@ class RedisPublisher:
             all its groups have acknowledged the entry; None keeps entries for ever.
         length_max: approximate number of entries a stream keeps, at most 100 000 000; 0 for no
             limit. Unread entries are trimmed too.
+        replicas: the number of replicas that must have received an entry before it is `Delivered`,
+            at most 100. With 0, a failover can lose delivered messages.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -123,24 +101,23 @@ class RedisPublisher:
 
     def __init__(
         self,
-        redis: "Redis",
+        redis: "Redis | RedisCluster",
         *,
         prefix: str = "trypact:",
         duplicate_window: int = DAY_S,
         retention: float | None = 7 * DAY_S,
         length_max: int = 0,
+        replicas: int = 0,
     ) -> None:
-        _require_async_client(redis)
+        self._router = router_of(redis)
         require_number("duplicate_window", duplicate_window, 1, 366 * DAY_S, "seconds")
         require_number("length_max", length_max, 0, 100_000_000)
         if retention is not None:
             require_number("retention", retention, 0, 3_660 * DAY_S, "seconds")
-        self._redis = redis
+        self._replicas = Replicas(redis, replicas)
         self._prefix = prefix
         self._retention = retention
         self._limits = (duplicate_window, length_max)
-        self._add = redis.register_script(_ADD)
-        self._trim = redis.register_script(_TRIM)
         # By stream, as of its last message.
         self._lags_ms: dict[str, int] = {}
 
@@ -150,55 +127,61 @@ class RedisPublisher:
         return max(list(self._lags_ms.values()), default=0) / 1000
 
     async def publish(self, messages: Sequence[Message], /) -> list[PublishResult]:
-        """Add the messages in one round trip; see `Publisher.publish`."""
-        added = [message for message in messages if message.topic != TRANSACTION_TOPIC]
-        async with self._redis.pipeline(transaction=False) as pipeline:
-            for message in added:
-                stream = stream_of(message.topic, self._prefix)
-                fields = [part for name in _FIELDS for part in (name, getattr(message, name))]
-                fields += ["created_at", created_at_header(message)]
-                keys = [stream, f"{stream}:{message.id}"]
-                await self._add(keys=keys, args=[*self._limits, *fields], client=pipeline)
-            trimmed = await self._queue_trimming(added, pipeline)
-            replies = await _reply(self._redis, pipeline.execute(raise_on_error=False))
-        for stream, lag_ms in zip(trimmed, replies[len(added) :], strict=True):
+        """Add the messages in one round trip, or in one for each slot of a cluster."""
+        results: list[PublishResult] = [NOT_FOR_BROKERS] * len(messages)
+        by_slot: dict[int, list[int]] = {}
+        for at, message in enumerate(messages):
+            if message.topic != TRANSACTION_TOPIC:
+                by_slot.setdefault(self._router.slot(self._stream(message)), []).append(at)
+        adding = [self._add([messages[at] for at in places]) for places in by_slot.values()]
+        for places, added in zip(by_slot.values(), await asyncio.gather(*adding), strict=True):
+            for at, result in zip(places, added, strict=True):
+                results[at] = result
+        return results
+
+    async def _add(self, messages: Sequence[Message]) -> list[PublishResult]:
+        """Add the messages of one slot, trim their streams, and wait for the replicas."""
+        key, commands = self._stream(messages[0]), list(map(self._add_command, messages))
+        trimmed: list[str] = []
+        if self._retention is not None:
+            trimmed = sorted(set(map(self._stream, messages)))
+            retention_ms = round(self._retention * 1000)
+            commands += [("EVAL", _TRIM, 1, stream, retention_ms) for stream in trimmed]
+        if self._replicas.wait:
+            commands.append(self._replicas.wait)
+        try:
+            replies = await self._router.pipeline(key, commands)
+        except Exception as error:
+            if not is_server_error(error):
+                raise
+            return [_error_result(error)] * len(messages)
+        stored: PublishResult = Delivered()
+        if self._replicas.wait and (failure := self._replicas.failure(replies.pop())):
+            # The replicas may follow a new primary.
+            await self._router.forget_primary(key)
+            stored = Unknown(failure)
+        added = replies[: len(messages)]
+        for stream, lag_ms in zip(trimmed, replies[len(messages) :], strict=True):
             if not isinstance(lag_ms, Exception):
                 self._lags_ms[stream] = lag_ms
-            elif not any(isinstance(reply, Exception) for reply in replies[: len(added)]):
+            elif not any(isinstance(reply, Exception) for reply in added):
                 logger.warning("%s cannot be trimmed: %s", stream, lag_ms)
-        if any(isinstance(reply, ReadOnlyError) for reply in replies):
-            await _disconnect(self._redis)
-        results = map(_publish_result, replies)
-        return [
-            NOT_FOR_BROKERS if message.topic == TRANSACTION_TOPIC else next(results)
-            for message in messages
-        ]
+        return [_error_result(reply) if isinstance(reply, Exception) else stored for reply in added]
 
-    async def _queue_trimming(self, added: Sequence[Message], pipeline: Any) -> list[str]:
-        """Trim the streams of messages in the same round trip; return these streams."""
-        if self._retention is None:
-            return []
-        streams = sorted({stream_of(message.topic, self._prefix) for message in added})
-        for stream in streams:
-            await self._trim(keys=[stream], args=[round(self._retention * 1000)], client=pipeline)
-        return streams
+    def _add_command(self, message: Message) -> Command:
+        stream = self._stream(message)
+        fields = [part for name in _FIELDS for part in (name, getattr(message, name))]
+        fields += ["created_at", created_at_header(message)]
+        # Not EVALSHA, because the script cache of a new primary is empty.
+        return ("EVAL", _ADD, 2, stream, f"{stream}:{message.id}", *self._limits, *fields)
+
+    def _stream(self, message: Message) -> str:
+        return stream_of(message.topic, self._prefix)
 
 
-def _require_async_client(redis: Any) -> None:
-    if not iscoroutinefunction(getattr(redis, "execute_command", None)):
-        kind = f"{type(redis).__module__}.{type(redis).__name__}"
-        raise TypeError(f"redis: is a {kind}; allowed: a client of redis.asyncio")
-
-
-def _publish_result(reply: Any) -> PublishResult:
-    if not isinstance(reply, Exception):
-        return Delivered()
-    reason = f"{type(reply).__name__}: {reply}"
-    return Unknown(reason) if _is_server_error(reply) else Failed(reason)
-
-
-def _is_server_error(error: Exception) -> bool:
-    return isinstance(error, _SERVER_ERRORS) or str(error).startswith(_SERVER_ERROR_CODES)
+def _error_result(error: Exception) -> PublishResult:
+    reason = f"{type(error).__name__}: {error}"
+    return Unknown(reason) if is_server_error(error) else Failed(reason)
 
 
 class RedisDelivery:
@@ -243,7 +226,7 @@ class RedisSubscription:
     Invalid entries are logged and stay unacknowledged.
 
     Args:
-        redis: a client of `redis.asyncio` with `decode_responses=False`.
+        redis: a client as for `RedisPublisher`, with `decode_responses=False`.
         topic: the topic of the messages to receive.
         group: the name of the consumer group.
         consumer: the name of this consumer, unique in its group.
@@ -267,7 +250,7 @@ class RedisSubscription:
 
     def __init__(
         self,
-        redis: "Redis",
+        redis: "Redis | RedisCluster",
         topic: str,
         group: str,
         consumer: str,
@@ -276,26 +259,22 @@ class RedisSubscription:
         idle: float = 60.0,
         batch_size: int = 10,
     ) -> None:
-        _require_async_client(redis)
-        if redis.connection_pool.connection_kwargs.get("decode_responses"):
+        self._router = router_of(redis)
+        if redis.get_connection_kwargs().get("decode_responses"):
             raise InvalidRequest("redis: decodes responses; allowed: decode_responses=False")
         require_number("idle", idle, 0, DAY_S, "seconds")
         require_number("batch_size", batch_size, 1, 1_000)
-        self._redis = redis
         self.name = topic
         self._stream = stream_of(topic, prefix)
         self._group = group
         self._consumer = consumer
         self._idle_ms = round(idle * 1000)
-        socket_timeout = redis.connection_pool.connection_kwargs.get("socket_timeout")
-        self._block_s = min(
-            max(idle / 2, 0.01), (socket_timeout or 2 * _BLOCK_S_MAX) / 2, _BLOCK_S_MAX
-        )
+        self._block_s = min(max(idle / 2, 0.01), block_s(redis))
         self._batch = batch_size
 
     async def ack(self, entry: bytes) -> None:
         """Acknowledge an entry for this group."""
-        await _reply(self._redis, self._redis.xack(self._stream, self._group, entry))
+        await self._command("XACK", self._stream, self._group, entry)
 
     async def __aiter__(self) -> AsyncIterator[RedisDelivery]:
         """Yield deliveries. Retries while Redis is unavailable; raises other errors of redis-py."""
@@ -310,11 +289,14 @@ class RedisSubscription:
                 while True:
                     async for delivery in self._read_round():
                         yield delivery
-            except (NoConnection, TimedOut, ResponseError) as error:
+            except Exception as error:
                 if not _is_temporary(error, has_logged_in=has_logged_in):
                     raise
                 outage_log.warn(f"{self._stream} cannot be read", str(error))
                 await asyncio.sleep(min(self._block_s, _RETRY_DELAY_MAX_S))
+
+    async def _command(self, *words: Any) -> Any:
+        return await self._router.command(self._stream, *words)
 
     async def _read_round(self) -> AsyncIterator[RedisDelivery]:
         """Yield idle entries of other consumers, then new entries for `_block_s` seconds."""
@@ -327,21 +309,18 @@ class RedisSubscription:
                 yield delivery
 
     async def _create_group(self) -> None:
-        creation = self._redis.xgroup_create(self._stream, self._group, id="0", mkstream=True)
         try:
-            await _reply(self._redis, creation)
+            await self._command("XGROUP CREATE", self._stream, self._group, _FIRST, "MKSTREAM")
         except ResponseError as error:
             if not str(error).startswith("BUSYGROUP"):
                 raise
 
     async def _claim_idle(self) -> AsyncIterator[RedisDelivery]:
         """Claim all entries that have been unacknowledged for too long, in batches."""
+        claim = ("XAUTOCLAIM", self._stream, self._group, self._consumer, self._idle_ms)
         start: Any = _FIRST
         while True:
-            claim = self._redis.xautoclaim(
-                self._stream, self._group, self._consumer, self._idle_ms, start, count=self._batch
-            )
-            start, entries, *_ = await _reply(self._redis, claim)
+            start, entries, *_ = await self._command(*claim, start, "COUNT", self._batch)
             for delivery in self._deliveries(entries, redelivered=True):
                 yield delivery
             if start == _FIRST:
@@ -358,14 +337,9 @@ class RedisSubscription:
 
     async def _read(self, after: bytes, seconds: float = 0.0) -> list[Any]:
         """Return this consumer's entries after an id, or wait up to `seconds` for `_NEW` ones."""
-        read = self._redis.xreadgroup(
-            self._group,
-            self._consumer,
-            {self._stream: after},
-            count=self._batch,
-            block=max(1, round(seconds * 1000)),
-        )
-        found = await _reply(self._redis, read)
+        read = ("XREADGROUP", "GROUP", self._group, self._consumer, "COUNT", self._batch)
+        block_ms = max(1, round(seconds * 1000))
+        found = await self._command(*read, "BLOCK", block_ms, "STREAMS", self._stream, after)
         streams = found.values() if isinstance(found, dict) else [one[1] for one in found or ()]
         return [entry for stream in streams for entry in _flat(stream)]
 
@@ -384,44 +358,11 @@ class RedisSubscription:
 
 def _is_temporary(error: Exception, *, has_logged_in: bool) -> bool:
     """Whether a retry can help. NOGROUP: Redis lost its data, and the group is created again."""
-    if isinstance(error, AuthenticationError | AuthorizationError):
+    # A cluster's client wraps the error of its first login.
+    if isinstance(error, _LOGIN_ERRORS) or isinstance(error.__cause__, _LOGIN_ERRORS):
         # The same password has worked before, so the address may lead to another server for now.
         return has_logged_in
-    return _is_server_error(error) or str(error).startswith("NOGROUP")
-
-
-async def _reply(redis: "Redis", reply: Awaitable[Any]) -> Any:
-    """Await a reply of redis-py, and close the idle connections if the server may have changed.
-
-    Raises CancelledError if the task was cancelled meanwhile. redis-py sends through
-    `asyncio.wait_for`, which before Python 3.12 can swallow a cancellation. An endless reader would
-    then never stop.
-    """
-    task = asyncio.current_task()
-    before = task.cancelling() if task else 0
-    has_timeout = redis.connection_pool.connection_kwargs.get("socket_timeout")
-    try:
-        try:
-            async with asyncio.timeout(None if has_timeout else _REPLY_TIMEOUT_S):
-                return await reply
-        except TimeoutError:
-            raise TimedOut(f"Timeout: no reply within {_REPLY_TIMEOUT_S:g} s") from None
-    except (NoConnection, TimedOut, ReadOnlyError):
-        await _disconnect(redis)
-        raise
-    finally:
-        if task and task.cancelling() > before:
-            raise asyncio.CancelledError
-
-
-async def _disconnect(redis: "Redis") -> None:
-    """Close the idle connections, so that their next use resolves the name and reads TLS files."""
-    # The pool's own `disconnect` waits for a server that hangs, and each connection keeps the
-    # certificates that it has loaded.
-    for connection in list(getattr(redis.connection_pool, "_available_connections", ())):
-        if certificates := getattr(connection, "ssl_context", None):
-            certificates.context = None
-        await connection.disconnect(nowait=True)
+    return is_server_error(error) or str(error).startswith("NOGROUP")
 
 
 def _flat(entries: Any) -> Any:

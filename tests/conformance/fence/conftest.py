@@ -38,7 +38,7 @@ from tests.conformance.fence.databases import (
 from tests.conformance.fence.django_stock import DjangoStock
 from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
-from tests.servers.redis import RedisServer
+from tests.servers.redis import DEPLOYMENTS
 
 INDIVIDUALLY, IN_BATCH, IN_BATCH_HANDLER = MODES = (
     "individually",
@@ -54,7 +54,7 @@ ASYNC = ("aiosqlite", "asyncpg", "psycopg, async", "asyncmy")
 # Fences in whose databases concurrent calls of one branch wait for a lock.
 DJANGO = ("django sqlite", "django postgresql", "django mariadb")
 LOCKING = (*BATCHING, *ASYNC, *DJANGO)
-DATABASES = (*LOCKING, "redis")
+DATABASES = (*LOCKING, *DEPLOYMENTS)
 # Also fences for external effects, which roll back nothing.
 ALL_FENCES = (*DATABASES, "external", "async external")
 
@@ -277,9 +277,13 @@ def open_store(
         observer = sqlite_engine(tmp_path / "shop.db")
         store = AsyncSqlAlchemyStock if name == "aiosqlite" else AsyncExternalStock
         return store(async_sqlite_engine(tmp_path / "shop.db", poolclass=NullPool), observer)
-    if name == "redis":
-        server: RedisServer = request.getfixturevalue("redis_server")
-        return RedisStock(redis.Redis.from_url(through(server.fence_url)))
+    if name in DEPLOYMENTS:
+        servers = request.getfixturevalue(DEPLOYMENTS[name])
+        if name == "redis":
+            return RedisStock(redis.Redis.from_url(through(servers.fence_url)))
+        if name == "redis sentinel":
+            return RedisStock(servers.client(), replicas=1)
+        return RedisStock(servers.shared_client)
     if name in ("mariadb", "asyncmy", "django mariadb"):
         url = make_url(through(request.getfixturevalue("mariadb_url")))
         observer = create_engine(url.set(drivername="mysql+pymysql"), pool_pre_ping=True)

@@ -41,6 +41,7 @@ TABLE = (
 )
 ROWS = "INSERT INTO stock VALUES ('a', 10, 0, 0), ('b', 10, 0, 0)"
 NUMBERS = "SELECT sellable, frozen, sold FROM stock WHERE sku = 'a'"
+REDIS_STOCK = "{stock}"
 STATUS = "SELECT status FROM trypact_fence WHERE branch_id <> 'neighbour'"
 
 
@@ -284,31 +285,37 @@ class PsycopgStock(SqlStock):
 class RedisStock:
     engine = None
 
-    def __init__(self, client: redis.Redis) -> None:
+    def __init__(self, client: Any, replicas: int = 0) -> None:
         self.clock = Clock()
-        self._client = client
-        client.hset("stock", mapping={"sellable": 10, "frozen": 0, "sold": 0})
-        self.fence = RedisFence(client, now=self.clock)
+        self.client = client
+        client.hset(REDIS_STOCK, mapping={"sellable": 10, "frozen": 0, "sold": 0})
+        self.fence = RedisFence(client, hash_tag="stock", replicas=replicas, now=self.clock)
         self.fence.create_tables()
 
     def change(self, handle: Any, **by: int) -> None:
         if not handle.explicit_transaction:
             handle.multi()
         for column, number in by.items():
-            handle.hincrby("stock", column, number)
+            handle.hincrby(REDIS_STOCK, column, number)
 
     def end(self, handle: Any) -> None:
         handle.execute()
 
     def stock(self) -> Stock:
-        sellable, frozen, sold = self._client.hmget("stock", "sellable", "frozen", "sold")
+        sellable, frozen, sold = self.client.hmget(REDIS_STOCK, "sellable", "frozen", "sold")
         return int(sellable), int(frozen), int(sold)
 
     def status(self) -> str | None:
-        names = self._client.zrange("trypact:fence", 0, -1)
-        rows = [self._client.get(b"trypact:fence:" + name) for name in names]
+        rows = self._rows()
         assert len(rows) <= 1
-        return str(json.loads(rows[0])["status"]) if rows else None
+        return str(rows[0]["status"]) if rows else None
+
+    def _rows(self) -> list[Any]:
+        names = set(self.client.scan_iter("trypact:fence:*", 1_000))
+        if isinstance(self.client, redis.Redis):
+            indexed = self.client.zrange("trypact:fence", 0, -1)
+            assert {b"trypact:fence:" + name for name in indexed} == names
+        return [json.loads(self.client.get(name)) for name in names]
 
     def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
         with self.fence.transaction() as pipeline:
@@ -316,10 +323,7 @@ class RedisStock:
             change(pipeline)
 
     def keys(self) -> set[tuple[str, str]]:
-        names = self._client.zrange("trypact:fence", 0, -1)
-        rows = [json.loads(self._client.get(b"trypact:fence:" + name)) for name in names]
-        assert len(self._client.keys("trypact:fence:*")) == len(rows)
-        return {(row["xid"], row["branch_id"]) for row in rows}
+        return {(row["xid"], row["branch_id"]) for row in self._rows()}
 
     def clean_up(self, decisions: Mapping[str, DecisionStatus], older_than: float) -> CleanupResult:
         cleaner = FenceCleaner(Decisions(decisions), self.fence, older_than=older_than)
@@ -329,8 +333,9 @@ class RedisStock:
         raise NotImplementedError("calls do not wait in Redis")
 
     def close(self) -> None:
-        self._client.flushdb()
-        self._client.close()
+        self.client.flushdb()
+        if isinstance(self.client, redis.Redis):
+            self.client.close()
 
 
 class ExternalEffects:

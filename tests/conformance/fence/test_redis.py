@@ -3,6 +3,7 @@
 import logging
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,16 +13,16 @@ from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import RedisFence
 
-from tests.conformance.fence.conftest import Gate, Shop
-from tests.conformance.fence.databases import RedisStock
-from tests.servers.redis import RedisServer
+from tests.conformance.fence.conftest import Gate, Shop, open_store
+from tests.conformance.fence.databases import REDIS_STOCK, RedisStock
+from tests.servers.redis import DEPLOYMENTS, RedisServer
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
 
-@pytest.fixture
-def shop(redis_server: RedisServer) -> Iterator[Shop]:
-    shop = Shop(RedisStock(redis.Redis.from_url(redis_server.fence_url)))
+@pytest.fixture(params=DEPLOYMENTS)
+def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
+    shop = Shop(open_store(request.param, request, tmp_path))
     yield shop
     shop.close()
 
@@ -69,15 +70,15 @@ def test_redis_fence_retries_handler_when_watched_key_changes(shop: Shop) -> Non
     seen: list[int] = []
 
     def last_ones(pipeline: Any) -> bytes:
-        pipeline.watch("stock")
-        left = int(pipeline.hget("stock", "sellable"))
+        pipeline.watch(REDIS_STOCK)
+        left = int(pipeline.hget(REDIS_STOCK, "sellable"))
         seen.append(left)
         if len(seen) == 1:
-            shop.store._client.hset("stock", "sellable", 1)  # type: ignore[attr-defined]
+            shop.store.client.hset(REDIS_STOCK, "sellable", 1)  # type: ignore[attr-defined]
         if left < 10:
             raise Refuse(f"OUT_OF_STOCK: {left} left")
         pipeline.multi()
-        pipeline.hincrby("stock", "sellable", -10)
+        pipeline.hincrby(REDIS_STOCK, "sellable", -10)
         return b""
 
     assert shop.run("try", last_ones) == Refused("OUT_OF_STOCK: 1 left")
@@ -87,8 +88,8 @@ def test_redis_fence_retries_handler_when_watched_key_changes(shop: Shop) -> Non
 
 def test_redis_fence_raises_unavailable_after_repeated_conflicts(shop: Shop) -> None:
     def disturbed(pipeline: Any) -> bytes:
-        pipeline.watch("stock")
-        shop.store._client.hincrby("stock", "sold", 1)  # type: ignore[attr-defined]
+        pipeline.watch(REDIS_STOCK)
+        shop.store.client.hincrby(REDIS_STOCK, "sold", 1)  # type: ignore[attr-defined]
         return b""
 
     with pytest.raises(FenceUnavailable, match="WatchError"):
@@ -101,13 +102,13 @@ def test_redis_fence_rejects_writes_before_multi(shop: Shop, write: str) -> None
     def early(pipeline: Any) -> bytes:
         match write:
             case "set":
-                pipeline.set("stock", "all of it")
+                pipeline.set(REDIS_STOCK, "all of it")
             case "delete":
-                pipeline.delete("stock")
+                pipeline.delete(REDIS_STOCK)
             case "unwatch":
                 pipeline.unwatch()
             case _:
-                pipeline.eval("redis.call('DEL', KEYS[1])", 1, "stock")
+                pipeline.eval("redis.call('DEL', KEYS[1])", 1, REDIS_STOCK)
         return b""
 
     with pytest.raises(ParticipantError, match=r"before multi\(\) could not be rolled back"):
@@ -118,12 +119,40 @@ def test_redis_fence_rejects_writes_before_multi(shop: Shop, write: str) -> None
 def test_redis_fence_raises_when_a_command_fails_at_exec(shop: Shop) -> None:
     def wrong(pipeline: Any) -> bytes:
         shop.store.change(pipeline, sold=1)
-        pipeline.incr("stock")
+        pipeline.incr(REDIS_STOCK)
         return b""
 
     with pytest.raises(ParticipantError, match=r"failed, and only that one: .*WRONGTYPE"):
         shop.run("try", wrong)
     assert (shop.status, shop.stock) == ("TRIED", (10, 0, 1))
+
+
+def test_redis_fence_loads_registered_script_into_empty_cache(shop: Shop) -> None:
+    client = shop.store.client  # type: ignore[attr-defined]
+    sell = client.register_script("redis.call('HINCRBY', KEYS[1], 'sold', 1)")
+
+    def scripted(pipeline: Any) -> bytes:
+        pipeline.multi()
+        sell([REDIS_STOCK], client=pipeline)
+        return b""
+
+    client.script_flush()
+    assert shop.run("try", scripted) == Ok()
+    assert shop.stock == (10, 0, 1)
+
+
+@pytest.mark.parametrize("setting", ["min-replicas-to-write", "maxmemory"])
+def test_redis_fence_raises_unavailable_while_server_rejects_writes(
+    shop: Shop, setting: str
+) -> None:
+    client = shop.store.client  # type: ignore[attr-defined]
+    client.config_set(setting, 2)
+    try:
+        with pytest.raises(FenceUnavailable, match=r"NOREPLICAS|maxmemory"):
+            shop.run("try")
+    finally:
+        client.config_set(setting, 0)
+    assert (shop.status, shop.stock) == (None, (10, 0, 0))
 
 
 def test_redis_fence_complete_must_precede_multi(shop: Shop) -> None:
@@ -139,7 +168,7 @@ def test_redis_fence_complete_must_precede_multi(shop: Shop) -> None:
 
 
 def test_redis_fence_complete_rejects_other_pipelines(shop: Shop) -> None:
-    pipeline = shop.store._client.pipeline()  # type: ignore[attr-defined]
+    pipeline = shop.store.client.pipeline()  # type: ignore[attr-defined]
     with pytest.raises(TypeError, match=r"fence\.transaction\(\)"):
         shop.fence.complete(pipeline, "x", "b", "try")
 
@@ -154,11 +183,12 @@ def test_redis_fence_completion_overtaken_by_cancel_has_no_effect(shop: Shop) ->
     assert (shop.status, shop.stock) == ("CANCELLED", (10, 0, 0))
 
 
+@pytest.mark.parametrize("name", DEPLOYMENTS)
 def test_redis_fence_stores_binary_results_with_decoding_client(
-    redis_server: RedisServer,
+    request: pytest.FixtureRequest, name: str, tmp_path: Path
 ) -> None:
-    shop = Shop(RedisStock(redis.Redis.from_url(redis_server.fence_url)))
-    client = redis.Redis.from_url(redis_server.fence_url, decode_responses=True)
+    shop = Shop(open_store(name, request, tmp_path))
+    client = request.getfixturevalue(DEPLOYMENTS[name]).client(decode_responses=True)
     shop.fence = RedisFence(client)
     every_byte = bytes(range(256))
 

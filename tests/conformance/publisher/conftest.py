@@ -13,7 +13,6 @@ import nats
 import pytest
 import trypact
 from nats.js.api import StreamConfig
-from redis.asyncio import Redis
 from sqlalchemy import Connection
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.inbox import Consumer, Delivery, Inbox
@@ -38,10 +37,10 @@ from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 
 from tests.servers.nats import NatsServer
-from tests.servers.redis import RedisServer
+from tests.servers.redis import DEPLOYMENTS, RedisDeployment, RedisSentinel
 
 TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
-DESTINATIONS = ("branches", "redis", "jetstream", "rabbitmq", "kafka")
+DESTINATIONS = ("branches", *DEPLOYMENTS, "jetstream", "rabbitmq", "kafka")
 WAIT_S_MAX = 20
 
 
@@ -154,18 +153,19 @@ class Branches(Destination):
 
 
 class Streams(Broker):
-    """A Redis server, and a consumer group."""
+    """A Redis server, a Sentinel's master or a cluster, and a consumer group."""
 
-    def __init__(self, server: RedisServer, prefix: str) -> None:
+    def __init__(self, server: RedisDeployment, prefix: str) -> None:
         self._server = server
         self._prefix = prefix
 
     @contextlib.asynccontextmanager
     async def opened(self) -> AsyncIterator[Self]:
-        async with Redis.from_url(self._server.url) as redis:
+        async with self._server.async_client() as redis:
             self._redis = redis
             await redis.set(stream_of(NO_TOPIC, self._prefix), "no stream")
-            self.publisher = RedisPublisher(redis, prefix=self._prefix)
+            replicas = int(isinstance(self._server, RedisSentinel))
+            self.publisher = RedisPublisher(redis, prefix=self._prefix, replicas=replicas)
             yield self
 
     def subscription(self) -> RedisSubscription:
@@ -340,8 +340,8 @@ _numbers = itertools.count(1)
 async def destination(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Destination]:
     """Yield an empty destination of each type."""
     name, number = request.param, next(_numbers)
-    if name == "redis":
-        redis = request.getfixturevalue("redis_server")
+    if name in DEPLOYMENTS:
+        redis = request.getfixturevalue(DEPLOYMENTS[name])
         opened: Any = Streams(redis, f"test{number}:").opened()
     elif name == "jetstream":
         opened = JetStream(request.getfixturevalue("nats_server"), f"test{number}.").opened()

@@ -17,8 +17,9 @@ import trypact
 from redis.asyncio import Redis
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
-from redis.exceptions import AuthenticationError, ResponseError
+from redis.exceptions import AuthenticationError, RedisClusterException, ResponseError
 from sqlalchemy import Connection
+from trypact._database.redis import BLOCK_S_MAX
 from trypact.fence import sqlite_engine
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import (
@@ -37,21 +38,26 @@ from trypact.outbox import (
     Relay,
     Unknown,
 )
-from trypact.outbox.redis_streams import _BLOCK_S_MAX
 
 from tests.conformance.outbox.conftest import RecordingPublisher
 from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
-from tests.servers.redis import RedisServer
+from tests.servers.redis import DEPLOYMENTS, RedisDeployment, RedisServer
 
 TOPIC = "order.paid"
 _numbers = itertools.count(1)
 
 
-@pytest.fixture(params=[2, 3])
-async def client(redis_server: RedisServer, request: pytest.FixtureRequest) -> AsyncIterator[Redis]:
-    """Yield a client for RESP2 and for RESP3, whose replies differ."""
-    async with Redis.from_url(redis_server.url, protocol=request.param) as client:
+@pytest.fixture(params=DEPLOYMENTS)
+def servers(request: pytest.FixtureRequest) -> Any:
+    return request.getfixturevalue(DEPLOYMENTS[request.param])
+
+
+@pytest.fixture(params=[("redis", 2), *((name, 3) for name in DEPLOYMENTS)], ids=str)
+async def client(request: pytest.FixtureRequest) -> AsyncIterator[Redis]:
+    """Yield a client of each deployment, and also one for RESP2, whose replies differ."""
+    name, protocol = request.param
+    async with request.getfixturevalue(DEPLOYMENTS[name]).async_client(protocol=protocol) as client:
         yield client
 
 
@@ -95,16 +101,16 @@ async def test_redis_subscription_wakes_for_a_new_entry(client: Redis, prefix: s
 
 
 async def test_redis_subscription_blocks_for_less_than_the_socket_timeout(
-    redis_server: RedisServer, client: Redis, prefix: str
+    redis_server: RedisServer, prefix: str
 ) -> None:
-    async with Redis.from_url(redis_server.url, socket_timeout=0.3) as hasty:
+    async with redis_server.async_client(socket_timeout=0.3) as hasty:
         subscription = RedisSubscription(hasty, TOPIC, "members", "members-1", prefix=prefix)
         with pytest.raises(TimeoutError):  # of `asyncio.timeout`, not of the client
             async with asyncio.timeout(0.4):
                 await anext(aiter(subscription))
-    ordinary = client.connection_pool.make_connection().socket_timeout
+    ordinary = Redis().connection_pool.make_connection().socket_timeout
     assert ordinary is not None
-    assert ordinary > _BLOCK_S_MAX
+    assert ordinary > BLOCK_S_MAX
 
 
 class CancellationLosingRedis(Redis):
@@ -188,12 +194,13 @@ async def test_redis_consumer_continues_after_the_server_lost_its_data(
 
 
 async def test_redis_subscription_raises_permanent_errors(
-    redis_server: RedisServer, prefix: str
+    servers: RedisDeployment, prefix: str
 ) -> None:
-    async with Redis.from_url(redis_server.url, username="unknown", password="x") as client:
-        with pytest.raises(AuthenticationError):
-            await first_of(RedisSubscription(client, TOPIC, "g", "c", prefix=prefix))
-    async with Redis.from_url(redis_server.url) as client:
+    client = servers.async_client(username="unknown", password="x")
+    with pytest.raises((AuthenticationError, RedisClusterException), match="invalid username"):
+        await first_of(RedisSubscription(client, TOPIC, "g", "c", prefix=prefix))
+    await client.aclose()
+    async with servers.async_client() as client:
         await client.set(f"{prefix}{{{TOPIC}}}", "no stream")
         with pytest.raises(ResponseError, match="WRONGTYPE"):
             await first_of(RedisSubscription(client, TOPIC, "g", "c", prefix=prefix))
@@ -273,7 +280,7 @@ async def test_redis_publisher_returns_unknown_for_temporary_server_errors(
     client: Redis, prefix: str
 ) -> None:
     publisher, message = RedisPublisher(client, prefix=prefix), Message(TOPIC, 1)
-    for setting, trouble in (("min-replicas-to-write", "1"), ("maxmemory", "1")):
+    for setting, trouble in (("min-replicas-to-write", "2"), ("maxmemory", "1")):
         await client.config_set(setting, trouble)
         try:
             (answer,) = await publisher.publish([message])
@@ -353,14 +360,15 @@ async def test_rabbitmq_publisher_fails_without_confirmation(
 
 
 async def test_redis_clients_reject_invalid_arguments(
-    redis_server: RedisServer, client: Redis
+    servers: RedisDeployment,
 ) -> None:
+    client = servers.async_client()
+
     def subscribe(redis: Redis, **options: float) -> RedisSubscription:
         return RedisSubscription(redis, TOPIC, "g", "c", **options)  # type: ignore[arg-type]
 
-    async with Redis.from_url(redis_server.url, decode_responses=True) as decoding:
-        with pytest.raises(trypact.errors.InvalidRequest, match="decode_responses=False"):
-            subscribe(decoding)
+    with pytest.raises(trypact.errors.InvalidRequest, match="decode_responses=False"):
+        subscribe(servers.async_client(decode_responses=True))
     with pytest.raises(trypact.errors.InvalidRequest, match="idle: is -1; allowed: 0 to 86400 s"):
         subscribe(client, idle=-1)
     with pytest.raises(trypact.errors.InvalidRequest, match="batch_size: is 0; allowed: 1 to 1000"):
@@ -375,7 +383,9 @@ async def test_redis_clients_reject_invalid_arguments(
         RedisPublisher(client, length_max=-1)
     with pytest.raises(trypact.errors.InvalidRequest, match="length_max: is 100000001"):
         RedisPublisher(client, length_max=100_000_001)
-    RedisPublisher(client, duplicate_window=31_622_400, length_max=100_000_000)
+    with pytest.raises(trypact.errors.InvalidRequest, match="replicas: is 101; allowed: 0 to 100"):
+        RedisPublisher(client, replicas=101)
+    RedisPublisher(client, duplicate_window=31_622_400, length_max=100_000_000, replicas=100)
 
 
 @pytest.mark.processes

@@ -1,0 +1,73 @@
+"""The errors of Redis, and the wait for its replicas, for the fence and for Redis Streams.
+
+Redis replies to a write before it replicates the write. WAIT blocks until replicas have received
+the earlier writes of its own connection. A repeated request that finds its result stored must
+therefore write the result again, or else WAIT would not cover it.
+"""
+
+from typing import Any, Final
+
+from redis import exceptions
+
+from trypact._validation import require_number
+
+# A blocking command must return before the client's `socket_timeout`, 5 s by default.
+BLOCK_S_MAX: Final = 2.0
+_REPLICAS_MAX: Final = 100
+# After these errors, another server may be the primary.
+PRIMARY_ERRORS: Final = (
+    exceptions.ConnectionError,
+    exceptions.TimeoutError,
+    exceptions.ReadOnlyError,
+    exceptions.MovedError,
+    exceptions.ClusterDownError,
+    exceptions.RedisClusterException,
+)
+_SERVER_ERRORS: Final = (
+    *PRIMARY_ERRORS,
+    exceptions.OutOfMemoryError,
+    # The slot of a cluster is being migrated, so its keys are on two nodes.
+    exceptions.AskError,
+    exceptions.TryAgainError,
+    OSError,
+)
+# Errors without a class in redis-py: too few replicas, a full disk, a long-running script, and a
+# blocking command on a server that has become a replica.
+_SERVER_ERROR_CODES: Final = ("NOREPLICAS", "MISCONF", "BUSY ", "UNBLOCKED")
+
+
+def is_server_error(error: Exception) -> bool:
+    """Return whether the cause of an error is the state of the server, and not the command."""
+    return isinstance(error, _SERVER_ERRORS) or (
+        isinstance(error, exceptions.ResponseError) and str(error).startswith(_SERVER_ERROR_CODES)
+    )
+
+
+def block_s(client: Any) -> float:
+    """Return the seconds for which a command of a client may block."""
+    socket_timeout: float | None = client.get_connection_kwargs().get("socket_timeout")
+    return min(socket_timeout / 2, BLOCK_S_MAX) if socket_timeout else BLOCK_S_MAX
+
+
+class Replicas:
+    """The number of replicas that must receive a write before it counts as stored.
+
+    Attributes:
+        wait: the command to send after the write, on the same connection; empty for no replicas.
+    """
+
+    def __init__(self, client: Any, count: int) -> None:
+        require_number("replicas", count, 0, _REPLICAS_MAX)
+        self._count = count
+        self._timeout_ms = max(1, round(block_s(client) * 1000))
+        self.wait = ("WAIT", count, self._timeout_ms) if count else ()
+
+    def failure(self, reply: int | Exception) -> str:
+        """Return why a failover may lose the write, from the reply to `wait`; "" if it cannot."""
+        if isinstance(reply, Exception):
+            cause = f"WAIT failed with {type(reply).__name__}: {reply}"
+        elif reply < self._count:
+            cause = f"{reply} of {self._count} replicas received it within {self._timeout_ms} ms"
+        else:
+            return ""
+        return f"a failover of Redis may lose the write, because {cause}"
