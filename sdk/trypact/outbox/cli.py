@@ -81,7 +81,7 @@ def _state(count: Count) -> str:
 
 def _line(entry: Entry, now: int) -> tuple[str, ...]:
     if entry.due_at is None:
-        retry = "dead" if entry.state is State.FAILED else ""
+        retry = {State.FAILED: "dead", State.NEW: "blocked"}.get(entry.state, "")
     else:
         retry = "now" if entry.due_at <= now else f"in {ago(entry.due_at - now)}"
     numbers = (str(entry.attempts), ago(now - entry.created_at))

@@ -17,6 +17,7 @@ from trypact._database.scan_cursor import ScanCursor
 from trypact._database.schema import create_table
 from trypact._database.transactions import Queries, Query, QueryPlan, run_queries, run_queries_async
 from trypact.clock import now_us
+from trypact.outbox.keys import Keys
 from trypact.outbox.message import OPEN_STATES, Message, State
 from trypact.outbox.tables import CLOCKS, Statements, outbox_table
 
@@ -64,7 +65,7 @@ class Entry(NamedTuple):
     # The last error, or what the delivery waits for.
     last_error: str
     created_at: int
-    # When a relay publishes it next; None for never.
+    # When a relay publishes it next; None if it is closed, dead, or NEW and blocked by its key.
     due_at: int | None
 
 
@@ -91,6 +92,7 @@ class Outbox:
     def __init__(self, *, table: Table | None = None, now: Callable[[], int] | None = None) -> None:
         self.table = outbox_table(MetaData()) if table is None else table
         self.statements = Statements(self.table)
+        self.keys = Keys(self.table)
         self._clock = now
         # In the order of their subscription; the values are unused.
         self._subscribers: dict[Callable[[], object], None] = {}
@@ -208,7 +210,7 @@ class Outbox:
     def counts(self, connection: Connection) -> list[Count]:
         """Return the number of messages in each state."""
         return [
-            Count(State(state), bool(dead) and state == State.FAILED, count, oldest)
+            Count(State(state), bool(dead), count, oldest)
             for state, dead, count, oldest in connection.execute(self.statements.count)
         ]
 
@@ -243,8 +245,10 @@ class Outbox:
         A message that was already published may still be delivered. `resend` reopens a skipped
         message until it is purged.
         """
-        values = {"now": self.now(connection), "ids": list(ids)}
-        return connection.execute(self.statements.skip, values).rowcount
+        now, values = self.now(connection), {"ids": list(ids)}
+        count = connection.execute(self.statements.skip, {**values, "now": now}).rowcount
+        self.keys.unblock(connection, connection.scalars(self.statements.seqs, values).all(), now)
+        return count
 
     def purge(
         self, connection: Connection, older_than: float, *, _cursor: ScanCursor | None = None

@@ -48,7 +48,7 @@ class Failed:
 class Unknown:
     """The message may or may not be delivered; the relay publishes it again later.
 
-    While every message of a batch has this result, the relay backs off.
+    The relay backs off from a topic while its messages have only this result, or `Failed`.
 
     Attributes:
         reason: why the result is unknown.
@@ -85,8 +85,9 @@ class Publisher(Protocol):
         """Publish messages and return one result for each, in their order.
 
         A relay publishes a message again until it is `Delivered`. The publisher must therefore not
-        deliver the same id twice, unless the consumers use an inbox. A batch has at most one
-        message of each key. An exception counts as `Unknown` for the whole batch. The call is
-        cancelled after `RelayConfig.publish_timeout`.
+        deliver the same id twice, unless the consumers use an inbox. A relay calls this
+        method once for each topic of a batch, concurrently, and never has two messages of a key in
+        flight. An exception counts as `Unknown` for all messages of the call. The call is cancelled
+        after `RelayConfig.publish_timeout`.
         """
         ...

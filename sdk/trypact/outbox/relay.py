@@ -3,15 +3,19 @@
 Each batch takes two short transactions: one claims due messages, the other writes the results.
 The publisher runs between them. A claim expires after a crash, and the next relay publishes the
 message again. So delivery is at least once, and two relays never publish a message concurrently.
+
+The publisher is called once for each topic. A slow call continues beside later batches, and a
+topic that is slow or unavailable is left out of the claims, so that it delays no other topic.
 """
 
 import asyncio
 import logging
 import random
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -37,6 +41,10 @@ logger = logging.getLogger("trypact.outbox")
 BATCH_MAX = 1_000
 # The longest back-off while the database or the destination is unavailable.
 OUTAGE_DELAY_MAX_S = 2.0
+# The relay waits this long for all topics of a batch, to write their results together.
+_BATCH_WAIT_S = 0.1
+# Of all topics together: the batches that are in flight or in back-off.
+_BATCHES_MAX = 32
 _DAY_S = 86_400.0
 # A poll begins this far before the previous one, because transactions commit in any order.
 _OVERLAP_MESSAGES = 1_000
@@ -58,7 +66,8 @@ class RelayConfig:
 
     # Time between polls of the table; a notification starts one earlier.
     poll_interval: float = 1.0
-    # Messages in one call of the publisher, at most 1 000.
+    # Messages in one claim, at most 1 000. A topic waits while so many of its messages are in
+    # flight, or have just failed or had an unknown result.
     batch_size: int = 100
     # Time limit of one call of the publisher. A claim lasts twice as long.
     publish_timeout: float = 30.0
@@ -70,7 +79,7 @@ class RelayConfig:
     failures_max: int = 20
     # How long delivered and skipped messages are kept; None for ever.
     retention: float | None = 7 * _DAY_S
-    # Time between deletions of messages past their retention.
+    # Time between deletions of messages past their retention, and checks of blocked keys.
     purge_interval: float = 60.0
 
     def __post_init__(self) -> None:
@@ -100,6 +109,30 @@ class ClaimedMessage(NamedTuple):
     message: Message
     attempts: int
     failures: int
+
+
+@dataclass(slots=True)
+class _Topic:
+    """The messages of a topic that are in flight, and its back-off."""
+
+    in_flight: int = 0
+    # Back-offs since the last result that was neither `Failed` nor `Unknown`.
+    backoffs: int = 0
+    # The end of the current back-off, and the messages with one of those results during it.
+    resume_at: float = 0.0
+    bad: int = 0
+
+    def load(self, now: float) -> int:
+        """Count messages rather than calls, so that one bad message does not stop its topic."""
+        return self.in_flight + (self.bad if now < self.resume_at else 0)
+
+
+@dataclass(slots=True)
+class _Poll:
+    """Where a poll continues: at a `seq` for new messages, and at a `due_at` for all others."""
+
+    cursor: ScanCursor = field(default_factory=ScanCursor)
+    due_since: int = 1
 
 
 class Relay:
@@ -140,11 +173,14 @@ class Relay:
         self._publisher = publisher
         self._config = config or RelayConfig()
         self._jitter = jitter
-        self._outage_log = OutageLog(logger)
-        # By claim: the results that an outage of the database has kept from being written.
+        self._outage_log, self._topic_log = OutageLog(logger), OutageLog(logger)
+        self._topics: defaultdict[str, _Topic] = defaultdict(_Topic)
+        # By claim: the results that are not written yet.
         self._unwritten: dict[str, list[tuple[ClaimedMessage, PublishResult]]] = {}
-        # Where a poll continues: a `seq` for new messages, and a `due_at` for all others.
-        self._poll_cursor, self._due_since = ScanCursor(), 1
+        # By excluded topics, so that their backlog is not read again by every poll.
+        self._polls: defaultdict[frozenset[str], _Poll] = defaultdict(_Poll)
+        # Whether the last poll found mostly messages to block, so that more are likely.
+        self._is_blocking = False
         self._purge_cursor = ScanCursor()
         self._notified = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -172,14 +208,15 @@ class Relay:
             await self._running
 
     def stop(self) -> None:
-        """Make `run` return after the current batch."""
+        """Make `run` return after the calls of the publisher that are in flight."""
         self._stopping.set()
         self._notified.set()
 
     async def run(self) -> None:
         """Publish until `stop` is called. Errors are logged and retried."""
         loop = asyncio.get_running_loop()
-        unknown_batches, purge_at = 0, loop.time()
+        calls: set[asyncio.Task[Any]] = set()
+        errors, purge_at = 0, loop.time()
 
         def notify() -> None:
             # The loop may be closed; that must not fail the commit that calls this.
@@ -187,67 +224,135 @@ class Relay:
                 loop.call_soon_threadsafe(self._notified.set)
 
         with self._outbox.subscribe(notify):
-            while not self._stopping.is_set():
-                self._notified.clear()
-                try:
-                    results = await self.publish_batch()
-                    if loop.time() >= purge_at:
-                        await self._purge()
-                        purge_at = loop.time() + self._config.purge_interval
-                except Exception as error:
-                    self._outage_log.warn("outbox database error", driver_message(error))
-                    results = [Unknown("")]
-                if results and all(isinstance(result, Unknown) for result in results):
-                    # The destination is down: back off instead of trying further messages.
-                    unknown_batches += 1
-                    delay = self._config.backoff(unknown_batches, self._jitter())
-                    await _wait(self._stopping, min(delay, OUTAGE_DELAY_MAX_S))
-                else:
-                    unknown_batches = 0
-                    if not results:
-                        await _wait(self._notified, self._config.poll_interval)
+            try:
+                while not self._stopping.is_set():
+                    self._notified.clear()
+                    try:
+                        pause = await self._step(calls)
+                        if loop.time() >= purge_at:
+                            purge_at = loop.time() + self._config.purge_interval
+                            await self._purge()
+                            await self._database.run(self._unblock_keys)
+                    except Exception as error:
+                        self._outage_log.warn("outbox database error", driver_message(error))
+                        errors += 1
+                        await _wait(self._stopping, self._outage_delay(errors))
+                    else:
+                        errors = 0
+                        await _wait(self._notified, pause)
+                await asyncio.gather(*calls)
+            except asyncio.CancelledError:
+                for call in calls:
+                    call.cancel()
+                raise
+        try:
+            await self._write()
+        except Exception as error:
+            self._outage_log.warn("outbox database error", driver_message(error))
 
     async def drain(self) -> int:
         """Publish until no message is due; return the number of results."""
         count = 0
         while True:
-            self._poll_cursor.restart()
+            self._polls.clear()
             if not (results := await self.publish_batch()):
                 return count
             count += len(results)
 
     async def publish_batch(self) -> list[PublishResult]:
         """Publish one batch of due messages; return its results, empty if it finds none."""
-        while self._unwritten:
-            await self._write(*self._unwritten.popitem())
+        await self._write()
+        calls = await self._start_batch(frozenset())
+        while not calls and self._is_blocking:
+            calls = await self._start_batch(frozenset())
+        results = [result for of_call in await asyncio.gather(*calls) for result in of_call]
+        await self._write()
+        return results
+
+    # ------------------------------------------------------------ publishing
+
+    async def _step(self, calls: set[asyncio.Task[Any]]) -> float:
+        """Write results, and add the calls of a batch. Return the seconds until the next step."""
+        await self._write()
+        now, size, started = asyncio.get_running_loop().time(), self._config.batch_size, []
+        for name, topic in list(self._topics.items()):
+            if not topic.in_flight and topic.resume_at < now - OUTAGE_DELAY_MAX_S:
+                del self._topics[name]
+        loads = {name: topic.load(now) for name, topic in self._topics.items()}
+        if sum(loads.values()) < _BATCHES_MAX * size:
+            full = frozenset(name for name, load in loads.items() if load >= size)
+            started = await self._start_batch(full)
+            if not started and self._is_blocking:
+                return 0.0
+        else:
+            cause = f"{_BATCHES_MAX} batches are in flight or in back-off"
+            self._outage_log.warn("the relay waits with all topics", cause)
+        if started:
+            calls.update(started)
+            for call in started:
+                call.add_done_callback(calls.discard)
+            await asyncio.wait(started, timeout=_BATCH_WAIT_S)
+            return 0.0
+        resumes = (one.resume_at - now for one in self._topics.values() if one.resume_at > now)
+        return min([self._config.poll_interval, *resumes])
+
+    async def _start_batch(self, excluded: frozenset[str]) -> list[asyncio.Task[Any]]:
+        """Claim messages of all other topics, and start a call of the publisher for each topic."""
         claim = new_xid()
         claimed: list[ClaimedMessage] = []
         try:
-            await self._database.run(lambda one: claimed.extend(self._claim(one, claim)))
+            await self._database.run(lambda one: claimed.extend(self._claim(one, claim, excluded)))
         except Exception as error:
             if claimed:
                 # The claim may have been committed, and would delay its messages until it expires.
                 self._unwritten[claim] = [(one, Unknown(driver_message(error))) for one in claimed]
             raise
-        if not claimed:
-            return []
-        results = await self._publish([each.message for each in claimed])
-        if unknown := [result for result in results if isinstance(result, Unknown)]:
-            subject = f"delivery of {len(unknown)} messages is unknown"
-            self._outage_log.warn(subject, unknown[0].reason)
-        await self._write(claim, list(zip(claimed, results, strict=True)))
+        topics: dict[str, list[ClaimedMessage]] = {}
+        for one in claimed:
+            topics.setdefault(one.message.topic, []).append(one)
+            self._topics[one.message.topic].in_flight += 1
+        return [asyncio.create_task(self._call(claim, *each)) for each in topics.items()]
+
+    async def _call(
+        self, claim: str, name: str, claimed: list[ClaimedMessage]
+    ) -> list[PublishResult]:
+        """Publish the messages of one topic, and queue the results for `_write`."""
+        topic = self._topics[name]
+        try:
+            results = await self._publish([each.message for each in claimed])
+        finally:
+            topic.in_flight -= len(claimed)
+        bad = [result for result in results if isinstance(result, Failed | Unknown)]
+        if len(bad) == len(results):
+            if (now := asyncio.get_running_loop().time()) >= topic.resume_at:
+                topic.backoffs, topic.bad = topic.backoffs + 1, 0
+                topic.resume_at = now + self._outage_delay(topic.backoffs)
+            topic.bad += len(results)
+        elif topic.in_flight:
+            topic.backoffs, topic.resume_at = 0, 0.0
+        else:
+            del self._topics[name]
+        if bad:
+            result = "is rejected" if isinstance(bad[0], Failed) else "has an unknown result"
+            cause = f"a message of {name} {result}: {bad[0].reason}"
+            self._topic_log.warn("the relay backs off", cause)
+        self._unwritten.setdefault(claim, []).extend(zip(claimed, results, strict=True))
+        self._notified.set()
         return results
 
-    async def _write(self, claim: str, results: list[tuple[ClaimedMessage, PublishResult]]) -> None:
-        try:
-            await self._database.run(lambda one: self._write_results(one, claim, results))
-        except Exception as error:
-            # After another error, the claim expires, so that these results block no others.
-            if is_outage(error):
-                self._unwritten[claim] = results
-            raise
+    def _outage_delay(self, attempt: int) -> float:
+        return min(self._config.backoff(attempt, self._jitter()), OUTAGE_DELAY_MAX_S)
 
-    # ------------------------------------------------------------ publishing
+    async def _write(self) -> None:
+        while self._unwritten:
+            claim, results = self._unwritten.popitem()
+            try:
+                await self._database.run(partial(self._write_results, claim, results))
+            except Exception as error:
+                # After another error, the claim expires, so that these results block no others.
+                if is_outage(error):
+                    self._unwritten.setdefault(claim, []).extend(results)
+                raise
 
     async def _publish(self, messages: Sequence[Message]) -> list[PublishResult]:
         try:
@@ -264,9 +369,12 @@ class Relay:
 
     # ------------------------------------------------------------ the table
 
-    def _claim(self, connection: Connection, claim: str) -> list[ClaimedMessage]:
+    def _claim(
+        self, connection: Connection, claim: str, excluded: frozenset[str]
+    ) -> list[ClaimedMessage]:
         sql, now = self._outbox.statements, self._outbox.now(connection)
-        seqs = self._find_due(connection, now)
+        due = self._find_due(connection, now, excluded)
+        seqs = self._keep_heads(connection, due, now)[: self._config.batch_size]
         if not seqs:
             return []
         # Twice the timeout, so that this relay has stopped publishing before the claim expires,
@@ -276,39 +384,62 @@ class Relay:
         rows = connection.execute(sql.claimed, {"seqs": seqs, "by": claim})
         return [_claimed_message(row) for row in rows]
 
-    def _find_due(self, connection: Connection, now: int) -> list[int]:
-        """Lock a batch of due messages, the new ones first; return their `seq`."""
-        sql, size, cursor = self._outbox.statements, self._config.batch_size, self._poll_cursor
+    def _keep_heads(self, connection: Connection, due: list[Any], now: int) -> list[int]:
+        """Return the `seq` of the messages that their keys allow, and block the others."""
+        keys = self._outbox.keys
+        one_of_each = {row.message_key: row.seq for row in due if row.message_key}
+        heads = keys.heads(connection, one_of_each.values())
+        behind = {
+            row.seq: head for row in due if (head := heads.get(row.message_key, row.seq)) < row.seq
+        }
+        has_changed = keys.block(connection, behind, now) or any(not row.due_at for row in due)
+        self._is_blocking = bool(has_changed) and 2 * len(behind) > len(due)
+        return [row.seq for row in due if row.seq not in behind]
+
+    def _unblock_keys(self, connection: Connection) -> None:
+        self._outbox.keys.unblock_all(connection, self._outbox.now(connection))
+
+    def _find_due(self, connection: Connection, now: int, excluded: frozenset[str]) -> list[Any]:
+        """Lock and return a page of due messages, the new ones first."""
+        if len(self._polls) > _BATCHES_MAX:
+            self._polls.clear()
+        sql, poll = self._outbox.statements, self._polls[excluded]
+        size, cursor = PAGE_MAX if self._is_blocking else self._config.batch_size, poll.cursor
         due = sql.due_on_postgresql if connection.dialect.name == "postgresql" else sql.due
 
         def find(since: int, until: int, first_seq: int, limit: int) -> list[Any]:
             values = {"since": since, "until": until, "first_seq": first_seq, "limit": limit}
-            return list(connection.execute(due, values)) if limit else []
+            return (
+                list(connection.execute(due, {**values, "excluded": sorted(excluded)}))
+                if limit
+                else []
+            )
 
         with cursor.search(connection) as first_seq:
             rows = find(0, 0 if first_seq else now, first_seq, size)
             if first_seq:
-                rows += find(self._due_since, now, 0, size - len(rows))
+                rows += find(poll.due_since, now, 0, size - len(rows))
         if rows and not rows[0].due_at:
             cursor.position = max(rows[0].seq - _OVERLAP_MESSAGES, 0)
         elif not first_seq:
             cursor.position = max(connection.execute(sql.last_seq).one()[0] - _OVERLAP_MESSAGES, 0)
         if len(rows) < size or rows[-1].due_at:
             due_at = next((row.due_at for row in rows if row.due_at), now)
-            self._due_since = max(due_at - _OVERLAP_US, 1)
-        return [row.seq for row in rows]
+            poll.due_since = max(due_at - _OVERLAP_US, 1)
+        return rows
 
     def _write_results(
         self,
-        connection: Connection,
         claim: str,
         results: Sequence[tuple[ClaimedMessage, PublishResult]],
+        connection: Connection,
     ) -> None:
         sql, now = self._outbox.statements, self._outbox.now(connection)
         by: dict[str, Any] = {"by": claim, "now": now}
-        delivered = [one.seq for one, result in results if isinstance(result, Delivered)]
-        if delivered:
-            connection.execute(sql.write_delivered, by | {"seqs": delivered})
+        if delivered := [one for one, result in results if isinstance(result, Delivered)]:
+            connection.execute(sql.write_delivered, by | {"seqs": [one.seq for one in delivered]})
+            with_key = [one.seq for one in delivered if one.message.key]
+            self._outbox.keys.unblock(connection, with_key, now)
         others = [
             by | {"at_seq": one.seq, **self._result_values(one, result, now)}
             for one, result in results

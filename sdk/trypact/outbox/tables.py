@@ -1,8 +1,8 @@
 """The outbox table and its statements.
 
-`due_at` is the time at which a relay publishes the message: 0 for now, NULL for never (delivered,
-skipped or dead). A claim sets `due_at` to the end of the claim. Until then no other relay selects
-the message; if the claiming relay crashes, another one selects it afterwards.
+`due_at` is the time at which a relay publishes the message: 0 for now, NULL if it is closed, dead,
+or blocked by an earlier message of its key. A claim sets `due_at` to the end of the claim. Until
+then no other relay selects the message; if the claiming relay crashes, another one selects it.
 """
 
 from collections.abc import Iterable
@@ -21,9 +21,9 @@ from sqlalchemy import (
     Text,
     bindparam,
     delete,
-    exists,
     func,
     insert,
+    literal_column,
     select,
     text,
     tuple_,
@@ -51,7 +51,7 @@ MYSQL_OPTIONS: dict[str, Any] = {
     f"{name}_{key}": value for name in _MYSQL for key, value in _MYSQL_TABLE.items()
 }
 # MySQL maps LargeBinary to BLOB, which holds 64 KiB.
-_PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *_MYSQL)
+PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *_MYSQL)
 
 # Microseconds since 1970-01-01T00:00Z by the database clock. SQLite uses the clock of this process.
 CLOCKS: dict[str, Any] = {
@@ -84,7 +84,7 @@ def outbox_table(metadata: MetaData, name: str = "trypact_outbox") -> Table:
         Column("tag", String(TAG_BYTES_MAX), nullable=False),
         Column("message_key", String(KEY_BYTES_MAX), nullable=False),
         Column("group_name", String(GROUP_BYTES_MAX), nullable=False),
-        Column("payload", _PAYLOAD, nullable=False),
+        Column("payload", PAYLOAD, nullable=False),
         Column("state", String(16), nullable=False),
         # Number of calls of the publisher.
         Column("attempts", Integer, nullable=False),
@@ -111,22 +111,18 @@ class Statements:
     """The statements of one outbox."""
 
     def __init__(self, table: Table) -> None:
-        columns, earlier = table.c, table.alias("earlier")
+        columns = table.c
         # `inline` does not fetch the generated `seq`, which saves a round trip.
         self.add = insert(table).inline()
-        # Only the first open message of a key is due. This keeps the order of a key with any number
-        # of relays, and blocks messages behind one that cannot be delivered.
-        blocked = exists().where(
-            earlier.c.message_key == columns.message_key,
-            earlier.c.state.in_(_stored(OPEN_STATES)),
-            earlier.c.seq < columns.seq,
-        )
         due = (
-            select(columns.seq, columns.due_at)
-            .where(columns.due_at <= bindparam("until"), (columns.message_key == "") | ~blocked)
+            select(columns.seq, columns.due_at, columns.message_key)
+            .where(
+                columns.due_at <= bindparam("until"),
+                columns.topic.not_in(bindparam("excluded", expanding=True)),
+            )
             .order_by(columns.due_at, columns.seq)
             .limit(bindparam("limit", type_=Integer))
-            .with_for_update(skip_locked=True, of=table)
+            .with_for_update(skip_locked=True)
         )
         since, first_seq = (bindparam(name, type_=BigInteger) for name in ("since", "first_seq"))
         self.due = due.where(columns.due_at >= since, columns.seq >= first_seq)
@@ -191,7 +187,7 @@ class Statements:
     def _build_operator_statements(self, table: Table) -> None:
         """Build the statements for operators and retention."""
         columns = table.c
-        dead = columns.due_at.is_(None)
+        dead = columns.due_at.is_(None) & (columns.state == literal_column(f"'{State.FAILED}'"))
         self.count = select(
             columns.state, dead.label("dead"), func.count(), func.min(columns.created_at)
         ).group_by(columns.state, dead)
@@ -212,6 +208,7 @@ class Statements:
             .limit(bindparam("limit", type_=Integer))
         )
         at_ids = columns.id.in_(bindparam("ids", expanding=True))
+        self.seqs = select(columns.seq).where(at_ids)
         resend = update(table).values(
             state=State.NEW.value,
             failures=0,

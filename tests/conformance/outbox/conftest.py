@@ -85,6 +85,10 @@ class Shop:
             connection.execute(text("INSERT INTO orders VALUES (:id)"), {"id": name})
             return self.outbox.add(connection, Message(name, {"order": name}, **message))
 
+    def add(self, *messages: Message) -> None:
+        with self.engine.begin() as connection:
+            self.outbox.add_many(connection, messages)
+
     def pass_time(self, seconds: float) -> None:
         self.clock_us += round(seconds * SECOND_US)
 

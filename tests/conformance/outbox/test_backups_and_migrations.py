@@ -112,7 +112,8 @@ async def test_purge_reads_few_pages_while_a_backup_keeps_deleted_rows(
         else:
             numbers = _NUMBERS[shop.engine.name].format(ROWS)
             row = "'shipping', n, '', 'DONE', 1, '', n, n"
-            execute(shop, f"INSERT INTO trypact_inbox SELECT {row} FROM {numbers}")
+            columns = ", ".join(inbox.table.c.keys()[:8])
+            execute(shop, f"INSERT INTO trypact_inbox ({columns}) SELECT {row} FROM {numbers}")
         execute(shop, f"DELETE FROM trypact_{table}")
         first, later = await pages_read(shop, purge()), await pages_read(shop, purge())
 
@@ -132,7 +133,7 @@ async def test_relay_keeps_the_order_of_a_key_when_its_first_message_commits_lat
     shop.order("second", key="order")
 
     assert await relay.publish_batch() == []
-    relay._poll_cursor.restart()
+    relay._polls.clear()
     assert await relay.publish_batch() + await relay.publish_batch() == [Delivered()] * 2
     assert shop.publisher.topics == ["first", "second"]
 
@@ -162,7 +163,7 @@ async def test_running_relay_finds_a_message_that_commits_late(
     with shop.engine.connect() as slow:
         shop.outbox.add(slow, Message("late"))
         add_messages(shop, 1_100)
-        execute(shop, "UPDATE trypact_outbox SET due_at = NULL")
+        execute(shop, "UPDATE trypact_outbox SET state = 'SKIPPED', due_at = NULL")
         shop.order("early")
         async with shop.relay(poll_interval=0.05):
             await shop.publisher.wait_batches(1)

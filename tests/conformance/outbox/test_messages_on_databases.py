@@ -79,7 +79,7 @@ async def test_outbox_accepts_sessions_and_async_connections(
     assert await shop.relay(async_engine).drain() == 3
 
     assert shop.publisher.topics == ["from.session", "from.async", "from.async_session"]
-    assert shop.publisher.batches[0][2].payload == b"\0\xff"
+    assert shop.publisher.batches[2][0].payload == b"\0\xff"
     assert shop.state("from.async") == State.DELIVERED
 
 
@@ -157,17 +157,17 @@ async def test_relay_polls_for_messages_of_other_processes(shop: Shop) -> None:
 
 async def test_relay_publishes_batches_in_write_order(shop: Shop) -> None:
     for number in range(5):
-        shop.order(f"order.{number}")
+        shop.add(Message("order.paid", number))
     await shop.relay(batch_size=2).drain()
-    assert [len(batch) for batch in shop.publisher.batches] == [2, 2, 1]
-    assert shop.publisher.topics == [f"order.{number}" for number in range(5)]
+    batches = [[message.read() for message in batch] for batch in shop.publisher.batches]
+    assert batches == [[0, 1], [2, 3], [4]]
 
 
 async def test_relay_publishes_messages_of_one_key_one_at_a_time(shop: Shop) -> None:
-    for topic, key in (("a1", "a"), ("a2", "a"), ("b1", "b"), ("free", ""), ("a3", "a")):
-        shop.order(topic, key=key)
+    for name, key in (("a1", "a"), ("a2", "a"), ("b1", "b"), ("free", ""), ("a3", "a")):
+        shop.add(Message("order.paid", name, key=key))
     await shop.relay().drain()
-    sent = [[message.topic for message in batch] for batch in shop.publisher.batches]
+    sent = [[message.read() for message in batch] for batch in shop.publisher.batches]
     assert sent == [["a1", "b1", "free"], ["a2"], ["a3"]]
 
 
@@ -339,15 +339,6 @@ async def test_relay_cancels_a_publisher_after_its_timeout(shop: Shop) -> None:
     shop.publisher.responding.clear()
     assert await shop.relay(publish_timeout=0.01).drain() == 1
     assert "did not answer within 0.01 s" in shop.row("order.paid").last_error
-
-
-async def test_relay_backs_off_while_every_result_is_unknown(shop: Shop) -> None:
-    for name in ("a", "b"):
-        shop.order(name)
-    shop.publisher.result = lambda message: Unknown("down")
-    async with shop.relay(batch_size=1, retry_initial=60.0, retry_max=60.0, poll_interval=0.001):
-        await shop.publisher.wait_batches(1)
-    assert (shop.publisher.topics, shop.state("b")) == (["a"], State.NEW)
 
 
 async def test_claim_excludes_other_relays_until_it_expires(shop: Shop) -> None:
