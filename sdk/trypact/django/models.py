@@ -8,6 +8,7 @@ from django.db import models
 
 from trypact.django.fields import ExactCharField, ExactTextField, PayloadField
 from trypact.fence.rules import Status
+from trypact.inbox.tables import SOURCE_BYTES_MAX
 from trypact.inbox.tables import State as InboxState
 from trypact.outbox.message import (
     GROUP_BYTES_MAX,
@@ -94,6 +95,13 @@ class InboxMessage(models.Model):
     last_error = ExactTextField()
     created_at = models.BigIntegerField()
     updated_at = models.BigIntegerField()
+    source = ExactCharField(max_length=SOURCE_BYTES_MAX, null=True)
+    message_key = ExactCharField(max_length=KEY_BYTES_MAX, null=True)
+    tag = ExactCharField(max_length=TAG_BYTES_MAX, null=True)
+    sender = ExactCharField(max_length=GROUP_BYTES_MAX, null=True)
+    payload = PayloadField(null=True)
+    written_at = models.BigIntegerField(null=True)
+    due_at = models.BigIntegerField(null=True)
 
     class Meta:
         db_table = "trypact_inbox"
@@ -106,4 +114,9 @@ class InboxMessage(models.Model):
         )
         indexes = (
             models.Index(name="trypact_inbox_age", fields=["group_name", "state", "updated_at"]),
+            models.Index(name="trypact_inbox_due", fields=["due_at"]),
+            models.Index(
+                name="trypact_inbox_key",
+                fields=["message_key", "group_name", "source", "written_at", "created_at"],
+            ),
         )

@@ -64,19 +64,17 @@ def list_(database: str, table: str, group: str, states: tuple[str, ...], limit:
 @_inbox_options
 @id_arguments("All dead messages.")
 def retry(database: str, table: str, group: str, ids: tuple[str, ...], everything: bool) -> None:
-    """Handle the dead messages IDS again at their next delivery."""
+    """Make a running consumer handle the dead messages IDS again, from the inbox."""
     selected = selected_ids(ids, everything, "dead")
     count = _run(database, table, group, lambda box, one: box.retry(one, selected))
-    print_result(
-        count, ids, "will be retried at their next delivery", "do not exist or are not dead"
-    )
+    print_result(count, ids, "will be retried", "do not exist or are not dead")
 
 
 @inbox.command()
 @_inbox_options
 @click.argument("ids", nargs=-1, required=True)
 def skip(database: str, table: str, group: str, ids: tuple[str, ...]) -> None:
-    """Mark the messages IDS as done: their next delivery is acknowledged without effects."""
+    """Mark the messages IDS as done without effects, and delete their payloads."""
     count = _run(database, table, group, lambda box, one: box.skip(one, ids))
     print_result(count, ids, "are skipped", "do not exist or are done")
 

@@ -4,9 +4,10 @@ import asyncio
 import inspect
 import logging
 import time
+from collections import deque
 from collections.abc import AsyncIterable, Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.util import greenlet_spawn
@@ -17,8 +18,8 @@ from trypact._database.scan_cursor import ScanCursor
 from trypact._database.transactions import LocalDatabase
 from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
-from trypact.inbox.tables import State
-from trypact.outbox.message import Message
+from trypact.inbox.tables import SOURCE_BYTES_MAX, State
+from trypact.outbox.message import Message, validate_text
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -31,7 +32,10 @@ _PURGE_INTERVAL_S = 60.0
 _PURGE_MARGIN = 0.1
 # The pause before a message is handled again while the database is unavailable.
 OUTAGE_DELAY_S = 1.0
+# The time between searches for stored messages that are due, and between checks of all of them.
+POLL_INTERVAL_S, _CHECK_INTERVAL_S = 1.0, 60.0
 
+ResultT = TypeVar("ResultT")
 Handler = Callable[[Message, Connection], object]
 AsyncHandler = Callable[[Message, "AsyncConnection"], Awaitable[object]]
 
@@ -70,6 +74,18 @@ class Delivery(Protocol):
         ...
 
 
+class _Stored:
+    """A message from the inbox. Its broker has been acknowledged before."""
+
+    redelivered = True
+
+    def __init__(self, message: Message) -> None:
+        self.message = message
+
+    async def ack(self) -> None:
+        pass
+
+
 class Consumer:
     """Calls a handler once for each message.
 
@@ -82,9 +98,9 @@ class Consumer:
             thread.
         inbox: the inbox of the consumer's group.
         handler: takes the message and the connection on which it writes its effects. Use an
-            `async def` with an AsyncEngine. An exception rolls the effects back, and the broker
-            delivers the message again until it is DEAD. The same happens if the handler ends the
-            transaction, hides a database error that aborts it, or omits an `await`.
+            `async def` with an AsyncEngine. An exception rolls the effects back, and the message is
+            retried until it is DEAD. The same happens if the handler ends the transaction, hides a
+            database error that aborts it, or omits an `await`.
 
     Raises TypeError for a handler that does not match the engine, and ValueError for an engine in
     AUTOCOMMIT.
@@ -121,6 +137,9 @@ class Consumer:
         self._purge_at = self._purged_at = time.monotonic()
         self._purge_lag = 0.0
         self._purge_cursor = ScanCursor()
+        # Without a named subscription, the source of a dead message is its topic.
+        self._topics: deque[str] = deque(maxlen=PAGE_MAX)
+        self._poll_at = self._check_at = 0.0
 
     @property
     def purge_lag(self) -> float:
@@ -130,39 +149,94 @@ class Consumer:
     async def run(self, deliveries: AsyncIterable[Delivery]) -> None:
         """Handle deliveries one after another, until the iterator ends or raises.
 
-        While the database is unavailable, the consumer keeps its delivery and takes no others.
+        A message whose handler fails is stored in the inbox and acknowledged, so that it delays
+        only later messages of its key. Between deliveries, it is retried from there after 1 s,
+        doubling up to 60 s. While the database is unavailable, the consumer keeps its delivery and
+        takes no others.
+
+        Args:
+            deliveries: a subscription. Its attribute `name` identifies its stored messages after a
+                restart. Without a name, failed messages stay in the broker, as with `handle`.
+
+        Raises InvalidRequest and LimitExceeded for a name that is no text of at most 255 bytes.
         """
-        async for delivery in deliveries:
-            try:
-                is_repeated = delivery.redelivered
-                while await self._handle(delivery, is_repeated=is_repeated) is None:
-                    # Counts the attempts, in case the handler itself ends its connection.
-                    is_repeated = True
-                    await asyncio.sleep(OUTAGE_DELAY_S)
-            except Exception as error:
-                # The broker delivers it again, and the inbox detects the duplicate.
-                logger.warning("acknowledging message %s failed: %s", delivery.message.id, error)
+        source = validate_text("name", getattr(deliveries, "name", ""), SOURCE_BYTES_MAX)
+        # The handler never runs concurrently with itself.
+        turn = asyncio.Lock()
+        retrying = asyncio.create_task(self._retry_stored(source, turn))
+        try:
+            async for delivery in deliveries:
+                try:
+                    async with turn:
+                        await self._handle_despite_outages(delivery, source)
+                except Exception as error:
+                    # The broker delivers it again, and the inbox detects the duplicate.
+                    message_id = delivery.message.id
+                    logger.warning("acknowledging message %s failed: %s", message_id, error)
+            await turn.acquire()
+        finally:
+            retrying.cancel()
 
     async def handle(self, delivery: Delivery) -> bool:
-        """Handle a delivery; return whether it is done and acknowledged. Raises errors of `ack`."""
-        return bool(await self._handle(delivery, is_repeated=delivery.redelivered))
+        """Handle a delivery, and return whether it is done. Raises the errors of `ack`.
 
-    async def _handle(self, delivery: Delivery, *, is_repeated: bool) -> bool | None:
+        A failed message is not acknowledged, so the broker must deliver it again. A dead message is
+        stored and acknowledged; after `Inbox.retry`, a later call for its topic handles it too.
+        """
+        is_done = await self._handle(delivery, "", is_repeated=delivery.redelivered)
+        if is_done and time.monotonic() >= self._poll_at:
+            self._poll_at = time.monotonic() + POLL_INTERVAL_S
+            while (due := await self._claim("")) and await self._handle(*due, is_repeated=True):
+                pass
+        return bool(is_done)
+
+    async def _retry_stored(self, source: str, turn: asyncio.Lock) -> None:
+        while True:
+            async with turn:
+                began_at, due = time.monotonic(), await self._claim(source)
+                is_done = due is not None and await self._handle_despite_outages(*due)
+            if due is None:
+                await asyncio.sleep(POLL_INTERVAL_S)
+            elif not is_done:
+                # Retries that fail slowly leave at least half of the time to new messages.
+                await asyncio.sleep(min(time.monotonic() - began_at, _CHECK_INTERVAL_S))
+
+    async def _claim(self, source: str) -> tuple[Delivery, str] | None:
+        """Return a stored message that is due, and its source."""
+        stored, sources = self._inbox.stored, [source] if source else list(self._topics)
+        if time.monotonic() >= self._check_at:
+            self._check_at = time.monotonic() + _CHECK_INTERVAL_S
+            await self._try(self._check_stored)
+        due = await self._try(lambda connection: stored.claim(connection, sources))
+        return None if due is None else (_Stored(due[0]), due[1])
+
+    def _check_stored(self, connection: Connection) -> None:
+        self._inbox.stored.unblock_all(connection)
+        if dead := self._inbox.stored.count_dead(connection):
+            group = self._inbox.group
+            logger.error("the inbox of %s has %d dead messages; retry or skip them", group, dead)
+
+    async def _handle_despite_outages(self, delivery: Delivery, source: str) -> bool:
+        is_repeated = delivery.redelivered
+        while (is_done := await self._handle(delivery, source, is_repeated=is_repeated)) is None:
+            # Counts the attempts, in case the handler itself ends its connection.
+            is_repeated = True
+            await asyncio.sleep(OUTAGE_DELAY_S)
+        return is_done
+
+    async def _handle(self, delivery: Delivery, source: str, *, is_repeated: bool) -> bool | None:
         """Return whether a delivery is done; None if the database is unavailable."""
-        message = delivery.message
+        message, state, is_key_stored = delivery.message, State.PROCESSING, False
+        if not source and message.topic not in self._topics:
+            self._topics.append(message.topic)
         try:
             may_be_duplicate = is_repeated or self._inbox.is_expired(message)
-            state = await self._begin(message) if may_be_duplicate else State.PROCESSING
-            if state is State.DEAD:
-                logger.error(
-                    "message %s (%s) is dead after too many failures, or because it is older than "
-                    "the retention of the inbox; retry or skip it",
-                    message.id,
-                    message.topic,
-                )
-                return False
+            if may_be_duplicate or (source and message.key):
+                begin = partial(self._begin, message, source, may_be_duplicate)
+                state, is_key_stored = await self._database.run(begin)
             if state is State.PROCESSING:
                 await self._process(message)
+                state = State.DONE
         except Exception as error:
             if is_outage(error):
                 self._outage_log.warn("inbox database error", driver_message(error))
@@ -170,11 +244,57 @@ class Consumer:
             logger.warning(
                 "message %s (%s) failed: %s", message.id, message.topic, error, exc_info=True
             )
-            await self._fail(message, f"{type(error).__name__}: {error}")
-            return False
+            reason = f"{type(error).__name__}: {error}"
+            recorded = await self._try(partial(self._fail, message, source, reason))
+            if recorded is None or (recorded is State.FAILED and not source):
+                # The broker delivers the message again, or its claim expires.
+                return False
+            state = recorded
+        if state is State.DEAD:
+            logger.error(
+                "message %s (%s) is dead after too many failures, or because it is older than "
+                "the retention of the inbox; retry or skip it",
+                message.id,
+                message.topic,
+            )
+        if is_key_stored:
+            await self._try(lambda one: self._inbox.stored.unblock(one, source, message.key))
         await delivery.ack()
         await self._purge()
-        return True
+        return state is State.DONE
+
+    def _begin(
+        self, message: Message, source: str, may_be_duplicate: bool, connection: Connection
+    ) -> tuple[State, bool]:
+        """Return the state before the handler, and whether the key has stored messages."""
+        stored = self._inbox.stored
+        head = stored.head(connection, source, message.key) if source else None
+        # A message that was written before the head passes it, because the head may depend on it.
+        is_behind = head and head.message_id != message.id and head.written_at <= message.created_at
+        blocked_by = head.message_id if head and is_behind else ""
+        state = State.PROCESSING
+        if blocked_by or may_be_duplicate:
+            state = self._inbox.begin(connection, message)
+        if state is State.DEAD:
+            stored.store(connection, message, source or message.topic)
+        elif state is State.PROCESSING and blocked_by:
+            state = State.BLOCKED
+            stored.store(connection, message, source, blocked_by)
+        return state, head is not None
+
+    def _fail(self, message: Message, source: str, reason: str, connection: Connection) -> State:
+        state = self._inbox.fail(connection, message, reason)
+        if state is State.DEAD or (state is State.FAILED and source):
+            self._inbox.stored.store(connection, message, source or message.topic)
+        return state
+
+    async def _try(self, work: Callable[[Connection], ResultT]) -> ResultT | None:
+        """Run a transaction whose failure only delays a message; return None if it fails."""
+        try:
+            return await self._database.run(work)
+        except Exception as error:
+            self._outage_log.warn("inbox database error", driver_message(error))
+            return None
 
     async def _purge(self) -> None:
         """Delete a page of old rows if that is due. A page for each message exceeds any load."""
@@ -192,9 +312,6 @@ class Consumer:
         except Exception as error:
             logger.warning("purging the inbox failed: %s: %s", type(error).__name__, error)
         self._purge_lag = now - self._purged_at
-
-    async def _begin(self, message: Message) -> State:
-        return await self._database.run(lambda connection: self._inbox.begin(connection, message))
 
     async def _process(self, message: Message) -> None:
         subject = f"the handler of {message.topic}"
@@ -216,10 +333,3 @@ class Consumer:
             if is_new:
                 transaction.run(handler, subject)
             transaction.commit()
-
-    async def _fail(self, message: Message, reason: str) -> None:
-        try:
-            await self._database.run(lambda one: self._inbox.fail(one, message, reason))
-        except Exception as error:
-            # The broker delivers the message again anyway.
-            self._outage_log.warn("inbox database error", driver_message(error))

@@ -17,6 +17,7 @@ from trypact._database.schema import create_table
 from trypact._database.transactions import Queries, Query, QueryPlan, run_queries, run_queries_async
 from trypact._validation import require_number
 from trypact.clock import now_us
+from trypact.inbox.stored import StoredMessages
 from trypact.inbox.tables import OPEN_STATES, State, Statements, inbox_table
 from trypact.outbox.message import GROUP_BYTES_MAX, Message, validate_text
 from trypact.protocol.text import shorten
@@ -91,7 +92,7 @@ class Inbox:
     Args:
         group: the consumer group. Each group handles every message once.
         attempts_max: the number of failed or crashed attempts after which a message is DEAD: it is
-            neither handled nor acknowledged until `retry` or `skip`.
+            kept, but not handled until `retry`.
         retention: seconds for which a `Consumer` recognises duplicates; None for ever. An older
             message without a row is DEAD.
         table: the result of `inbox_table`, if the service's migrations create the table.
@@ -126,6 +127,7 @@ class Inbox:
         self.group = validate_text("group", group, GROUP_BYTES_MAX, required=True)
         self.table = inbox_table(MetaData()) if table is None else table
         self._sql = Statements(self.table)
+        self.stored = StoredMessages(self.table, self.group, now)
         self._now = now
 
     def create_tables(self, connection: Connection) -> None:
@@ -195,7 +197,7 @@ class Inbox:
         ]
 
     def retry(self, connection: Connection, ids: Sequence[str] | None = None) -> int:
-        """Reset dead messages, so that their next delivery is handled, and return their number.
+        """Reset dead messages, so that a running `Consumer` handles them, and return their number.
 
         Args:
             connection: a connection with an open transaction.
@@ -209,10 +211,12 @@ class Inbox:
     def skip(self, connection: Connection, ids: Sequence[str]) -> int:
         """Mark messages as DONE without effects, and return how many were not DONE before.
 
-        Their next delivery is acknowledged.
+        This deletes their payloads, and unblocks their keys.
         """
         values = {"key_group": self.group, "now": self._now(), "ids": list(ids)}
-        return connection.execute(self._sql.skip, values).rowcount
+        count = connection.execute(self._sql.skip, values).rowcount
+        self.stored.unblock_all(connection)
+        return count
 
     def purge(
         self, connection: Connection, older_than: float, *, _cursor: ScanCursor | None = None
@@ -271,7 +275,7 @@ class Inbox:
             if after is State.DEAD and state is State.PROCESSING:
                 more, error = 0, f"the consumer crashed while handling it ({attempts} attempts)"
             yield Query(
-                self._sql.change,
+                self._sql.finish if after is State.DONE else self._sql.change,
                 {**key, "state": after.value, "more": more, "last_error": error, "now": now},
             )
             return _RecordedState(after, changed=True)

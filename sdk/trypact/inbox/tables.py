@@ -16,6 +16,7 @@ from sqlalchemy import (
     bindparam,
     delete,
     func,
+    null,
     select,
     update,
 )
@@ -25,9 +26,18 @@ from trypact.fence.table import INSERTS, later_than_created
 from trypact.outbox.message import (
     GROUP_BYTES_MAX,
     ID_BYTES_MAX,
+    KEY_BYTES_MAX,
+    TAG_BYTES_MAX,
     TOPIC_BYTES_MAX,
 )
-from trypact.outbox.tables import MYSQL_OPTIONS
+from trypact.outbox.tables import MYSQL_OPTIONS, PAYLOAD
+
+# The name of a subscription: a topic, or the name of a RabbitMQ queue.
+SOURCE_BYTES_MAX = 255
+# The values of a row that holds no copy of its message.
+_NOT_STORED = dict.fromkeys(
+    ("source", "message_key", "tag", "sender", "payload", "written_at", "due_at"), null()
+)
 
 
 class State(StrEnum):
@@ -46,15 +56,16 @@ class State(StrEnum):
     PROCESSING = "PROCESSING"
     # Its effects are committed; duplicates are ignored.
     DONE = "DONE"
-    # Its handler raised and was rolled back; the next delivery is a new attempt.
+    # Its handler raised and was rolled back; it is retried.
     FAILED = "FAILED"
-    # Out of attempts, or older than the retention: neither handled nor acknowledged until an
-    # operator retries or skips it.
+    # Stored behind an earlier message of its key that has failed.
+    BLOCKED = "BLOCKED"
+    # Out of attempts, or older than the retention: kept until an operator retries or skips it.
     DEAD = "DEAD"
 
 
 # All states but DONE.
-OPEN_STATES = (State.PROCESSING, State.FAILED, State.DEAD)
+OPEN_STATES = (State.PROCESSING, State.FAILED, State.BLOCKED, State.DEAD)
 
 
 def inbox_table(metadata: MetaData, name: str = "trypact_inbox") -> Table:
@@ -82,10 +93,23 @@ def inbox_table(metadata: MetaData, name: str = "trypact_inbox") -> Table:
         # Microseconds since 1970-01-01T00:00Z by the clock of this process.
         Column("created_at", BigInteger, nullable=False),
         Column("updated_at", BigInteger, nullable=False),
+        # The name of the subscription, and the fields of the message. These columns are NULL unless
+        # the inbox has taken the message over from its broker, and once it is DONE.
+        Column("source", String(SOURCE_BYTES_MAX)),
+        Column("message_key", String(KEY_BYTES_MAX)),
+        Column("tag", String(TAG_BYTES_MAX)),
+        Column("sender", String(GROUP_BYTES_MAX)),
+        Column("payload", PAYLOAD),
+        Column("written_at", BigInteger),
+        # When a consumer retries the message; NULL if it is blocked or dead.
+        Column("due_at", BigInteger),
         CheckConstraint(f"state IN ({states})", name=f"{name}_state"),
         **MYSQL_OPTIONS,
     )
     Index(f"{name}_age", table.c.group_name, table.c.state, table.c.updated_at)
+    Index(f"{name}_due", table.c.due_at)
+    order_in_key = ("message_key", "group_name", "source", "written_at", "created_at")
+    Index(f"{name}_key", *table.c[order_in_key])
     return table
 
 
@@ -111,6 +135,7 @@ class Statements:
                 updated_at=bindparam("now"),
             )
         )
+        self.finish = self.change.values(_NOT_STORED)
         self.count = (
             select(columns.state, func.count(), func.min(columns.created_at))
             .where(columns.group_name == bindparam("key_group"))
@@ -154,13 +179,13 @@ class Statements:
         self.retry_all = (
             update(table)
             .where(of_group, dead)
-            .values(state=State.FAILED.value, attempts=0, updated_at=bindparam("now"))
+            .values(state=State.FAILED.value, attempts=0, due_at=0, updated_at=bindparam("now"))
         )
         self.retry = self.retry_all.where(at_ids)
         self.skip = (
             update(table)
             .where(of_group, columns.state != State.DONE.value, at_ids)
-            .values(state=State.DONE.value, updated_at=bindparam("now"))
+            .values(state=State.DONE.value, updated_at=bindparam("now"), **_NOT_STORED)
         )
 
     def insert(self, dialect: str) -> Any:

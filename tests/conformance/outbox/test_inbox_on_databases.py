@@ -127,9 +127,9 @@ async def test_message_is_dead_after_attempts_max_until_retry(
     assert not await consumer.handle(Delivery())
     for _ in range(4):
         assert not await consumer.handle(delivery)
-    assert (runs, delivery.acked) == (3, 0)
+    assert (runs, delivery.acked) == (3, 3)
     assert row_of(shop, few) == (State.DEAD, 3, "RuntimeError: no carrier")
-    assert [record.levelname for record in caplog.records] == ["WARNING"] * 3 + ["ERROR"] * 2
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * 3 + ["ERROR"] * 3
     with shop.engine.begin() as connection:
         assert few.purge(connection, 0) == 0
         (dead,) = few.entries(connection)
@@ -142,8 +142,8 @@ async def test_message_is_dead_after_attempts_max_until_retry(
         assert few.retry(connection) == 0
 
     broken = False
-    assert await consumer.handle(delivery)
-    assert (shop.orders, delivery.acked) == (1, 1)
+    assert await consumer.handle(Delivery(Message("order.paid", id="m2")))
+    assert shop.orders == 2
 
 
 async def test_message_that_crashes_its_consumer_becomes_dead(shop: Shop, inbox: Inbox) -> None:
@@ -263,7 +263,7 @@ async def test_consumer_does_not_handle_a_duplicate_whose_row_was_purged(
     replayed = Delivery(message)
     for _ in range(3):
         assert not await consumer.handle(replayed)
-    assert (shop.orders, replayed.acked) == (1, 0)
+    assert (shop.orders, replayed.acked) == (1, 3)
     state, _, error = row_of(shop, inbox)
     assert (state, "older than the retention" in error) == (State.DEAD, True)
 

@@ -12,15 +12,15 @@ import aio_pika
 import nats
 import pytest
 import trypact
-from nats.js.api import StreamConfig
+from nats.js.api import DiscardPolicy, StreamConfig
 from sqlalchemy import Connection
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
     BranchPublisher,
     Delivered,
-    JetStreamDelivery,
     JetStreamPublisher,
+    JetStreamSubscription,
     KafkaPublisher,
     KafkaSubscription,
     Message,
@@ -40,6 +40,8 @@ from tests.servers.nats import NatsServer
 from tests.servers.redis import DEPLOYMENTS, RedisDeployment, RedisSentinel
 
 TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
+# On NATS and RabbitMQ, its stream or queue holds one message and rejects further ones.
+FULL_TOPIC = "full.paid"
 DESTINATIONS = ("branches", *DEPLOYMENTS, "jetstream", "rabbitmq", "kafka")
 WAIT_S_MAX = 20
 
@@ -72,6 +74,16 @@ class Broker(Destination, Protocol):
     @abstractmethod
     def subscription(self) -> AsyncIterable[Delivery]:
         """Return a new subscription of TOPIC for the group."""
+
+    async def received(self, count: int) -> list[Message]:
+        messages: list[Message] = []
+        async with asyncio.timeout(WAIT_S_MAX):
+            async for delivery in self.subscription():
+                await delivery.ack()
+                messages.append(delivery.message)
+                if len(messages) == count:
+                    break
+        return messages
 
 
 async def publish_until_delivered(destination: Destination, messages: Sequence[Message]) -> None:
@@ -172,16 +184,6 @@ class Streams(Broker):
         consumer = f"mail-{next(_numbers)}"
         return RedisSubscription(self._redis, TOPIC, "mail", consumer, prefix=self._prefix)
 
-    async def received(self, count: int) -> list[Message]:
-        messages: list[Message] = []
-        async with asyncio.timeout(WAIT_S_MAX):
-            async for delivery in self.subscription():
-                await delivery.ack()
-                messages.append(delivery.message)
-                if len(messages) == count:
-                    break
-        return messages
-
     async def total(self) -> int:
         return int(await self._redis.xlen(stream_of(TOPIC, self._prefix)))
 
@@ -192,7 +194,7 @@ class Streams(Broker):
         self._server.start()
 
 
-class JetStream(Destination):
+class JetStream(Broker):
     """A NATS server, with a stream for each topic."""
 
     def __init__(self, server: NatsServer, prefix: str) -> None:
@@ -211,19 +213,14 @@ class JetStream(Destination):
         self._jetstream = client.jetstream(timeout=1.0)
         subject = self._prefix + TOPIC
         await self._jetstream.add_stream(StreamConfig(self._stream, subjects=[subject]))
-        self._mail = await self._jetstream.pull_subscribe(subject, durable="mail")
+        full = StreamConfig(f"{self._stream}-full", subjects=[self._prefix + FULL_TOPIC])
+        await self._jetstream.add_stream(full, max_msgs=1, discard=DiscardPolicy.NEW)
         self.publisher = JetStreamPublisher(self._jetstream, prefix=self._prefix)
         yield self
         await client.close()
 
-    async def received(self, count: int) -> list[Message]:
-        messages: list[Message] = []
-        while len(messages) < count:
-            for one in await self._mail.fetch(count - len(messages), timeout=WAIT_S_MAX):
-                delivery = JetStreamDelivery(one, self._prefix)
-                await delivery.ack()
-                messages.append(delivery.message)
-        return messages
+    def subscription(self) -> JetStreamSubscription:
+        return JetStreamSubscription(self._jetstream, TOPIC, "mail", prefix=self._prefix)
 
     async def total(self) -> int:
         return (await self._jetstream.stream_info(self._stream)).state.messages
@@ -310,6 +307,10 @@ class Rabbit(WithInbox):
             exchange = await channel.declare_exchange(self._name, "topic", durable=True)
             self._queue = await channel.declare_queue(self._name, durable=True)
             await self._queue.bind(exchange, TOPIC)
+            await channel.set_qos(prefetch_count=10)
+            limit: Any = {"x-max-length": 1, "x-overflow": "reject-publish"}
+            full = await channel.declare_queue(f"{self._name}-full", durable=True, arguments=limit)
+            await full.bind(exchange, FULL_TOPIC)
             yield RabbitPublisher(exchange, timeout=1.0)
 
     def subscription(self) -> RabbitSubscription:

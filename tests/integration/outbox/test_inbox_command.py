@@ -71,7 +71,7 @@ def test_inbox_list_prints_a_note_to_stderr_when_empty(engine: Engine) -> None:
 
 def test_inbox_retry_resets_dead_messages(engine: Engine) -> None:
     done = run(engine, "retry", "dead")
-    expected = "1 messages will be retried at their next delivery\n"
+    expected = "1 messages will be retried\n"
     assert (done.exit_code, done.output) == (0, expected)
     assert states(engine) == {
         "failed": "FAILED",

@@ -82,6 +82,13 @@ class Migration(migrations.Migration):
                 ("last_error", trypact.django.fields.ExactTextField()),
                 ("created_at", models.BigIntegerField()),
                 ("updated_at", models.BigIntegerField()),
+                ("source", trypact.django.fields.ExactCharField(max_length=255, null=True)),
+                ("message_key", trypact.django.fields.ExactCharField(max_length=128, null=True)),
+                ("tag", trypact.django.fields.ExactCharField(max_length=64, null=True)),
+                ("sender", trypact.django.fields.ExactCharField(max_length=64, null=True)),
+                ("payload", trypact.django.fields.PayloadField(null=True)),
+                ("written_at", models.BigIntegerField(null=True)),
+                ("due_at", models.BigIntegerField(null=True)),
             ],
             options={
                 "db_table": "trypact_inbox",
@@ -89,11 +96,18 @@ class Migration(migrations.Migration):
                 "indexes": [
                     models.Index(
                         fields=["group_name", "state", "updated_at"], name="trypact_inbox_age"
-                    )
+                    ),
+                    models.Index(fields=["due_at"], name="trypact_inbox_due"),
+                    models.Index(
+                        fields=["message_key", "group_name", "source", "written_at", "created_at"],
+                        name="trypact_inbox_key",
+                    ),
                 ],
                 "constraints": [
                     models.CheckConstraint(
-                        condition=models.Q(("state__in", ["PROCESSING", "DONE", "FAILED", "DEAD"])),
+                        condition=models.Q(
+                            ("state__in", ["PROCESSING", "DONE", "FAILED", "BLOCKED", "DEAD"])
+                        ),
                         name="trypact_inbox_state",
                     )
                 ],

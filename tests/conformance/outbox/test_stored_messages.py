@@ -1,0 +1,201 @@
+"""Messages that a consumer stores in its inbox, and retries from there."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection
+from trypact.inbox import Consumer, Inbox, State, consumer
+from trypact.outbox import Message
+
+from tests.conformance.outbox.conftest import Shop
+from tests.conformance.outbox.test_backups_and_migrations import execute
+from tests.conformance.outbox.test_inbox_on_databases import Delivery, ship
+
+
+class Service:
+    """A consumer with a named subscription. Its handler fails for the ids in `broken`."""
+
+    def __init__(self, shop: Shop, name: str = "order.paid", attempts_max: int = 3) -> None:
+        self.shop, self.name = shop, name
+        self.inbox = Inbox("shipping", attempts_max=attempts_max, now=lambda: shop.clock_us)
+        with shop.engine.begin() as connection:
+            self.inbox.create_tables(connection)
+        self.broken: set[str] = set()
+        self.handled: list[Message] = []
+        self._queue: asyncio.Queue[Delivery | None] = asyncio.Queue()
+
+    async def __aiter__(self) -> AsyncIterator[Delivery]:
+        while delivery := await self._queue.get():
+            yield delivery
+            self._queue.task_done()
+        self._queue.task_done()
+
+    def _handle(self, message: Message, connection: Connection) -> None:
+        ship(message, connection)
+        if message.id in self.broken:
+            raise RuntimeError("no carrier")
+        self.handled.append(message)
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        task = asyncio.create_task(Consumer(self.shop.engine, self.inbox, self._handle).run(self))
+        try:
+            yield
+        finally:
+            self._queue.put_nowait(None)
+            await task
+
+    async def receive(self, *messages: Message, redelivered: bool = False) -> None:
+        """Deliver messages, and check that each is acknowledged."""
+        deliveries = [Delivery(message, redelivered) for message in messages]
+        for delivery in deliveries:
+            self._queue.put_nowait(delivery)
+        await self._queue.join()
+        assert [delivery.acked for delivery in deliveries] == [1] * len(messages)
+
+    def rows(self) -> dict[str, Any]:
+        with self.shop.engine.connect() as connection:
+            return {row.message_id: row for row in connection.execute(self.inbox.table.select())}
+
+    async def until(self, message_id: str, state: State, attempts: int | None = None) -> None:
+        async with asyncio.timeout(60):
+            while True:
+                row = (await asyncio.to_thread(self.rows))[message_id]
+                if row.state == state and attempts in (None, row.attempts):
+                    return
+
+    async def operate(self, command: Callable[..., int], message_id: str) -> None:
+        def run() -> int:
+            with self.shop.engine.begin() as connection:
+                return command(connection, [message_id])
+
+        assert await asyncio.to_thread(run) == 1
+
+    @property
+    def ids(self) -> list[str]:
+        return [message.id for message in self.handled]
+
+
+@pytest.fixture(autouse=True)
+def frequent_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consumer, "POLL_INTERVAL_S", 0.01)
+
+
+def of_key(shop: Shop, key: str, *ids: str) -> list[Message]:
+    return [
+        Message("order.paid", key=key, id=each, created_at=shop.clock_us + number)
+        for number, each in enumerate(ids)
+    ]
+
+
+@pytest.mark.parametrize("redelivered", [False, True])
+async def test_failed_message_is_retried_with_backoff_until_it_is_dead(
+    shop: Shop, redelivered: bool
+) -> None:
+    service = Service(shop)
+    service.broken = {"m"}
+    async with service.running():
+        await service.receive(Message("order.paid", id="m"), redelivered=redelivered)
+        for attempt, delay in ((1, 1), (2, 2)):
+            await service.until("m", State.FAILED, attempt)
+            assert service.rows()["m"].due_at == shop.clock_us + delay * 1_000_000
+            shop.pass_time(delay)
+        await service.until("m", State.DEAD, 3)
+    assert (service.rows()["m"].due_at, shop.orders) == (None, 0)
+
+
+async def test_retry_runs_a_dead_message_from_the_inbox_after_a_restart(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    fields = {"key": "ü" * 64, "tag": "books", "group": "orders", "created_at": shop.clock_us}
+    message = Message("order.paid", bytes(range(256)) * 1024, id="m", **fields)
+    service = Service(shop, attempts_max=1)
+    service.broken = {"m"}
+    async with service.running():
+        await service.receive(message)
+
+    service.broken = set()
+    async with service.running():
+        await service.receive(Message("order.paid", id="first"), Message("order.paid", id="second"))
+        await service.operate(service.inbox.retry, "m")
+        await service.until("m", State.DONE)
+        await service.receive(message, redelivered=True)
+
+    assert (service.handled[2:], service.handled[2].created_at) == ([message], message.created_at)
+    assert (shop.orders, service.rows()["m"].payload) == (3, None)
+    assert "the inbox of shipping has 1 dead messages" in caplog.text
+
+
+async def test_stored_message_is_retried_only_by_a_consumer_of_its_subscription(shop: Shop) -> None:
+    paid, sent = Service(shop), Service(shop, "order.sent")
+    paid.broken, sent.broken = {"paid"}, {"sent"}
+    async with paid.running():
+        await paid.receive(Message("order.paid", id="paid"))
+    shop.pass_time(1)
+    async with sent.running():
+        await sent.receive(Message("order.sent", id="sent"))
+        sent.broken = set()
+        shop.pass_time(1)
+        await sent.until("sent", State.DONE)
+
+    assert (sent.ids, sent.rows()["paid"].attempts) == (["sent"], 1)
+
+
+@pytest.mark.parametrize("end", ["succeeds", "is dead", "is skipped", "is deleted"])
+async def test_failed_message_blocks_only_its_key_and_only_until_it_ends(
+    shop: Shop, end: str
+) -> None:
+    service = Service(shop, attempts_max=2)
+    service.broken = {"a1"}
+    first, *later = of_key(shop, "a", "a1", "a2", "a3")
+    async with service.running():
+        await service.receive(first, *later, *of_key(shop, "b", "b1"), *of_key(shop, "", "free"))
+        # The acknowledgements were lost.
+        await service.receive(*later, redelivered=True)
+        assert service.ids == ["b1", "free"]
+        blocked = service.rows()["a3"]
+        assert (blocked.state, blocked.attempts) == (State.BLOCKED, 0)
+        assert blocked.last_error == "waits for message a1 of its key"
+
+    if end == "is deleted":
+        execute(shop, "DELETE FROM trypact_inbox WHERE message_id = 'a1'")
+    async with service.running():
+        await service.receive(*of_key(shop, "b", "b2"))
+        if end == "is skipped":
+            await service.operate(service.inbox.skip, "a1")
+        elif end != "is deleted":
+            service.broken = {"a1"} if end == "is dead" else set()
+            shop.pass_time(1)
+        await service.until("a3", State.DONE)
+
+    of_a = [each for each in service.ids if each.startswith("a")]
+    assert of_a == ["a1"] * (end == "succeeds") + ["a2", "a3"]
+
+
+async def test_earlier_message_passes_a_failed_one_that_was_written_later(shop: Shop) -> None:
+    service = Service(shop)
+    created, paid = of_key(shop, "a", "created", "paid")
+    service.broken = {"paid"}
+    async with service.running():
+        await service.receive(paid, created)
+    assert service.ids == ["created"]
+
+
+async def test_concurrent_consumers_retry_each_stored_message_once_and_in_order(shop: Shop) -> None:
+    first, second = Service(shop), Service(shop)
+    second.handled = first.handled
+    ids = {key: [f"{key}{number}" for number in range(6)] for key in "abc"}
+    first.broken = {each[0] for each in ids.values()}
+    async with first.running(), second.running():
+        for key, each in ids.items():
+            await first.receive(*of_key(shop, key, *each))
+        first.broken = set()
+        shop.pass_time(1)
+        for each in ids.values():
+            await first.until(each[-1], State.DONE)
+
+    assert {key: [one for one in first.ids if one[0] == key] for key in ids} == ids
+    assert shop.orders == 18
