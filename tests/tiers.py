@@ -1,6 +1,7 @@
 """A pytest plugin that assigns each test to one tier, from what the test needs.
 
 * `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
+  It also has most repetitions of MariaDB's cases on MySQL; see `DIFFERS_ON_MYSQL`.
 * `extended` (added by `make test-all`): the test needs a program of `PROGRAMS`, or has the marker
   `processes` or `long`.
 * `lint` (`make lint`): the test has the marker `reads_repository`.
@@ -12,6 +13,7 @@ in the quick tier.
 """
 
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
@@ -58,13 +60,20 @@ PARAMETERS_OF_MARKER = {
         *("postgres", "postgresql", "postgresql+asyncpg", "postgresql+psycopg"),
         *("asyncpg", "psycopg", "psycopg pool", "psycopg, async", "django postgresql"),
     },
-    "mariadb": {"mariadb", "mariadb+asyncmy", "asyncmy", "django mariadb"},
+    "mariadb": {"mariadb", "mariadb+asyncmy", "django mariadb"},
     "mysql": {"mysql", "mysql+asyncmy", "django mysql"},
     "redis": {"redis", "redis sentinel", "redis cluster"},
     "nats": {"jetstream"},
     "rabbitmq": {"rabbitmq"},
     "kafka": {"kafka"},
 }
+# A case whose parameter selects MySQL repeats a case for MariaDB. It is in `soak`, except in these
+# files, which test concurrency and the SQL, locks and errors in which the two servers can differ.
+DIFFERS_ON_MYSQL = re.compile(
+    r"conformance/fence/test_(?!rules|sql_transactions|guard)|conformance/outbox/"
+    r"|integration/(sdk|outbox)/|shop_sim/"
+    r"|shop/test_(bulk_insert|concurrent_creation|databases|order_life|participants|schema|shards)"
+)
 _AND = " & "
 
 
@@ -96,7 +105,10 @@ def node() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Add the derived markers and the tier, before `-m` selects tests."""
     for item in items:
-        for name in {*_markers_of_fixtures(item.fixturenames), *_markers_of_parameters(item)}:
+        selected = set(_markers_of_parameters(item))
+        if "mysql" in selected and not DIFFERS_ON_MYSQL.search(item.path.as_posix()):
+            selected.add("soak")
+        for name in {*_markers_of_fixtures(item.fixturenames), *selected}:
             item.add_marker(name)
         item.add_marker(_tier(_markers(item)))
 

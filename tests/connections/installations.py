@@ -2,11 +2,10 @@
 
 from pathlib import Path
 
-import pymysql
 from redis import Redis
 
 from tests.connections.failover import Installation
-from tests.servers.mysql import MariaDbServer
+from tests.servers.mysql import MariaDbServer, MySqlServer, Server
 from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_port
@@ -45,6 +44,7 @@ class Postgres(Installation):
 class MariaDb(Installation):
     user = "mysql"
     is_replaced_when_hung = True
+    server_type: type[Server] = MariaDbServer
 
     def __init__(self, certificates: Path | None, *, is_foreign: bool) -> None:
         settings = {}
@@ -52,12 +52,13 @@ class MariaDb(Installation):
             settings = {
                 "ssl-cert": str(certificates / "server.pem"),
                 "ssl-key": str(certificates / "server.key"),
+                "tls-version": "TLSv1.2,TLSv1.3",
             }
-        self.server = MariaDbServer(settings)
+        self.server = self.server_type(settings)
         self.port = self.server.port
         self.url = f"mysql+pymysql://shop@127.0.0.1:{self.port}/shop"
         # It keeps all rights when the server begins to check them. `read_only` ignores such users.
-        self._root = pymysql.connect(host="127.0.0.1", port=self.port, user="root").cursor()
+        self._root = self.server.connect().cursor()
         self._root.execute("FLUSH PRIVILEGES")
         self._root.execute("CREATE DATABASE shop")
         self._root.execute("CREATE USER shop" + " IDENTIFIED BY 'other'" * is_foreign)
@@ -69,6 +70,10 @@ class MariaDb(Installation):
     def replicate(self, statement: str) -> None:
         for each in ("USE shop", statement, "COMMIT"):
             self._root.execute(each)
+
+
+class MySql(MariaDb):
+    server_type = MySqlServer
 
 
 class RedisInstallation(Installation):

@@ -8,6 +8,7 @@ from tests.connections.runner import CELL_MAX_S, run_cells
 from tests.connections.table import Cell, Fault, Row, all_cells, all_rows, unexplained
 
 CELLS = all_cells()
+SAMPLE = [cell for cell in CELLS if cell.fault in cell.row.sample]
 
 
 def group(name: str, cells: list[Cell], *markers: str) -> object:
@@ -21,7 +22,9 @@ def group(name: str, cells: list[Cell], *markers: str) -> object:
 @pytest.mark.parametrize(
     "cells",
     [
-        group("sample", [cell for cell in CELLS if cell.fault in cell.row.sample]),
+        group("sample", [cell for cell in SAMPLE if "mysql" not in cell.row.programs]),
+        # Apart, because MySQL is missing on more machines than the other servers.
+        group("sample on MySQL", [cell for cell in SAMPLE if "mysql" in cell.row.programs]),
         *(group(row.name, [c for c in CELLS if c.row is row], "soak") for row in all_rows()),
     ],
 )

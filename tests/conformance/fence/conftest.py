@@ -36,7 +36,6 @@ from tests.conformance.fence.databases import (
     savepoint,
 )
 from tests.conformance.fence.django_stock import DjangoStock
-from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.redis import DEPLOYMENTS
 
@@ -46,14 +45,15 @@ INDIVIDUALLY, IN_BATCH, IN_BATCH_HANDLER = MODES = (
     "in a batch handler",
 )
 SQLITE = ("sqlite", "sqlite with an ordinary engine", "sqlite with a begin hook")
-ENGINES = (*SQLITE, "postgresql", "mariadb")
+ENGINES = (*SQLITE, "postgresql", "mariadb", "mysql")
 PSYCOPG = ("psycopg", "psycopg pool")
 # Fences that accept batches.
 BATCHING = (*ENGINES, *PSYCOPG)
-ASYNC = ("aiosqlite", "asyncpg", "psycopg, async", "asyncmy")
+ASYNC = ("aiosqlite", "asyncpg", "psycopg, async", "mariadb+asyncmy", "mysql+asyncmy")
 # Fences in whose databases concurrent calls of one branch wait for a lock.
-DJANGO = ("django sqlite", "django postgresql", "django mariadb")
+DJANGO = ("django sqlite", "django postgresql", "django mariadb", "django mysql")
 LOCKING = (*BATCHING, *ASYNC, *DJANGO)
+MYSQL_FAMILY = tuple(name for name in LOCKING if "mariadb" in name or "mysql" in name)
 DATABASES = (*LOCKING, *DEPLOYMENTS)
 # Also fences for external effects, which roll back nothing.
 ALL_FENCES = (*DATABASES, "external", "async external")
@@ -251,12 +251,9 @@ def postgres_engine(postgres_address: str) -> Iterator[Callable[..., Engine]]:
         engine.dispose()
 
 
-@pytest.fixture
-def mariadb_url(mariadb_server: MariaDbServer) -> Iterator[str]:
-    """The URL of an empty MariaDB database that is this test's alone."""
-    url = mariadb_server.create_database()
-    yield url
-    mariadb_server.drop_database(url)
+def server_of(name: str) -> str:
+    """Return the server of a store with an SQL server: "mariadb", "mysql" or "postgres"."""
+    return next((server for server in ("mariadb", "mysql") if server in name), "postgres")
 
 
 def open_store(
@@ -284,14 +281,14 @@ def open_store(
         if name == "redis sentinel":
             return RedisStock(servers.client(), replicas=1)
         return RedisStock(servers.shared_client)
-    if name in ("mariadb", "asyncmy", "django mariadb"):
-        url = make_url(through(request.getfixturevalue("mariadb_url")))
+    if name in MYSQL_FAMILY:
+        url = make_url(through(request.getfixturevalue(f"{server_of(name)}_url")))
         observer = create_engine(url.set(drivername="mysql+pymysql"), pool_pre_ping=True)
-        if name == "mariadb":
+        if name in ENGINES:
             return SqlAlchemyStock(observer)
-        if name == "django mariadb":
+        if name in DJANGO:
             return DjangoStock(url, observer)
-        return AsyncSqlAlchemyStock(_asynchronous(url, "mariadb+asyncmy"), observer)
+        return AsyncSqlAlchemyStock(_asynchronous(url, name), observer)
     address = through(request.getfixturevalue("postgres_address"))
     driver = "postgresql+psycopg"
     observer = create_engine(make_url(address).set(drivername=driver), pool_pre_ping=True)

@@ -36,6 +36,7 @@ def database_settings(url: URL) -> dict[str, Any]:
         "ENGINE": f"django.db.backends.{_ENGINES[url.get_backend_name()]}",
         "NAME": url.database,
         "USER": url.username or "",
+        "PASSWORD": url.password or "",
         "HOST": url.host or "",
         "PORT": str(url.port or ""),
         "OPTIONS": options,

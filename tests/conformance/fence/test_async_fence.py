@@ -17,9 +17,16 @@ from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, async_sqlite_engine, sqlite_engine
 
+from tests.conformance.fence.conftest import server_of
 from tests.conformance.fence.databases import NUMBERS, ROWS, STATUS, TABLE, Stock, update
 
-DRIVERS = ("sqlite+aiosqlite", "postgresql+asyncpg", "postgresql+psycopg", "mariadb+asyncmy")
+DRIVERS = (
+    "sqlite+aiosqlite",
+    "postgresql+asyncpg",
+    "postgresql+psycopg",
+    "mariadb+asyncmy",
+    "mysql+asyncmy",
+)
 Handler = Callable[[AsyncConnection], Awaitable[bytes]]
 
 
@@ -84,8 +91,7 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     if driver == "sqlite+aiosqlite":
         engine = async_sqlite_engine(tmp_path / "shop.db")
     else:
-        fixture = "mariadb_url" if "mariadb" in driver else "postgres_url"
-        url = make_url(request.getfixturevalue(fixture))
+        url = make_url(request.getfixturevalue(f"{server_of(driver)}_url"))
         engine = create_async_engine(url.set(drivername=driver))
     shop = AsyncShop(engine)
     await shop.set_up()
@@ -214,9 +220,7 @@ async def test_async_fence_detects_database_error_hidden_by_handler(
     assert await shop.seen() == (None, (10, 0, 0))
 
 
-@pytest.mark.parametrize(
-    "shop", ["postgresql+asyncpg", "postgresql+psycopg", "mariadb+asyncmy"], indirect=True
-)
+@pytest.mark.parametrize("shop", DRIVERS[1:], indirect=True)
 async def test_async_fence_retries_after_deadlock(shop: AsyncShop) -> None:
     both_hold_one = asyncio.Barrier(2)
     runs: list[str] = []

@@ -74,7 +74,7 @@ def test_batch_uses_one_statement_for_each_step(shop: Shop, seen: list[str]) -> 
     seen.clear()
 
     first = shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids])
-    # MariaDB's INSERT does not return the inserted keys, which takes a SELECT.
+    # MySQL's INSERT does not return the inserted keys, which takes a SELECT.
     assert seen in (["INSERT", "INSERT"], ["INSERT", "SELECT", "INSERT"])
     seen.clear()
     again = shop.fence.run_many([batch_call(shop, "confirm", xid, nothing) for xid in xids])
@@ -96,7 +96,7 @@ def test_single_call_uses_minimal_number_of_statements(shop: Shop, seen: list[st
         shop.fence.run_many([batch_call(shop, operation, xid, no_result)])
         return seen
 
-    # MariaDB's UPDATE cannot return the result of the Try.
+    # MySQL's UPDATE cannot return the result of the Try.
     finish = [] if shop.fence.dialect == "mysql" else ["UPDATE"]
     assert statements_of("try") == ["INSERT"]
     assert statements_of("try") == ["INSERT", "SELECT"]
@@ -437,7 +437,7 @@ def test_batch_that_holds_rows_commits_instead_of_waiting_for_a_lock(
     assert shop.stock == (10, 0, 3)
 
 
-@with_stores(["mariadb"])
+@with_stores(["mariadb", "mysql"])
 def test_batch_restores_lock_wait_timeout_of_its_connection(shop: Shop) -> None:
     def timeout(connection: Connection) -> bytes:
         return b"%d" % connection.execute(text("SELECT @@innodb_lock_wait_timeout")).scalar_one()
@@ -445,4 +445,5 @@ def test_batch_restores_lock_wait_timeout_of_its_connection(shop: Shop) -> None:
     shop.engine.dispose()
     first, second = shop.fence.run_many([batch_call(shop, "try", xid, timeout) for xid in "ab"])
 
-    assert (first, second, shop.run("try", timeout)) == (Ok(b"4"), Ok(b"0"), Ok(b"4"))
+    shortest = b"0" if getattr(shop.engine.dialect, "is_mariadb", False) else b"1"
+    assert (first, second, shop.run("try", timeout)) == (Ok(b"4"), Ok(shortest), Ok(b"4"))

@@ -24,12 +24,16 @@ from trypact.fence import (
 )
 from trypact.fence import cleanup as cleanup_module
 
-from tests.conformance.fence.conftest import DATABASES, Shop
-from tests.conformance.fence.databases import AsyncDecisions, Clock, Decisions
+from tests.conformance.fence.conftest import DATABASES, MYSQL_FAMILY, Gate, Shop
+from tests.conformance.fence.databases import AsyncDecisions, Clock, Decisions, execute
 
-every_database = pytest.mark.parametrize(
-    "shop", [pytest.param((name, "individually"), id=name) for name in DATABASES], indirect=True
-)
+
+def on(*names: str) -> pytest.MarkDecorator:
+    stores = [pytest.param((name, "individually"), id=name) for name in names]
+    return pytest.mark.parametrize("shop", stores, indirect=True)
+
+
+every_database = on(*DATABASES)
 
 OPEN = DecisionStatus(Decision.CONFIRM, settled=False, closed=False)
 SETTLED = DecisionStatus(Decision.CONFIRM, settled=True, closed=False)
@@ -70,6 +74,44 @@ def test_cleanup_removes_expired_rows_of_closed_transactions(shop: Shop) -> None
     shop.clock_us += 1
     assert shop.store.clean_up(statuses, 3600) == CleanupResult(4, 0, 0)
     assert shop.store.keys() == set()
+
+
+@on(*MYSQL_FAMILY)
+def test_cleanup_does_not_wait_for_a_running_handler(shop: Shop, gate: Gate) -> None:
+    statuses = {f"old-{number}": CLOSED for number in range(30)}
+    for xid in statuses:
+        shop.run("cancel", xid=xid)
+    shop.clock_us += HOUR_US
+    running = shop.start("try", gate.hold(done), xid="old-15a")
+    assert gate.inside.wait(10)
+
+    assert shop.store.clean_up(statuses, 3600).removed == 30
+    gate.open()
+    assert running.result(10) == Ok(b"done")
+
+
+@on("postgresql", "psycopg pool", "django postgresql")
+def test_cleanup_deletes_at_read_committed_and_keeps_level_of_handlers(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # For Django, which opens a connection for each call.
+    monkeypatch.setenv("PGOPTIONS", "-c default_transaction_isolation=serializable")
+
+    def set_up(handle: Any) -> bytes:
+        execute(handle, "SET default_transaction_isolation = serializable")
+        execute(handle, "CREATE TABLE levels (n serial, level text)")
+        execute(handle, f"CREATE RULE noted AS ON DELETE TO trypact_fence DO ALSO {note}")
+        return b""
+
+    note = "INSERT INTO levels (level) VALUES (current_setting('transaction_isolation'))"
+    shop.run("deliver", set_up, **MESSAGE)
+    shop.clock_us += HOUR_US
+
+    assert clean_up(shop, x=CLOSED).removed == 1
+    shop.run("try", lambda handle: execute(handle, note) or b"")
+    with shop.store.observer.connect() as connection:
+        levels = connection.scalars(text("SELECT level FROM levels ORDER BY n")).all()
+    assert levels == ["read committed", "serializable"]
 
 
 @every_database

@@ -257,16 +257,17 @@ def test_psycopg_fence_rejects_completion_in_autocommit_mode(
             fence.complete(connection, "x", "b", "try")
 
 
-# ---------------------------------------------------------------- MariaDB
+# ---------------------------------------------------------------- MySQL and MariaDB
 
 
-@pytest.fixture
-def mariadb(mariadb_url: str) -> Engine:
-    return create_engine(make_url(mariadb_url).set(drivername="mysql+pymysql"))
+@pytest.fixture(params=["mariadb", "mysql"])
+def mysql(request: pytest.FixtureRequest) -> Engine:
+    url = make_url(request.getfixturevalue(f"{request.param}_url"))
+    return create_engine(url.set(drivername="mysql+pymysql"))
 
 
-def test_mariadb_fence_retries_after_deadlock(mariadb: Engine) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb))
+def test_mysql_fence_retries_after_deadlock(mysql: Engine) -> None:
+    shop = Shop(SqlAlchemyStock(mysql))
     both_hold_one = threading.Barrier(2)
     runs: list[str] = []
 
@@ -296,18 +297,18 @@ def test_mariadb_fence_retries_after_deadlock(mariadb: Engine) -> None:
 @pytest.mark.parametrize("operation", ["try", "confirm"])
 # A plain handler that is not the first of its batch does not wait for locks.
 @pytest.mark.parametrize("mode", [INDIVIDUALLY, IN_BATCH_HANDLER])
-def test_mariadb_fence_detects_deadlock_hidden_by_handler(
-    mariadb: Engine, mode: str, operation: str
+def test_mysql_fence_detects_deadlock_hidden_by_handler(
+    mysql: Engine, mode: str, operation: str
 ) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb), mode)
+    shop = Shop(SqlAlchemyStock(mysql), mode)
     shop.run("try")
     before = shop.stock
     holds = threading.Event()
     done = threading.Event()
 
     def other() -> None:
-        with mariadb.begin() as connection:
-            # MariaDB aborts the transaction of a deadlock that has changed fewer rows.
+        with mysql.begin() as connection:
+            # InnoDB aborts the transaction of a deadlock that has changed fewer rows.
             changes = [{"sku": f"c{number}"} for number in range(200)]
             connection.execute(text("INSERT INTO stock VALUES (:sku, 1, 0, 0)"), changes)
             connection.execute(text("UPDATE stock SET sold = 1 WHERE sku = 'b'"))
@@ -338,8 +339,8 @@ def test_mariadb_fence_detects_deadlock_hidden_by_handler(
     shop.close()
 
 
-def test_mariadb_fence_detects_implicit_commit_through_driver(mariadb: Engine) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb))
+def test_mysql_fence_detects_implicit_commit_through_driver(mysql: Engine) -> None:
+    shop = Shop(SqlAlchemyStock(mysql))
     shop.run("try")
 
     def commit(connection: Connection) -> bytes:
@@ -351,8 +352,8 @@ def test_mariadb_fence_detects_implicit_commit_through_driver(mariadb: Engine) -
     shop.close()
 
 
-def test_mariadb_batch_rejects_statement_with_implicit_commit(mariadb: Engine) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb))
+def test_mysql_batch_rejects_statement_with_implicit_commit(mysql: Engine) -> None:
+    shop = Shop(SqlAlchemyStock(mysql))
 
     def commit(connection: Connection) -> bytes:
         connection.execute(text("CREATE TABLE shelves (number INTEGER)"))
@@ -367,17 +368,17 @@ def test_mariadb_batch_rejects_statement_with_implicit_commit(mariadb: Engine) -
     shop.close()
 
 
-def test_mariadb_batch_returns_call_that_waits_for_its_own_batch(mariadb: Engine) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb))
-    mariadb.dispose()  # connections that are older than the fence have other settings
-    with mariadb.connect() as connection:
+def test_mysql_batch_returns_call_that_waits_for_its_own_batch(mysql: Engine) -> None:
+    shop = Shop(SqlAlchemyStock(mysql))
+    mysql.dispose()  # connections that are older than the fence have other settings
+    with mysql.connect() as connection:
         assert connection.execute(text("SELECT @@innodb_lock_wait_timeout")).scalar() == 4
 
-    @event.listens_for(mariadb, "begin")
+    @event.listens_for(mysql, "begin")
     def begun(connection: Connection) -> None:
         connection.exec_driver_sql("SET SESSION innodb_lock_wait_timeout = 1")
 
-    handler = _count_through_own_connection(mariadb)
+    handler = _count_through_own_connection(mysql)
     calls = [neighbour(xid, handler) for xid in "ab"]
 
     assert shop.fence.run_many(calls) == [Ok(), Rerun.IN_NEXT_BATCH]
@@ -386,11 +387,9 @@ def test_mariadb_batch_returns_call_that_waits_for_its_own_batch(mariadb: Engine
     shop.close()
 
 
-def test_mariadb_fence_raises_unavailable_after_lock_wait_timeout(
-    mariadb: Engine, gate: Gate
-) -> None:
+def test_mysql_fence_raises_unavailable_after_lock_wait_timeout(mysql: Engine, gate: Gate) -> None:
     short_timeout = create_engine(
-        mariadb.url, connect_args={"init_command": "SET innodb_lock_wait_timeout = 1"}
+        mysql.url, connect_args={"init_command": "SET innodb_lock_wait_timeout = 1"}
     )
     shop = Shop(SqlAlchemyStock(short_timeout))
     first = shop.start("try", gate.hold(shop.move_try))
@@ -404,16 +403,16 @@ def test_mariadb_fence_raises_unavailable_after_lock_wait_timeout(
     shop.close()
 
 
-def test_mariadb_fence_distinguishes_case_and_accents_in_keys(mariadb: Engine, mode: str) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb), mode)
+def test_mysql_fence_distinguishes_case_and_accents_in_keys(mysql: Engine, mode: str) -> None:
+    shop = Shop(SqlAlchemyStock(mysql), mode)
     for xid in ("x", "X", "é", "e"):
         assert isinstance(shop.run("try", xid=xid), Ok)
     assert shop.stock == (2, 8, 0)
     shop.close()
 
 
-def test_mariadb_fence_stores_largest_allowed_result(mariadb: Engine, mode: str) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb), mode)
+def test_mysql_fence_stores_largest_allowed_result(mysql: Engine, mode: str) -> None:
+    shop = Shop(SqlAlchemyStock(mysql), mode)
     largest = bytes(range(256)) * (RESULT_BYTES_MAX // 256)
 
     assert shop.run("try", lambda connection: largest) == Ok(largest)
@@ -422,8 +421,8 @@ def test_mariadb_fence_stores_largest_allowed_result(mariadb: Engine, mode: str)
 
 
 @pytest.mark.parametrize("step_us", [0, -1, -2, 1])
-def test_mariadb_batch_identifies_own_rows_when_clock_jumps(mariadb: Engine, step_us: int) -> None:
-    shop = Shop(SqlAlchemyStock(mariadb))
+def test_mysql_batch_identifies_own_rows_when_clock_jumps(mysql: Engine, step_us: int) -> None:
+    shop = Shop(SqlAlchemyStock(mysql))
 
     def move(connection: Connection) -> bytes:
         shop.clock_us = 1_000_000 + step_us

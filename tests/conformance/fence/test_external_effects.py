@@ -26,7 +26,7 @@ from tests.conformance.fence.databases import Clock, RedisStock, StockStore
 from tests.servers.redis import RedisServer
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
-DATABASES = ("sqlite", "postgresql", "mariadb", "psycopg", "redis")
+DATABASES = ("sqlite", "postgresql", "mariadb", "mysql", "psycopg", "redis")
 
 
 class Crash(BaseException):

@@ -10,17 +10,17 @@ from trypact.call import Ok
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable
 
-from tests.conformance.fence.conftest import Shop, open_store
+from tests.conformance.fence.conftest import DJANGO, MYSQL_FAMILY, Shop, open_store, server_of
 from tests.servers.proxy import Cut, Proxy
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
-MARIADB = ("mariadb", "asyncmy")
-SERVED = ("postgresql", *MARIADB, "asyncpg", "psycopg, async", "psycopg", "psycopg pool")
+MYSQL = tuple(name for name in MYSQL_FAMILY if name not in DJANGO)
+SERVED = ("postgresql", *MYSQL, "asyncpg", "psycopg, async", "psycopg", "psycopg pool")
 
 
 def ending(name: str) -> bytes:
     """The bytes that identify a COMMIT in the driver's protocol."""
-    if name in MARIADB:
+    if name in MYSQL:
         # The whole command, since SET AUTOCOMMIT contains the word too.
         return b"\x03COMMIT"
     return b"EXEC" if name == "redis" else b"COMMIT"
@@ -55,7 +55,7 @@ class ProxyThread:
 @pytest.fixture
 def proxy(request: pytest.FixtureRequest, name: str) -> Iterator[ProxyThread]:
     """A proxy in front of the server of the store `name`."""
-    server = "redis" if name == "redis" else "mariadb" if name in MARIADB else "postgres"
+    server = "redis" if name == "redis" else server_of(name)
     proxy = ProxyThread(request.getfixturevalue(f"{server}_server").port)
     yield proxy
     proxy.close()

@@ -73,7 +73,7 @@ class BookAsync:
     async def cancel(self, call: Call[int], session: AsyncSession) -> None: ...
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
+@pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
     if request.param == "sqlite":
         engine = sqlite_engine(tmp_path / "shop.db")
@@ -81,7 +81,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
         url = make_url(request.getfixturevalue("postgres_address"))
         engine = create_engine(url.set(drivername="postgresql+psycopg"))
     else:
-        url = make_url(request.getfixturevalue("mariadb_url"))
+        url = make_url(request.getfixturevalue(f"{request.param}_url"))
         engine = create_engine(
             url.set(drivername="mysql+pymysql"), isolation_level="READ COMMITTED"
         )
@@ -131,7 +131,7 @@ def test_session_of_handler_rolls_back_only_its_call_in_batch(
     assert seats(engine) == {}
 
 
-@pytest.mark.parametrize("engine", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"], indirect=True)
 def test_fence_retries_handler_with_session_after_deadlock(engine: Engine) -> None:
     fence = SqlAlchemyFence(engine)
     fence.create_tables()

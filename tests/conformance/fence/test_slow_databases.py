@@ -23,9 +23,9 @@ from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import PsycopgFence, SqlAlchemyFence
 
-from tests.conformance.fence.conftest import Shop, open_store
+from tests.conformance.fence.conftest import MYSQL_FAMILY, Shop, open_store, server_of
 from tests.conformance.fence.databases import execute
-from tests.conformance.fence.test_lost_commits import MARIADB, ProxyThread
+from tests.conformance.fence.test_lost_commits import ProxyThread
 from tests.connections.cell import last_for
 from tests.servers.postgres import PostgresServer
 
@@ -37,8 +37,7 @@ def early_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def proxy(request: pytest.FixtureRequest, name: str) -> Iterator[ProxyThread]:
-    server = "mariadb_server" if name in (*MARIADB, "django mariadb") else "postgres_server"
-    proxy = ProxyThread(request.getfixturevalue(server).port)
+    proxy = ProxyThread(request.getfixturevalue(f"{server_of(name)}_server").port)
     yield proxy
     proxy.close()
 
@@ -60,7 +59,7 @@ def sleeping(statement: str) -> Any:
     return handler
 
 
-@pytest.mark.parametrize("name", ["mariadb"])
+@pytest.mark.parametrize("name", ["mariadb", "mysql"])
 def test_slow_statement_of_a_handler_outlasts_probes_and_the_connect_timeout(shop: Shop) -> None:
     shop.engine.dispose()
 
@@ -88,7 +87,7 @@ def test_slow_statement_of_a_handler_continues_when_new_connections_reach_a_stan
 
 SERVERS = [
     *("postgresql", "asyncpg", "psycopg, async", "psycopg", "psycopg pool", "django postgresql"),
-    *("mariadb", "asyncmy", "django mariadb"),
+    *MYSQL_FAMILY,
 ]
 
 
@@ -123,7 +122,7 @@ def test_fence_ends_the_session_of_a_connection_that_goes_silent_in_a_transactio
 @pytest.mark.usefixtures("early_suspicion")
 @pytest.mark.parametrize("name", SERVERS)
 def test_slow_handler_and_slow_statement_are_not_taken_for_silence(shop: Shop, name: str) -> None:
-    is_mysql = "mariadb" in name or name == "asyncmy"
+    is_mysql = name in MYSQL_FAMILY
 
     def handler(handle: Any) -> bytes:
         if "async" in name:
@@ -147,7 +146,7 @@ def test_fence_stops_waiting_for_a_lock_on_its_whole_table(
     assert isinstance(shop.run("try"), Ok)
 
 
-@pytest.mark.parametrize("name", ["mariadb", "asyncmy", "django mariadb"])
+@pytest.mark.parametrize("name", MYSQL_FAMILY)
 def test_fence_stops_waiting_for_a_metadata_lock_on_its_table(shop: Shop) -> None:
     with shop.store.observer.connect() as migration:
         migration.exec_driver_sql("LOCK TABLES trypact_fence WRITE")
@@ -158,7 +157,7 @@ def test_fence_stops_waiting_for_a_metadata_lock_on_its_table(shop: Shop) -> Non
     assert isinstance(shop.run("try"), Ok)
 
 
-@pytest.mark.parametrize("name", ["mariadb"])
+@pytest.mark.parametrize("name", ["mariadb", "mysql"])
 def test_handler_keeps_waiting_for_a_metadata_lock_on_a_table_of_the_user(shop: Shop) -> None:
     with shop.engine.connect() as migration:
         migration.exec_driver_sql("LOCK TABLES stock WRITE")
@@ -169,11 +168,11 @@ def test_handler_keeps_waiting_for_a_metadata_lock_on_a_table_of_the_user(shop: 
     assert isinstance(tried.result(), Ok)
 
 
-@pytest.mark.parametrize("name", ["postgresql", "mariadb", "asyncmy"])
+@pytest.mark.parametrize("name", ["postgresql", "mariadb", "mariadb+asyncmy"])
 def test_fence_stops_connecting_when_the_server_is_silent(
     shop: Shop, proxy: ProxyThread, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if name != "asyncmy":
+    if "asyncmy" not in name:
         shop.engine.dispose()
     proxy.proxy.is_silent = True
     with monkeypatch.context() as patch:

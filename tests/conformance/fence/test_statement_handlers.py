@@ -22,12 +22,11 @@ from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.payload import encode
 from trypact.testing import conformance
 
-from tests.conformance.fence.conftest import DJANGO, LOCKING, open_store
+from tests.conformance.fence.conftest import LOCKING, MYSQL_FAMILY, open_store
 from tests.conformance.fence.databases import SqlAlchemyStock, execute, update
 from tests.conformance.fence.test_guard import POSTGRES
 
 # Their UPDATE has no RETURNING.
-MARIADB = ("mariadb", "asyncmy", DJANGO[2])
 TWO = {"sku": "a", "n": 2}
 
 
@@ -134,7 +133,7 @@ def test_statements_answer_every_order_of_calls_as_plain_handlers_do(inventory: 
     assert inventory.store.stock() == (1000 - frozen - sold, frozen, sold)
 
 
-@on(("sqlite", "aiosqlite", "postgresql", "psycopg", "asyncpg", "mariadb"))
+@on(("sqlite", "aiosqlite", "postgresql", "psycopg", "asyncpg", "mariadb", "mysql"))
 def test_statements_pass_the_conformance_suite(inventory: Inventory) -> None:
     inventory.sql("UPDATE stock SET sellable = 1000")
     inventory.store.clock.us = now_us()
@@ -203,7 +202,8 @@ class Order:
     due: date
 
 
-@on(LOCKING)
+# MySQL has no RETURNING.
+@on([store for store in LOCKING if "mysql" not in store])
 def test_core_statements_keep_types_and_defaults_and_return_the_result(
     inventory: Inventory,
 ) -> None:
@@ -250,7 +250,7 @@ def test_statement_compares_decimals_as_numbers(inventory: Inventory) -> None:
     assert answers == [[Refused("no")], [Ok()], [Refused("no")]]
 
 
-@on([store for store in LOCKING if store not in MARIADB])
+@on([store for store in LOCKING if store not in MYSQL_FAMILY])
 def test_statement_that_returns_several_rows_is_rolled_back(inventory: Inventory) -> None:
     sell = statement("UPDATE stock SET sold = sold + 1 WHERE sku >= :sku RETURNING sku, sold")
     inventory.participant.message("sell")(sell)
@@ -263,8 +263,8 @@ def test_statement_that_returns_several_rows_is_rolled_back(inventory: Inventory
     assert inventory.sql("SELECT sum(sold) FROM stock") == [(1,)]
 
 
-@on(MARIADB)
-def test_participant_rejects_update_with_returning_on_mariadb(inventory: Inventory) -> None:
+@on(MYSQL_FAMILY)
+def test_participant_rejects_update_with_returning_on_mysql(inventory: Inventory) -> None:
     with pytest.raises(TypeError, match="an UPDATE with RETURNING, which MySQL and MariaDB do"):
         inventory.participant.message("sell")(statement("UPDATE stock SET sold = 1 RETURNING sku"))
 

@@ -60,11 +60,11 @@ def url_of(name: str, request: pytest.FixtureRequest, tmp_path: Path) -> Engine:
     if name == "sqlite":
         return sqlite_engine(tmp_path / "shop.db")
     url = make_url(request.getfixturevalue(f"{name}_url"))
-    driver = {"postgres": "postgresql+psycopg", "mariadb": "mysql+pymysql"}[name]
+    driver = "postgresql+psycopg" if name == "postgres" else "mysql+pymysql"
     return create_engine(url.set(drivername=driver))
 
 
-@pytest.fixture(params=["sqlite", "postgres", "mariadb"])
+@pytest.fixture(params=["sqlite", "postgres", "mariadb", "mysql"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     engine = url_of(request.param, request, tmp_path)
     yield engine
@@ -218,8 +218,8 @@ def test_psycopg_fence_creates_same_table_as_sqlalchemy_fence(postgres_url: str)
     engine.dispose()
 
 
-def test_mariadb_fence_table_uses_innodb(mariadb_url: str) -> None:
-    engine = create_engine(make_url(mariadb_url).set(drivername="mysql+pymysql"))
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"], indirect=True)
+def test_mysql_fence_table_uses_innodb(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("ALTER DATABASE CHARACTER SET latin1 COLLATE latin1_german1_ci"))
         connection.execute(text("SET GLOBAL default_storage_engine = MyISAM"))
@@ -229,7 +229,6 @@ def test_mariadb_fence_table_uses_innodb(mariadb_url: str) -> None:
     finally:
         with engine.begin() as connection:
             connection.execute(text("SET GLOBAL default_storage_engine = InnoDB"))
-        engine.dispose()
 
     assert options["mysql_engine"] == "InnoDB"
     assert options["mysql_collate"] == "utf8mb4_bin"

@@ -23,7 +23,7 @@ from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 
 from tests.connections.failover import HOST, Failover, failover
-from tests.connections.installations import PASSWORD, MariaDb, Postgres, RedisInstallation
+from tests.connections.installations import PASSWORD, MariaDb, MySql, Postgres, RedisInstallation
 from tests.connections.table import Connection, Fault, Row
 
 WORKERS = 8
@@ -364,7 +364,12 @@ async def inbox_row(
 
 
 def row(name: str, start: Any, kind: type, how: Any, *sample: Fault, causes: Any = CAUSES) -> Row:
-    program = {Postgres: "postgres", MariaDb: "mariadb", RedisInstallation: "redis"}[kind]
+    program = {
+        Postgres: "postgres",
+        MariaDb: "mariadb",
+        MySql: "mysql",
+        RedisInstallation: "redis",
+    }[kind]
     # A lost connection and the refused attempts after it are different causes.
     return Row(name, partial(start, kind, how), causes, {}, [program], sample, lines_max=4)
 
@@ -375,8 +380,10 @@ ENGINES = {
     "asyncpg": (Postgres, "postgresql+asyncpg"),
     "PyMySQL": (MariaDb, "mysql+pymysql"),
     "asyncmy": (MariaDb, "mysql+asyncmy"),
+    "PyMySQL, MySQL": (MySql, "mysql+pymysql"),
+    "asyncmy, MySQL": (MySql, "mysql+asyncmy"),
 }
-SAMPLE = {"psycopg": [Fault.HANG], "asyncmy": [Fault.READ_ONLY]}
+SAMPLE = {"psycopg": [Fault.HANG], "asyncmy": [Fault.READ_ONLY], "PyMySQL, MySQL": [Fault.HANG]}
 django_postgres = partial(django_fence, "postgresql")
 
 

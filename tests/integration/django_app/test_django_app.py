@@ -15,7 +15,6 @@ from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 
 from tests.repo_rules.repository import ROOT
-from tests.servers.mysql import MariaDbServer
 
 pytestmark = pytest.mark.processes
 
@@ -23,12 +22,13 @@ PACKAGE = "tests.integration.django_app"
 
 
 @pytest.fixture
-def urls(tmp_path: Path, postgres_url: str, mariadb_server: MariaDbServer) -> dict[str, str]:
+def urls(tmp_path: Path, postgres_url: str, mariadb_url: str, mysql_url: str) -> dict[str, str]:
     """The empty databases of the project, by alias."""
     return {
         "default": f"sqlite:///{tmp_path / 'shop.db'}",
         "postgresql": str(make_url(postgres_url).set(drivername="postgresql+psycopg")),
-        "mariadb": mariadb_server.create_database().replace("mysql:", "mysql+pymysql:"),
+        "mariadb": mariadb_url.replace("mysql:", "mysql+pymysql:"),
+        "mysql": mysql_url.replace("mysql:", "mysql+pymysql:"),
         "reports": f"sqlite:///{tmp_path / 'reports.db'}",
     }
 
@@ -77,7 +77,7 @@ def schema(engine: Engine) -> dict[str, dict[str, Any]]:
 
 
 def collations(engine: Engine) -> list[Any]:
-    """Return the collation of each column on MariaDB, whether its own or that of its table."""
+    """Return the collation of each column on MySQL, whether its own or that of its table."""
     if engine.dialect.name not in ("mysql", "mariadb"):
         return []
     query = """

@@ -22,7 +22,6 @@ from trypact.fence import (
 from trypact.testing import Environment
 
 from tests.integration.sdk.conftest import World
-from tests.servers.mysql import MariaDbServer
 
 
 def sql(engine: sa.Engine, *statements: str) -> list[Any]:
@@ -58,12 +57,13 @@ def postgres(postgres_url: str) -> Iterator[sa.Engine]:
 
 
 @pytest.fixture
-def mariadb(mariadb_server: MariaDbServer) -> Iterator[sa.Engine]:
-    url = mariadb_server.create_database()
-    engine = sa.create_engine(sa.make_url(url).set(drivername="mysql+pymysql"))
+def engine(request: pytest.FixtureRequest, database: str) -> Iterator[sa.Engine]:
+    url = sa.make_url(request.getfixturevalue(f"{database}_url"))
+    is_postgres = database == "postgres"
+    mysql_url = url.set(drivername="mysql+pymysql")
+    engine = postgresql_engine(url) if is_postgres else sa.create_engine(mysql_url)
     yield engine
     engine.dispose()
-    mariadb_server.drop_database(url)
 
 
 @pytest.mark.parametrize("batch", [False, True])
@@ -87,12 +87,10 @@ async def test_concurrent_calls_share_a_transaction_only_with_batch(
     assert (transactions < calls) is batch
 
 
-@pytest.mark.parametrize("database", ["postgres", "mariadb"])
+@pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
 async def test_participant_with_batch_does_not_start_above_read_committed(
-    request: pytest.FixtureRequest, database: str
+    engine: sa.Engine,
 ) -> None:
-    engine = request.getfixturevalue(database)
-
     def bank(level: str) -> Participant:
         made = participant(engine.execution_options(isolation_level=level))
         made.message("pay", batch=True)(lambda call, connection: None)
@@ -110,12 +108,12 @@ async def test_participant_with_batch_does_not_start_above_read_committed(
         pass
 
 
-@pytest.mark.parametrize("database", ["postgres", "mariadb"])
+@pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
 @pytest.mark.parametrize("form", ["plain", "batch=True", "batch handler", "statement"])
 async def test_two_instances_apply_each_call_once_to_the_same_rows(
-    world: World, request: pytest.FixtureRequest, database: str, form: str
+    world: World, engine: sa.Engine, form: str
 ) -> None:
-    engine = request.getfixturevalue(database).execution_options(isolation_level="READ COMMITTED")
+    engine = engine.execution_options(isolation_level="READ COMMITTED")
     sql(engine, "CREATE TABLE account (id int PRIMARY KEY, moves int)")
     sql(engine, "INSERT INTO account VALUES (0, 0), (1, 0), (2, 0), (3, 0), (4, 0)")
     move = statement("UPDATE account SET moves = moves + 1 WHERE id = :id")
