@@ -46,7 +46,7 @@ async def wait_settled(shop: Shop, quiet_s: float, seconds_max: float = 1_200.0)
     while loop.time() - quiet_since < quiet_s:
         await asyncio.sleep(5)
         for database in shop.databases.values():
-            assert not database.overflows, database.overflows[0]
+            assert not database.portability_errors, database.portability_errors[0]
         if left := open_work(shop):
             quiet_since = loop.time()
             assert loop.time() < ends_at, f"after {seconds_max:.0f} s: {left}"

@@ -16,7 +16,7 @@ from trypact_shop.order.tables import order_event
 from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.runtime.service import Service
 
-from tests.shop_sim.column_lengths import enforce_lengths
+from tests.shop_sim.portability import check_portability
 
 # `checkout` needs a Redis server; see test_checkout_token.py.
 PARTICIPANTS = tuple(name for name in ENDPOINTS if name != "checkout")
@@ -30,7 +30,7 @@ class Database:
         storage: Any = service.storage
         self._tables = [fence.table, *reversed(storage.tables.sorted_tables)]
         is_sqlite = engine.dialect.name == "sqlite"
-        self.overflows = enforce_lengths(engine, self._tables) if is_sqlite else []
+        self.portability_errors = check_portability(engine, self._tables) if is_sqlite else []
         module = import_module(f"trypact_shop.{service.name}.tables")
         # Events are published only if there is a broker.
         self.outboxes = [
@@ -41,7 +41,7 @@ class Database:
 
     def clear(self) -> None:
         """Delete all rows."""
-        self.overflows.clear()
+        self.portability_errors.clear()
         with self.engine.begin() as connection:
             for table in self._tables:
                 connection.execute(delete(table))

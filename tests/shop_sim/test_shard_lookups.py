@@ -1,4 +1,4 @@
-"""The query plans of the statements that the order service sends to PostgreSQL and MariaDB."""
+"""The query plans of the statements that the order service sends to the database servers."""
 
 import asyncio
 import re
@@ -25,6 +25,7 @@ TABLES = "(?:orders|item_order_ex|order_ship)"
 PLANS = {
     "postgresql": ("EXPLAIN", rf" on {TABLES}_(\d)\b"),
     "mariadb": ("EXPLAIN PARTITIONS", r"\bp(\d)\b"),
+    "mysql": ("EXPLAIN FORMAT=TRADITIONAL", r"\bp(\d)\b"),
 }
 
 
@@ -36,7 +37,8 @@ def databases(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mappin
 
 def record_shards(engine: Engine) -> Mapping[str, set[str]]:
     """Explain each statement before it runs; return the shards in the plans, by statement."""
-    command, pattern = PLANS[engine.dialect.name]
+    is_mariadb = getattr(engine.dialect, "is_mariadb", False)
+    command, pattern = PLANS["mariadb" if is_mariadb else engine.dialect.name]
     shards = defaultdict[str, set[str]](set)
 
     @event.listens_for(engine, "before_cursor_execute", named=True)

@@ -8,7 +8,12 @@ from trypact_shop.runtime.endpoints import ENDPOINTS
 
 # Importing the tables here would slow down the start of all commands.
 _SERVICES = [name for name in ENDPOINTS if (files("trypact_shop") / name / "tables.py").is_file()]
-_DIALECTS = {"postgresql": "postgresql+psycopg", "mariadb": "mariadb+pymysql", "sqlite": "sqlite"}
+_DIALECTS = {
+    "postgresql": "postgresql+psycopg",
+    "mysql": "mysql+pymysql",
+    "mariadb": "mariadb+pymysql",
+    "sqlite": "sqlite",
+}
 
 
 @click.command()

@@ -275,7 +275,7 @@ class _TakeBack:
             raise _lost(order_id, "marked for a refund")
         _move_all(connection, [(order_id, held)], stock.c.sold, self.target)
         _log_all(connection, [(order_id, held)], self.movement)
-        # MariaDB assigns from left to right, so `taken_back` comes first.
+        # MySQL assigns in the order of the table's columns, in which `taken_back` comes first.
         taken_back = stock_work_detail.c.taken_back + stock_work_detail.c.taking_back
         self._unmark(connection, order_id, taken_back=taken_back)
 

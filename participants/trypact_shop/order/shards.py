@@ -27,6 +27,7 @@ from sqlalchemy import (
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid
+from trypact_shop.runtime.database import MYSQL
 
 SHARDS_VARIABLE = "TRYPACT_SHOP_SHARDS"
 SHARDS = 2
@@ -83,11 +84,12 @@ def shard_count() -> int:
 def divide(table: Table) -> None:
     """Create the table in shards."""
     table.dialect_options["postgresql"]["partition_by"] = "LIST (buyer_digits)"
-    table.dialect_options["mariadb"]["partition_by"] = "HASH (buyer_digits)"
 
     @event.listens_for(table, "before_create")
-    def set_count(target: Table, connection: Connection, **_: Any) -> None:
-        target.dialect_options["mariadb"]["partitions"] = str(shard_count())
+    def set_partitions(target: Table, connection: Connection, **_: Any) -> None:
+        if connection.dialect.name in MYSQL:
+            options = target.dialect_options[connection.dialect.name]
+            options.update(partition_by="HASH (buyer_digits)", partitions=str(shard_count()))
 
     @event.listens_for(table, "after_create")
     def create_partitions(target: Table, connection: Connection, **_: Any) -> None:

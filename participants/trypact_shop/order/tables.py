@@ -376,6 +376,6 @@ blocked_buyer = Table(
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
 )
 
-# Foreign keys cannot refer to divided tables on MariaDB.
+# Foreign keys cannot refer to divided tables on MySQL.
 for _table in (orders, item_order_ex, order_ship):
     divide(_table)

@@ -1,4 +1,8 @@
-"""Opens a participant's own database: SQLite by default, PostgreSQL or MariaDB by its URL."""
+"""Opens a participant's own database: SQLite by default; PostgreSQL, MySQL or MariaDB by its URL.
+
+MySQL evaluates the assignments of an UPDATE from left to right, with the new values of earlier
+columns. So no assignment in this package reads a column that its statement has assigned before.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -37,20 +41,16 @@ BUSY_RETRY_S = 0.05
 
 # An auto-incremented id; SQLite increments only INTEGER keys.
 COUNTED = BigInteger().with_variant(Integer, "sqlite")
-# MariaDB's TEXT and BLOB hold only 64 KiB.
-LONG_BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mariadb")
-LONG_TEXT = Text().with_variant(mysql.MEDIUMTEXT(), "mariadb")
+# SQLAlchemy's names for MySQL and MariaDB. This package treats both alike.
+MYSQL = ("mysql", "mariadb")
+# MySQL's TEXT and BLOB hold only 64 KiB.
+LONG_BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
+LONG_TEXT = Text().with_variant(mysql.MEDIUMTEXT(), *MYSQL)
 
-_ALLOWED = "sqlite:///FILE, postgresql://USER@HOST/NAME or mariadb://USER@HOST/NAME"
-# MariaDB's default collations ignore case and trailing spaces.
-_MARIADB_TABLE = {
-    "mariadb_engine": "InnoDB",
-    "mariadb_charset": "utf8mb4",
-    "mariadb_collate": "utf8mb4_nopad_bin",
-}
-# By default MariaDB's UPDATE evaluates assignments one after another, with the new values of the
-# columns before.
-_STANDARD_UPDATES = "SET sql_mode = CONCAT(@@sql_mode, ',SIMULTANEOUS_ASSIGNMENT')"
+_ALLOWED = (
+    "sqlite:///FILE, postgresql://USER@HOST/NAME, mysql://USER@HOST/NAME or "
+    "mariadb://USER@HOST/NAME"
+)
 
 
 def open_database(url: str, tables: MetaData) -> Engine:
@@ -64,13 +64,14 @@ def open_database(url: str, tables: MetaData) -> Engine:
     try:
         if parsed.get_backend_name() == "sqlite":
             engine = sqlite_engine(parsed)
-        elif parsed.get_backend_name() == "mariadb":
-            engine = _mariadb_engine(parsed)
+        elif parsed.get_backend_name() in MYSQL:
+            engine = _mysql_engine(parsed)
         else:
             engine = postgresql_engine(parsed)
     except (ValueError, NoSuchModuleError, ImportError) as error:
         raise Invalid("database", str(error), _ALLOWED) from error
-    create_tables(engine, tables)
+    with engine.begin() as connection:
+        create_tables(connection, tables)
     _require_columns(engine, tables)
     return engine
 
@@ -92,22 +93,30 @@ def _require_columns(engine: Engine, tables: MetaData) -> None:
 
 
 def create_tables(
-    engine: Engine | MockConnection, tables: MetaData, *, checkfirst: bool = True
+    connection: Connection | MockConnection, tables: MetaData, *, checkfirst: bool = True
 ) -> None:
     """Create tables whose texts are compared alike on all databases."""
-    for table in tables.tables.values():
-        table.kwargs.update(_MARIADB_TABLE)
-    tables.create_all(engine, checkfirst=checkfirst)
+    if (name := connection.dialect.name) in MYSQL:
+        # The default collations ignore case, and utf8mb4_bin ignores trailing spaces.
+        is_mariadb = getattr(connection.dialect, "is_mariadb", False)
+        collation = "utf8mb4_nopad_bin" if is_mariadb else "utf8mb4_0900_bin"
+        for table in tables.tables.values():
+            table.dialect_options[name].update(
+                engine="InnoDB", charset="utf8mb4", collate=collation
+            )
+    tables.create_all(connection, checkfirst=checkfirst)
 
 
-def _mariadb_engine(url: URL) -> Engine:
+def _mysql_engine(url: URL) -> Engine:
     """Return an engine with PostgreSQL's isolation level, which needs fewer locks."""
-    if url.drivername == "mariadb":
-        url = url.set(drivername="mariadb+pymysql")
+    if url.drivername in MYSQL:
+        # This dialect detects MariaDB, whereas that of MariaDB rejects MySQL.
+        url = url.set(drivername="mysql+pymysql")
     return create_engine(
         url,
         isolation_level="READ COMMITTED",
-        connect_args={"init_command": _STANDARD_UPDATES},
+        # DATETIME has no time zone, so NOW() must be in UTC.
+        connect_args={"init_command": "SET time_zone = '+00:00'"},
         pool_size=8,
         max_overflow=8,
         pool_pre_ping=True,
@@ -139,7 +148,7 @@ async def in_thread(
 
 
 def time_s(time: datetime) -> int:
-    """Return seconds since 1970; SQLite returns times in UTC without a time zone."""
+    """Return seconds since 1970; SQLite and MySQL return times in UTC without a time zone."""
     return int((time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp())
 
 
@@ -172,6 +181,6 @@ def _parsed(url: str) -> URL:
         parsed = make_url(url)
     except ArgumentError as error:
         raise Invalid("database", f"{url!r} is not an URL", _ALLOWED) from error
-    if parsed.get_backend_name() not in ("sqlite", "postgres", "postgresql", "mariadb"):
+    if parsed.get_backend_name() not in ("sqlite", "postgres", "postgresql", *MYSQL):
         raise Invalid("database", f"{parsed.get_backend_name()} is not supported", _ALLOWED)
     return parsed

@@ -38,9 +38,9 @@ class Storage(Protocol):
 
 @dataclass(frozen=True)
 class SqlStorage:
-    """SQLite, PostgreSQL or MariaDB, with the given tables."""
+    """SQLite, PostgreSQL, MySQL or MariaDB, with the given tables."""
 
-    urls: ClassVar[str] = "SQLite, PostgreSQL or MariaDB"
+    urls: ClassVar[str] = "SQLite, PostgreSQL, MySQL or MariaDB"
     error: ClassVar[type[Exception]] = SQLAlchemyError
 
     tables: MetaData

@@ -19,7 +19,7 @@ from tests.integration.shop.storefront_user import (
     register_platform,
     register_seller,
 )
-from tests.servers.mysql import MariaDbServer
+from tests.servers.mysql import Server
 from tests.servers.postgres import PostgresServer
 
 
@@ -32,7 +32,7 @@ def harnesses() -> Iterator[dict[tuple[str, str], ParticipantHarness]]:
         harness.close()
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
+@pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])
 def harness_of(
     request: pytest.FixtureRequest,
     harnesses: dict[tuple[str, str], ParticipantHarness],
@@ -56,16 +56,16 @@ def harness_of(
 
 
 def create_database(request: pytest.FixtureRequest, server: str) -> str:
-    """Create an empty database on PostgreSQL or MariaDB, and return its URL."""
+    """Create an empty database on PostgreSQL, MariaDB or MySQL, and return its URL."""
     if server == "postgresql":
         postgres: PostgresServer = request.getfixturevalue("postgres_server")
         return postgres.create_database()
-    mariadb: MariaDbServer = request.getfixturevalue("mariadb_server")
-    return mariadb.create_database().replace("mysql://", "mariadb://")
+    mysql: Server = request.getfixturevalue(f"{server}_server")
+    return mysql.create_database().replace("mysql://", f"{server}://")
 
 
 _ON_SERVERS = [pytest.mark.postgres, pytest.mark.mariadb]
-CLUSTERS = ("sqlite", pytest.param("servers", marks=[*_ON_SERVERS, pytest.mark.redis]))
+CLUSTERS = ("sqlite", pytest.param("servers", marks=[*_ON_SERVERS, pytest.mark.redis]), "mysql")
 # Runs a test with each service on each database.
 on_all_databases = pytest.mark.parametrize(
     "cluster", [*CLUSTERS, pytest.param("swapped", marks=_ON_SERVERS)], indirect=True
@@ -79,10 +79,11 @@ def cluster(
     """The whole shop: a coordinator and all participants, each a process with its database.
 
     With "servers", the databases are on PostgreSQL and MariaDB in turn, and the carts in Redis.
-    With "swapped", each service has the other one of these two servers. "browser" is a second shop
-    on SQLite, because pages with the goods and orders of all other tests are slow to check.
+    With "swapped", each service has the other one of these two servers. With "mysql", all are on
+    MySQL. "browser" is a second shop on SQLite, because pages with the goods and orders of all
+    other tests are slow to check.
     """
-    servers = itertools.cycle(("postgresql", "mariadb"))
+    servers = itertools.cycle(["mysql"] if request.param == "mysql" else ["postgresql", "mariadb"])
     if request.param == "swapped":
         next(servers)
 

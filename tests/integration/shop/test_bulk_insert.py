@@ -32,7 +32,7 @@ def test_bulk_insert_rejects_an_existing_key(harness_of: HarnessOf) -> None:
         insert_all(connection, blocked_buyer, [{"user_id": 900, "reason": ""}] * 2)
 
 
-@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb", "mysql"], indirect=True)
 def test_bulk_insert_rejects_a_text_that_exceeds_its_column(harness_of: HarnessOf) -> None:
     with harness_of(harnesses.ORDER).engine.connect() as connection, pytest.raises(DataError):
         insert_all(connection, blocked_buyer, [{"user_id": 900, "reason": "x" * 2_000}])

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, Table, update
+from sqlalchemy import Column, Integer, MetaData, Table, create_engine, true, update
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.inventory.tables import stock
 from trypact_shop.member import accounts
@@ -16,16 +16,23 @@ from trypact_shop.runtime.database import open_database
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.shop_sim.portability import check_portability
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 
 
-def test_update_reads_the_old_values_of_all_columns(harness_of: HarnessOf) -> None:
-    harness = harness_of(harnesses.INVENTORY)
-    swap = update(stock).values(available=stock.c.reserved, reserved=stock.c.available)
-    with harness.engine.begin() as connection:
-        connection.execute(swap.where(stock.c.sku_id == 2))
-    assert harness.rows("stock")["stock"][-1]["reserved"] == 10
+def test_simulation_finds_an_update_that_mysql_would_evaluate_differently() -> None:
+    engine = create_engine("sqlite://")
+    stock.create(engine)
+    errors = check_portability(engine, [])
+
+    with engine.begin() as connection:
+        connection.execute(update(stock).values(available=stock.c.sold, sold=0).where(true()))
+        assert errors == []
+        connection.execute(update(stock).values(available=0, sold=stock.c.available).where(true()))
+    engine.dispose()
+
+    assert len(errors) == 1
 
 
 def test_texts_differ_by_case_and_trailing_spaces(harness_of: HarnessOf) -> None:

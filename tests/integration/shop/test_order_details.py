@@ -81,7 +81,7 @@ def test_notes_of_a_seller_have_few_short_tags(orders: ParticipantHarness, tags:
         save(orders, order_pb2.SellerNotes(tags=tags))
 
 
-@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb", "mysql"], indirect=True)
 def test_notes_and_deletion_lock_the_order_before_they_check_it(orders: ParticipantHarness) -> None:
     """Both requests are rejected before any update, so only their reads can hold the locks."""
     notes = order_pb2.SetSellerNotesRequest(shop_order_id=SHOP_ORDER, notes=NOTES)

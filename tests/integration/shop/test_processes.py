@@ -53,7 +53,8 @@ def run_inventory(run: Run, tmp_path: Path) -> Run:
     ("url", "code", "expected"),
     [
         ("nonsense", 2, "'nonsense' is not an URL; allowed: sqlite:///FILE, postgresql://"),
-        ("mysql://x/y", 2, "mysql is not supported"),
+        ("oracle://x/y", 2, "oracle is not supported"),
+        ("mysql://nobody@127.0.0.1:1/x", 1, "the database cannot be used"),
         ("sqlite://", 2, "must be a file, not in memory"),
         ("sqlite:////no/such/folder/x.db", 1, "the database cannot be used"),
         ("postgresql://nobody@127.0.0.1:1/x", 1, "the database cannot be used"),

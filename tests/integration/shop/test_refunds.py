@@ -399,7 +399,7 @@ async def test_appeal_stays_with_the_platform_when_the_gateway_refuses_its_refun
     assert shop.state(return_id) == ReturnState.APPEALED
 
 
-@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("harness_of", ["postgresql", "mariadb", "mysql"], indirect=True)
 async def test_answer_locks_no_return_before_its_order(shop: RefundShop) -> None:
     """The Confirm of a refund locks the order first, so the reverse would deadlock."""
     await shop.changes.ship(TEA_SHOP, PARCEL)

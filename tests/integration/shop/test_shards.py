@@ -12,10 +12,10 @@ from tests.integration.shop.conftest import create_database
 from tests.integration.shop.participant_harness import ParticipantHarness
 
 # The names of a table's shards in a query.
-SHARDS = {"postgresql": "{table}_{shard}", "mariadb": "{table} PARTITION (p{shard})"}
+SHARDS = {"postgresql": "{table}_{shard}", "mysql": "{table} PARTITION (p{shard})"}
 
 
-@pytest.fixture(params=["postgresql", "mariadb"])
+@pytest.fixture(params=["postgresql", "mariadb", "mysql"])
 def orders(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[ParticipantHarness]:
