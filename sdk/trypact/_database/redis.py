@@ -7,6 +7,7 @@ therefore write the result again, or else WAIT would not cover it.
 
 from typing import Any, Final
 
+import redis
 from redis import exceptions
 
 from trypact._validation import require_number
@@ -14,6 +15,7 @@ from trypact._validation import require_number
 # A blocking command must return before the client's `socket_timeout`, 5 s by default.
 BLOCK_S_MAX: Final = 2.0
 _REPLICAS_MAX: Final = 100
+_CLUSTER_VERSION_MIN: Final = 8
 # After these errors, another server may be the primary.
 PRIMARY_ERRORS: Final = (
     exceptions.ConnectionError,
@@ -41,6 +43,15 @@ def is_server_error(error: Exception) -> bool:
     return isinstance(error, _SERVER_ERRORS) or (
         isinstance(error, exceptions.ResponseError) and str(error).startswith(_SERVER_ERROR_CODES)
     )
+
+
+def require_cluster_support() -> None:
+    """Raise TypeError for a redis-py that closes connections in use when it reads the slots."""
+    if int(redis.__version__.partition(".")[0]) < _CLUSTER_VERSION_MIN:
+        raise TypeError(
+            f"a RedisCluster of redis-py {redis.__version__} interrupts the commands for all nodes "
+            f"when one fails; allowed: redis-py {_CLUSTER_VERSION_MIN} or newer"
+        )
 
 
 def block_s(client: Any) -> float:

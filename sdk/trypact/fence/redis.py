@@ -22,7 +22,12 @@ from redis.client import Pipeline
 from redis.cluster import ClusterPipeline
 
 from trypact._database.errors import ErrorClass
-from trypact._database.redis import PRIMARY_ERRORS, Replicas, is_server_error
+from trypact._database.redis import (
+    PRIMARY_ERRORS,
+    Replicas,
+    is_server_error,
+    require_cluster_support,
+)
 from trypact._local_transactions.results import ENDED_TRANSACTION, require_finished
 from trypact.call import FenceRequest
 from trypact.clock import now_us
@@ -77,7 +82,7 @@ class RedisFence(LocalFence):
             With 0, a failover can lose a Try that has succeeded.
         now: returns microseconds since 1970-01-01T00:00Z.
 
-    Raises TypeError for another client.
+    Raises TypeError for another client, and for a cluster with redis-py before version 8.
 
     >>> import redis
     >>> fence = RedisFence(redis.Redis.from_url("redis://127.0.0.1:6379"))
@@ -187,6 +192,7 @@ class _Cluster:
     def __init__(
         self, client: RedisCluster, prefix: str, hash_tag: str | Callable[[str, str], str]
     ) -> None:
+        require_cluster_support()
         self._client: Any = client
         self._prefix = prefix
         self._hash_tag = hash_tag
@@ -286,7 +292,10 @@ class _Pipeline(Pipeline):
                 f"{name} before multi() could not be rolled back; allowed: read first, then call "
                 "multi(), then write"
             )
-        return super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
+        reply = super().immediate_execute_command(*args, **options)  # type: ignore[no-untyped-call]
+        connection: Any = self.connection
+        connection.register_connect_callback(self._reject_reconnect)
+        return reply
 
     def annotate_exception(self, *_: Any, **__: Any) -> None:
         """Keep the command out of an error's message, because it contains the user's data."""
@@ -311,11 +320,19 @@ class _Pipeline(Pipeline):
 
     def reset(self) -> None:  # type: ignore[override]
         """Return the connection to its pool, unless WAIT still needs it."""
-        if not self._keeps_connection:
-            super().reset()
+        if self._keeps_connection:
+            return
+        connection: Any = self.connection
+        if connection is not None:
+            connection.deregister_connect_callback(self._reject_reconnect)
+        super().reset()
+
+    def _reject_reconnect(self, connection: object) -> NoReturn:
+        """Keep redis-py from silently replacing a closed connection, which WATCH and WAIT need."""
+        raise exceptions.WatchError("the connection was closed during the transaction")
 
     def _send(self, command: Sequence[Any]) -> Any:
-        """Return the reply or the error of a command. Unlike redis-py, never reconnect for it."""
+        """Return the reply or the error of a command. It is never retried."""
         connection: Any = self.connection
         try:
             connection.send_command(*command, check_health=False)

@@ -14,7 +14,7 @@ from redis import exceptions
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode, PipelineCommand
 
-from trypact._database.redis import PRIMARY_ERRORS
+from trypact._database.redis import PRIMARY_ERRORS, require_cluster_support
 
 Command = Sequence[Any]
 
@@ -83,6 +83,7 @@ class _ClusterRouter(Router):
     """Sends the commands of a `RedisCluster` client."""
 
     def __init__(self, redis: RedisCluster) -> None:
+        require_cluster_support()
         super().__init__(redis)
         # The slots whose node may have changed. Only their commands wait for the lookup.
         self._stale: set[int] = set()

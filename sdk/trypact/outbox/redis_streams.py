@@ -180,8 +180,12 @@ class RedisPublisher:
 
 
 def _error_result(error: Exception) -> PublishResult:
-    reason = f"{type(error).__name__}: {error}"
-    return Unknown(reason) if is_server_error(error) else Failed(reason)
+    return Unknown(_reason(error)) if is_server_error(error) else Failed(_reason(error))
+
+
+def _reason(error: Exception) -> str:
+    # redis-py removes the code from the message of an error that has a class.
+    return f"{type(error).__name__}: {error}"
 
 
 class RedisDelivery:
@@ -292,7 +296,7 @@ class RedisSubscription:
             except Exception as error:
                 if not _is_temporary(error, has_logged_in=has_logged_in):
                     raise
-                outage_log.warn(f"{self._stream} cannot be read", str(error))
+                outage_log.warn(f"{self._stream} cannot be read", _reason(error))
                 await asyncio.sleep(min(self._block_s, _RETRY_DELAY_MAX_S))
 
     async def _command(self, *words: Any) -> Any:

@@ -55,6 +55,23 @@ def test_redis_fence_commits_one_of_concurrent_duplicates(
     assert shop.stock == {"try": (8, 2, 0), "confirm": (8, 0, 2), "cancel": (10, 0, 0)}[operation]
 
 
+def test_redis_fence_commits_one_duplicate_when_watching_connection_is_closed(
+    shop: Shop, gate: Gate
+) -> None:
+    def closing(pipeline: Any) -> bytes:
+        # As a failed health check does, or `disconnect` of the pool on another thread.
+        pipeline.connection.disconnect()
+        return shop.move_try(pipeline)
+
+    first = shop.start("try", gate.hold(closing))
+    assert gate.inside.wait(10)
+    second = shop.run("try")
+    gate.open()
+
+    assert first.result(10) == second
+    assert shop.stock == (8, 2, 0)
+
+
 def test_redis_fence_accepts_either_concurrent_confirm_or_cancel(shop: Shop, gate: Gate) -> None:
     shop.run("try")
     confirmed = shop.start("confirm", gate.hold(shop.move_confirm))

@@ -242,6 +242,15 @@ async def test_redis_subscription_logs_and_skips_invalid_entries(
     assert (await client.xpending(stream, "members"))["pending"] == 2
 
 
+async def test_redis_publisher_fails_only_the_topic_whose_stream_is_full(
+    client: Redis, prefix: str
+) -> None:
+    await client.xadd(f"{prefix}{{full}}", {"id": "last"}, id=f"{2**64 - 1}-{2**64 - 1}")
+    messages = [Message(TOPIC, 1), Message("full"), Message(TOPIC, 2)]
+    results = await RedisPublisher(client, prefix=prefix).publish(messages)
+    assert list(map(type, results)) == [Delivered, Failed, Delivered]
+
+
 async def test_redis_publisher_trims_its_stream_to_length_max(client: Redis, prefix: str) -> None:
     publisher = RedisPublisher(client, prefix=prefix, length_max=100)
     for _ in range(5):
