@@ -88,6 +88,7 @@ services:
       TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_order
       TRYPACT_SHOP_INVENTORY: inventory:7000
       TRYPACT_SHOP_COUPON: coupon:7000
+      TRYPACT_SHOP_MEMBER: member:7000
       TRYPACT_SHOP_EVENTS: redis://redis/0
       TRYPACT_SHOP_REDIS: redis://redis/0
     ports: ["127.0.0.1:7010:7000"]
@@ -196,6 +197,7 @@ services:
       TRYPACT_SHOP_DATABASE: redis://redis/0
       TRYPACT_SHOP_ORDER: order:7000
       TRYPACT_SHOP_MEMBER: member:7000
+      TRYPACT_SHOP_INVENTORY: inventory:7000
     ports: ["127.0.0.1:7017:7000"]
 
   dispatch:

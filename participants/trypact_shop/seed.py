@@ -174,7 +174,7 @@ COINS = 1_000
 PLATFORM = "platform"
 # Above the ids of all buyers, so that new accounts do not take those.
 _PLATFORM_ID = 10_001
-# The number of buyers with an account for the web pages. Hashing a password takes 50 ms.
+# The number of buyers whose accounts the web pages offer.
 ACCOUNTS = 8
 PASSWORD = "tea-shop"  # noqa: S105 (of the sample accounts)
 

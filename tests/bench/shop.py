@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 
 import grpc
+from trypact_shop import seed
 from trypact_shop.runtime.endpoints import REDIS_VARIABLE, environment_variable
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
@@ -105,10 +106,11 @@ def endpoint_of(process: ServerProcess) -> str:
 
 
 def add_stock_and_money(participants: dict[str, ServerProcess]) -> None:
-    """Add stock to the inventory and money to the accounts of the buyers."""
+    """Add stock to the inventory, and buyers with money."""
     with (
         grpc.insecure_channel(endpoint_of(participants["inventory"])) as inventory,
         grpc.insecure_channel(endpoint_of(participants["balance"])) as balance,
+        grpc.insecure_channel(endpoint_of(participants["member"])) as member,
     ):
         goods = inventory_pb2.Goods(
             sku_id=1, shop_id=1, goods_name="Tea", list_price_cents=100, price_cents=100
@@ -121,6 +123,7 @@ def add_stock_and_money(participants: dict[str, ServerProcess]) -> None:
         for user_id in range(1, BUYERS + 1):
             deposit = balance_pb2.DepositRequest(user_id=user_id, money_cents=MONEY_CENTS)
             accounts.Deposit(deposit, timeout=_CALL_SECONDS)
+            seed.register(member, seed.Buyer(user_id, MONEY_CENTS, ()))
 
 
 def merge_participants(load: Load, participants: set[str]) -> Load:

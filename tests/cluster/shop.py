@@ -79,6 +79,7 @@ class ShopOrders(Load):
         for buyer in buyers_of(self.buyers):
             seed.open_account(services.channels["balance"], buyer)
             seed.issue_coupons(services.channels["coupon"], buyer)
+            seed.register(services.channels["member"], buyer)
         request = order_pb2.BlockBuyerRequest(user_id=BLOCKED_BUYER, reason="test")
         services.order.BlockBuyer(request)
 

@@ -25,6 +25,7 @@ from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.runtime.endpoints import REDIS_VARIABLE
 from trypact_shop.runtime.interceptor import intercepted
 
+from tests.integration.shop.buyer import add_users
 from tests.shop_sim.databases import Database
 from tests.shop_sim.network import BlockingChannel, Network, ProcessTransport
 from tests.shop_sim.process import ServiceLoop, ShopProcess
@@ -93,6 +94,7 @@ class Shop(ShopClients):
         await self.run_blocking(self._fill)
 
     def _fill(self) -> None:
+        add_users(self.databases["member"].engine, (buyer.user_id for buyer in BUYERS))
         samples.register_order_types(self.channels["order"])
         samples.stock_goods(self.channels["inventory"])
         for buyer in BUYERS:

@@ -63,13 +63,10 @@ def other_participants(redis: Redis) -> list[Participant]:
 async def checkout(market: Market, redis: Redis) -> checkout_pb2_grpc.CheckoutServiceStub:
     """The checkout of a buyer with an address, and with two pieces in the cart."""
     members = market.stub(MemberServiceStub, "member")
-    await members.Register(
-        member_pb2.RegisterRequest(user_id=BUYER, name="buyer", password="long enough")
-    )
     address = member_pb2.Address(user_id=BUYER, recipient=RECIPIENT)
     await members.SaveAddress(member_pb2.SaveAddressRequest(address=address))
     redis.hset(cart_key(BUYER), str(SKU), str(entry_of(CartItem(SKU, 2, selected=True))))
-    channels = map(market.network.channel, ("order", "member"))
+    channels = map(market.network.channel, ("order", "member", "inventory"))
     market.processes["checkout"] = process = ShopProcess("checkout")
     service = CheckoutService(ThreadedRedis(redis), *channels)
     add = partial(checkout_pb2_grpc.add_CheckoutServiceServicer_to_server, service)

@@ -18,7 +18,13 @@ from tests.shop_sim.actions import Purchase, attempt, cancel, receive, refund, s
 from tests.shop_sim.conftest import Market
 from tests.shop_sim.test_races import pay
 
-PLACE = {"place", "place interactively", "place from cart", "place with coupon and balance"}
+PLACE = {
+    "place",
+    "place first order",
+    "place interactively",
+    "place from cart",
+    "place with coupon and balance",
+}
 WITHOUT_STOCK = {"buy membership", "buy phone credit"}
 AFTER_PLACING = {"pay", "cancel", "ship", "receive", "refund"}
 # The flows that fail while a service is stopped. All other flows continue.
@@ -29,7 +35,8 @@ BLOCKED = {
     "coupon": {"place with coupon and balance"},
     "balance": WITHOUT_STOCK | {"place with coupon and balance"},
     "payment": {"pay", "cancel", "refund"},
-    "member": {"buy membership"},
+    # The order service remembers the buyers of earlier orders.
+    "member": {"buy membership", "place first order"},
     "notification": set(),
     "checkout": set(),
     "dispatch": set(),
@@ -113,6 +120,7 @@ async def test_shop_continues_flows_that_do_not_need_a_stopped_service(
         "buy membership": (place, membership, "RECEIVED"),
         "buy phone credit": (place, credit, "RECEIVED"),
         "place": (place, new_purchase(market, "plain"), "CREATED"),
+        "place first order": (place, new_purchase(market, "first", buyer_user_id=2), "CREATED"),
         "place interactively": (place, interactive, "CREATED"),
         "place from cart": (place, new_purchase(market, "cart", from_cart=True), "CREATED"),
         "place with coupon and balance": (place, with_coupon, "PAID"),

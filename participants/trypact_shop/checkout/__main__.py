@@ -16,13 +16,14 @@ from trypact_shop.v1 import checkout_pb2_grpc
 
 @asynccontextmanager
 async def services(redis_url: str, coordinator: str) -> AsyncIterator[AddServices]:
-    """Connect to Redis, OrderService and MemberService."""
+    """Connect to Redis, OrderService, MemberService and InventoryService."""
     async with (
         Redis.from_url(redis_url) as redis,
         channel_to("order") as order,
         channel_to("member") as member,
+        channel_to("inventory") as inventory,
     ):
-        servicer = CheckoutService(redis, order, member)
+        servicer = CheckoutService(redis, order, member, inventory)
         yield lambda server: checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(
             servicer, server
         )

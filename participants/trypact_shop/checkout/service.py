@@ -23,6 +23,8 @@ from trypact_shop.contracts.errors import NotFound, PreconditionFailed
 from trypact_shop.v1 import (
     checkout_pb2,
     checkout_pb2_grpc,
+    inventory_pb2,
+    inventory_pb2_grpc,
     member_pb2,
     member_pb2_grpc,
     order_pb2,
@@ -46,12 +48,14 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         redis: contains carts and previews.
         order: a channel to OrderService.
         member: a channel to MemberService.
+        inventory: a channel to InventoryService.
     """
 
-    def __init__(self, redis: Redis, order: Channel, member: Channel) -> None:
+    def __init__(self, redis: Redis, order: Channel, member: Channel, inventory: Channel) -> None:
         self._redis = redis
         self._order = order_pb2_grpc.OrderServiceStub(order)
         self._member = member_pb2_grpc.MemberServiceStub(member)
+        self._inventory = inventory_pb2_grpc.InventoryServiceStub(inventory)
 
     async def GetCart(  # noqa: N802 (the wire's name)
         self, request: checkout_pb2.GetCartRequest, context: Any
@@ -105,6 +109,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         """Store the item that `change` returns for a cart; return the new cart.
 
         `change` is called again if a concurrent request has changed the cart, so no change is lost.
+        A new item fails with NOT_FOUND if the inventory has no such goods.
         """
         checks.identity("buyer_user_id", buyer_user_id)
         key = cart_key(buyer_user_id)
@@ -113,6 +118,9 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             items = read_cart(await pipeline.hgetall(key))
             item = change(items)
             checks.identity("item.sku_id", item.sku_id)
+            if item.quantity and all(each.sku_id != item.sku_id for each in items):
+                goods = inventory_pb2.GetGoodsRequest(sku_ids=[item.sku_id])
+                await self._inventory.GetGoods(goods, timeout=TIMEOUT_S)
             pipeline.multi()  # type: ignore[no-untyped-call]
             if item.quantity == 0:
                 pipeline.hdel(key, str(item.sku_id))

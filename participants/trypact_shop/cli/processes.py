@@ -308,7 +308,7 @@ def _require_coordinator(coordinator: str) -> None:
 @click.command()
 @click.option(
     "--buyers",
-    type=click.IntRange(1, 10_000),
+    type=click.IntRange(1, 1_000),
     default=_BUYERS,
     show_default=True,
     help="Number of buyers.",
@@ -335,7 +335,7 @@ def _seed(buyers: int, address_of: Callable[[str], str]) -> None:
         for buyer in everyone:
             seeds.issue_coupons(coupon, buyer)
     with _channel("member", address_of("member")) as member:
-        for buyer in everyone[: seeds.ACCOUNTS]:
+        for buyer in everyone:
             seeds.register(member, buyer)
         seeds.register_staff(member)
     stocked = f"{len(seeds.GOODS)} goods stocked; {buyers} buyers with money and coupons."
@@ -346,7 +346,7 @@ def _print_accounts(buyers: int) -> None:
     from trypact_shop import seed as seeds
 
     accounts = {
-        f"buyer1 to buyer{min(buyers, seeds.ACCOUNTS)}": "order, pay, cancel and return goods",
+        f"buyer1 to buyer{buyers}": "order, pay, cancel and return goods",
         ", ".join(shop.seller for shop in seeds.SHOPS): "ship orders and answer returns",
         seeds.PLATFORM: "decides appeals",
     }

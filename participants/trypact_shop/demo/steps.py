@@ -71,7 +71,7 @@ class Demo:
         for buyer in everyone:
             seed.open_account(cluster.channels["balance"], buyer)
             seed.issue_coupons(cluster.channels["coupon"], buyer)
-        seed.register(cluster.channels["member"], everyone[0])
+            seed.register(cluster.channels["member"], buyer)
         cluster.order.BlockBuyer(
             order_pb2.BlockBuyerRequest(user_id=orders.BLOCKED_BUYER, reason="returned bricks")
         )
@@ -194,8 +194,10 @@ class Demo:
         cluster, member = self._cluster, self._cluster.participants["member"]
         broker = cluster.environment()[EVENTS_VARIABLE]
         member.kill()
-        self._collect(self._place_all(self._simple_orders("consumer-crash", BACKLOG)))
-        wait_for("a backlog", lambda: backlog.waiting(broker) >= BACKLOG, _CRASH_TIMEOUT_S)
+        pending = self._place_all(self._simple_orders("consumer-crash", BACKLOG))
+        self._collect(pending)
+        paid = sum(not future.result().HasField("refusal") for _, future in pending)
+        wait_for("a backlog", lambda: backlog.waiting(broker) >= paid, _CRASH_TIMEOUT_S)
         self._show.crash(f"member was killed (kill -9); {backlog.waiting(broker)} events wait")
         backlog.rewind(broker)
         self._show.crash(
@@ -323,7 +325,7 @@ class Demo:
     def _simple_orders(
         self, name: str, count: int = IN_FLIGHT
     ) -> list[order_pb2.SubmitOrderRequest]:
-        buyers = [1, 2, 3, 5]
+        buyers = [1, 2, 3]
         return [orders.simple(f"{name}-{n}", buyers[n % len(buyers)]) for n in range(count)]
 
     def _place_all(self, requests: list[order_pb2.SubmitOrderRequest]) -> Pending:

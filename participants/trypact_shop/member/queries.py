@@ -2,8 +2,9 @@
 
 from sqlalchemy import Engine, case, func, select
 
+from trypact_shop.contracts.errors import NotFound
 from trypact_shop.member import accounts, addresses, spending
-from trypact_shop.member.tables import member, points_log
+from trypact_shop.member.tables import member, points_log, users
 from trypact_shop.runtime.callers import Role
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.rpc import threaded
@@ -45,6 +46,17 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         return member_pb2.SignInResponse(
             user_id=account.user_id, role=_ROLES[account.role], shop_ids=account.shop_ids
         )
+
+    @threaded
+    def GetUser(  # noqa: N802
+        self, request: member_pb2.GetUserRequest
+    ) -> member_pb2.GetUserResponse:
+        """Return the name of a user."""
+        with self._reading.connect() as connection:
+            name = connection.scalar(select(users.c.name).where(users.c.user_id == request.user_id))
+        if name is None:
+            raise NotFound(f"there is no user {request.user_id}")
+        return member_pb2.GetUserResponse(name=name)
 
     @threaded
     def SaveAddress(  # noqa: N802

@@ -1,6 +1,6 @@
 """`python -m trypact_shop.order`: the order participant and OrderService as a process.
 
-TRYPACT_SHOP_INVENTORY and TRYPACT_SHOP_COUPON override the addresses for price look-ups.
+TRYPACT_SHOP_INVENTORY, TRYPACT_SHOP_COUPON and TRYPACT_SHOP_MEMBER are the addresses for look-ups.
 These are times in seconds: TRYPACT_SHOP_PAY_WITHIN until an unpaid order is cancelled,
 TRYPACT_SHOP_RECEIVED_AFTER until a shipped order counts as received, TRYPACT_SHOP_RETURN_WITHIN
 until a received order is settled, and TRYPACT_SHOP_ANSWER_WITHIN until a return continues without
@@ -72,9 +72,10 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
         trypact.Client(coordinator, request_timeout=REQUEST_TIMEOUT_S) as client,
         channel_to("inventory") as inventory,
         channel_to("coupon") as coupon,
+        channel_to("member") as member,
         publishing(os.environ.get(EVENTS_VARIABLE, ""), engine, events),
     ):
-        prices = GrpcPrices(inventory, coupon)
+        prices = GrpcPrices(inventory, coupon, member)
         redis_url = os.environ.get(REDIS_VARIABLE, REDIS)
         servicer = OrderService(engine, client, prices, terms(), redis_url)
         returns = ReturnService(engine, servicer.changes)

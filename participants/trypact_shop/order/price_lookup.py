@@ -1,4 +1,4 @@
-"""Reads prices of goods and coupons from their participants."""
+"""Reads buyers, and the prices of goods and coupons, from their participants."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -12,10 +12,19 @@ from trypact_shop.contracts.errors import Invalid, NotAnswering, NotFound, ShopE
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Coupon, Item, ShippingFee
 from trypact_shop.order.submit import Offer
-from trypact_shop.v1 import coupon_pb2, coupon_pb2_grpc, inventory_pb2, inventory_pb2_grpc
+from trypact_shop.v1 import (
+    coupon_pb2,
+    coupon_pb2_grpc,
+    inventory_pb2,
+    inventory_pb2_grpc,
+    member_pb2,
+    member_pb2_grpc,
+)
 
 # The time limit of a look-up in seconds.
 TIMEOUT_S = 5.0
+# The number of remembered buyers at which all of them are looked up again.
+_BUYERS_MAX = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,11 +38,27 @@ class _Goods:
 class GrpcPrices:
     """`Prices` over gRPC."""
 
-    def __init__(self, inventory: Channel, coupon: Channel) -> None:
+    def __init__(self, inventory: Channel, coupon: Channel, member: Channel) -> None:
+        self._member = member_pb2_grpc.MemberServiceStub(member)
+        # Users are never deleted, so only a buyer's first order needs the member service.
+        self._buyers: set[int] = set()
         self._inventory = inventory_pb2_grpc.InventoryServiceStub(inventory)
         self._coupon = coupon_pb2_grpc.CouponServiceStub(coupon)
         # Concurrent orders share a request.
         self._goods = Grouped[frozenset[int], _Goods](self._get_goods)
+
+    async def check_buyer(self, user_id: int) -> None:
+        """Raise NotFound unless the buyer has an account, or NotAnswering."""
+        if user_id in self._buyers:
+            return
+        request = member_pb2.GetUserRequest(user_id=user_id)
+        try:
+            await self._member.GetUser(request, timeout=TIMEOUT_S)
+        except AioRpcError as error:
+            raise _failure("member", error) from None
+        if len(self._buyers) >= _BUYERS_MAX:
+            self._buyers.clear()
+        self._buyers.add(user_id)
 
     async def offer(self, lines: Sequence[Line]) -> Offer:
         """Return the prices, shipping fees and order type of goods.

@@ -37,7 +37,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
     Args:
         engine: of the order participant's database.
         client: of the coordinator.
-        prices: looks up goods and coupons.
+        prices: looks up buyers, goods and coupons.
         terms: the shop's time limits.
         redis_url: of the server with the counter of order numbers; "" for none.
     """

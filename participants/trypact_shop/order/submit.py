@@ -156,7 +156,11 @@ class Submission:
 
 
 class Prices(Protocol):
-    """Looks up goods and coupons."""
+    """Looks up buyers, goods and coupons."""
+
+    async def check_buyer(self, user_id: int) -> None:
+        """Raise NotFound unless the buyer has an account, or NotAnswering."""
+        ...
 
     async def offer(self, lines: Sequence[Line]) -> Offer:
         """Return the prices, shipping fees and order type of goods.
@@ -183,11 +187,12 @@ async def price(
     business_of: Callable[[int], Awaitable[Business]],
     pay_within_s: float,
 ) -> PricedOrder:
-    """Look up the prices and the business of the order type.
+    """Look up the buyer, the prices and the business of the order type.
 
     Raises NotFound, NotAnswering, Invalid as `create` does, and PreconditionFailed if the buyer has
     seen another amount.
     """
+    await prices.check_buyer(request.buyer_user_id)
     offer = await prices.offer(request.lines)
     is_in_stock = offer.order_type == STOCK.type
     business = None if is_in_stock else await business_of(offer.order_type)

@@ -25,15 +25,15 @@ _sym_db = _symbol_database.Default()
 from trypact_shop.v1 import order_pb2 as trypact__shop_dot_v1_dot_order__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ctrypact_shop/v1/member.proto\x12\x0ftrypact_shop.v1\x1a\x1btrypact_shop/v1/order.proto\"y\n\x0fRegisterRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x0f\n\x07user_id\x18\x03 \x01(\x03\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.trypact_shop.v1.Role\x12\x10\n\x08shop_ids\x18\x05 \x03(\x03\"Z\n\x10RegisterResponse\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.trypact_shop.v1.Role\x12\x10\n\x08shop_ids\x18\x03 \x03(\x03\"/\n\rSignInRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"X\n\x0eSignInResponse\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.trypact_shop.v1.Role\x12\x10\n\x08shop_ids\x18\x03 \x03(\x03\"q\n\x07\x41\x64\x64ress\x12\x12\n\naddress_id\x18\x01 \x01(\x03\x12\x0f\n\x07user_id\x18\x02 \x01(\x03\x12-\n\trecipient\x18\x03 \x01(\x0b\x32\x1a.trypact_shop.v1.Recipient\x12\x12\n\nis_default\x18\x04 \x01(\x08\"?\n\x12SaveAddressRequest\x12)\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x18.trypact_shop.v1.Address\")\n\x13SaveAddressResponse\x12\x12\n\naddress_id\x18\x01 \x01(\x03\";\n\x14\x44\x65leteAddressRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x12\n\naddress_id\x18\x02 \x01(\x03\"\x17\n\x15\x44\x65leteAddressResponse\"\'\n\x14ListAddressesRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"D\n\x15ListAddressesResponse\x12+\n\taddresses\x18\x01 \x03(\x0b\x32\x18.trypact_shop.v1.Address\"%\n\x12GetSpendingRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"?\n\x13GetSpendingResponse\x12\x13\n\x0bpaid_orders\x18\x01 \x01(\x03\x12\x13\n\x0bspent_cents\x18\x02 \x01(\x03\")\n\x16GetPointsTotalsRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"d\n\x17GetPointsTotalsResponse\x12\x12\n\ndeliveries\x18\x01 \x01(\x03\x12\x0e\n\x06orders\x18\x02 \x01(\x03\x12\x15\n\rpoints_logged\x18\x03 \x01(\x03\x12\x0e\n\x06points\x18\x04 \x01(\x03*P\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0e\n\nROLE_BUYER\x10\x01\x12\x0f\n\x0bROLE_SELLER\x10\x02\x12\x11\n\rROLE_PLATFORM\x10\x03\x32\x85\x05\n\rMemberService\x12O\n\x08Register\x12 .trypact_shop.v1.RegisterRequest\x1a!.trypact_shop.v1.RegisterResponse\x12I\n\x06SignIn\x12\x1e.trypact_shop.v1.SignInRequest\x1a\x1f.trypact_shop.v1.SignInResponse\x12X\n\x0bSaveAddress\x12#.trypact_shop.v1.SaveAddressRequest\x1a$.trypact_shop.v1.SaveAddressResponse\x12^\n\rDeleteAddress\x12%.trypact_shop.v1.DeleteAddressRequest\x1a&.trypact_shop.v1.DeleteAddressResponse\x12^\n\rListAddresses\x12%.trypact_shop.v1.ListAddressesRequest\x1a&.trypact_shop.v1.ListAddressesResponse\x12X\n\x0bGetSpending\x12#.trypact_shop.v1.GetSpendingRequest\x1a$.trypact_shop.v1.GetSpendingResponse\x12\x64\n\x0fGetPointsTotals\x12\'.trypact_shop.v1.GetPointsTotalsRequest\x1a(.trypact_shop.v1.GetPointsTotalsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ctrypact_shop/v1/member.proto\x12\x0ftrypact_shop.v1\x1a\x1btrypact_shop/v1/order.proto\"y\n\x0fRegisterRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x0f\n\x07user_id\x18\x03 \x01(\x03\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.trypact_shop.v1.Role\x12\x10\n\x08shop_ids\x18\x05 \x03(\x03\"Z\n\x10RegisterResponse\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.trypact_shop.v1.Role\x12\x10\n\x08shop_ids\x18\x03 \x03(\x03\"/\n\rSignInRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"X\n\x0eSignInResponse\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.trypact_shop.v1.Role\x12\x10\n\x08shop_ids\x18\x03 \x03(\x03\"!\n\x0eGetUserRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"\x1f\n\x0fGetUserResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\"q\n\x07\x41\x64\x64ress\x12\x12\n\naddress_id\x18\x01 \x01(\x03\x12\x0f\n\x07user_id\x18\x02 \x01(\x03\x12-\n\trecipient\x18\x03 \x01(\x0b\x32\x1a.trypact_shop.v1.Recipient\x12\x12\n\nis_default\x18\x04 \x01(\x08\"?\n\x12SaveAddressRequest\x12)\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x18.trypact_shop.v1.Address\")\n\x13SaveAddressResponse\x12\x12\n\naddress_id\x18\x01 \x01(\x03\";\n\x14\x44\x65leteAddressRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\x12\x12\n\naddress_id\x18\x02 \x01(\x03\"\x17\n\x15\x44\x65leteAddressResponse\"\'\n\x14ListAddressesRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"D\n\x15ListAddressesResponse\x12+\n\taddresses\x18\x01 \x03(\x0b\x32\x18.trypact_shop.v1.Address\"%\n\x12GetSpendingRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"?\n\x13GetSpendingResponse\x12\x13\n\x0bpaid_orders\x18\x01 \x01(\x03\x12\x13\n\x0bspent_cents\x18\x02 \x01(\x03\")\n\x16GetPointsTotalsRequest\x12\x0f\n\x07user_id\x18\x01 \x01(\x03\"d\n\x17GetPointsTotalsResponse\x12\x12\n\ndeliveries\x18\x01 \x01(\x03\x12\x0e\n\x06orders\x18\x02 \x01(\x03\x12\x15\n\rpoints_logged\x18\x03 \x01(\x03\x12\x0e\n\x06points\x18\x04 \x01(\x03*P\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0e\n\nROLE_BUYER\x10\x01\x12\x0f\n\x0bROLE_SELLER\x10\x02\x12\x11\n\rROLE_PLATFORM\x10\x03\x32\xd3\x05\n\rMemberService\x12O\n\x08Register\x12 .trypact_shop.v1.RegisterRequest\x1a!.trypact_shop.v1.RegisterResponse\x12I\n\x06SignIn\x12\x1e.trypact_shop.v1.SignInRequest\x1a\x1f.trypact_shop.v1.SignInResponse\x12L\n\x07GetUser\x12\x1f.trypact_shop.v1.GetUserRequest\x1a .trypact_shop.v1.GetUserResponse\x12X\n\x0bSaveAddress\x12#.trypact_shop.v1.SaveAddressRequest\x1a$.trypact_shop.v1.SaveAddressResponse\x12^\n\rDeleteAddress\x12%.trypact_shop.v1.DeleteAddressRequest\x1a&.trypact_shop.v1.DeleteAddressResponse\x12^\n\rListAddresses\x12%.trypact_shop.v1.ListAddressesRequest\x1a&.trypact_shop.v1.ListAddressesResponse\x12X\n\x0bGetSpending\x12#.trypact_shop.v1.GetSpendingRequest\x1a$.trypact_shop.v1.GetSpendingResponse\x12\x64\n\x0fGetPointsTotals\x12\'.trypact_shop.v1.GetPointsTotalsRequest\x1a(.trypact_shop.v1.GetPointsTotalsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'trypact_shop.v1.member_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ROLE']._serialized_start=1101
-  _globals['_ROLE']._serialized_end=1181
+  _globals['_ROLE']._serialized_start=1169
+  _globals['_ROLE']._serialized_end=1249
   _globals['_REGISTERREQUEST']._serialized_start=78
   _globals['_REGISTERREQUEST']._serialized_end=199
   _globals['_REGISTERRESPONSE']._serialized_start=201
@@ -42,28 +42,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SIGNINREQUEST']._serialized_end=340
   _globals['_SIGNINRESPONSE']._serialized_start=342
   _globals['_SIGNINRESPONSE']._serialized_end=430
-  _globals['_ADDRESS']._serialized_start=432
-  _globals['_ADDRESS']._serialized_end=545
-  _globals['_SAVEADDRESSREQUEST']._serialized_start=547
-  _globals['_SAVEADDRESSREQUEST']._serialized_end=610
-  _globals['_SAVEADDRESSRESPONSE']._serialized_start=612
-  _globals['_SAVEADDRESSRESPONSE']._serialized_end=653
-  _globals['_DELETEADDRESSREQUEST']._serialized_start=655
-  _globals['_DELETEADDRESSREQUEST']._serialized_end=714
-  _globals['_DELETEADDRESSRESPONSE']._serialized_start=716
-  _globals['_DELETEADDRESSRESPONSE']._serialized_end=739
-  _globals['_LISTADDRESSESREQUEST']._serialized_start=741
-  _globals['_LISTADDRESSESREQUEST']._serialized_end=780
-  _globals['_LISTADDRESSESRESPONSE']._serialized_start=782
-  _globals['_LISTADDRESSESRESPONSE']._serialized_end=850
-  _globals['_GETSPENDINGREQUEST']._serialized_start=852
-  _globals['_GETSPENDINGREQUEST']._serialized_end=889
-  _globals['_GETSPENDINGRESPONSE']._serialized_start=891
-  _globals['_GETSPENDINGRESPONSE']._serialized_end=954
-  _globals['_GETPOINTSTOTALSREQUEST']._serialized_start=956
-  _globals['_GETPOINTSTOTALSREQUEST']._serialized_end=997
-  _globals['_GETPOINTSTOTALSRESPONSE']._serialized_start=999
-  _globals['_GETPOINTSTOTALSRESPONSE']._serialized_end=1099
-  _globals['_MEMBERSERVICE']._serialized_start=1184
-  _globals['_MEMBERSERVICE']._serialized_end=1829
+  _globals['_GETUSERREQUEST']._serialized_start=432
+  _globals['_GETUSERREQUEST']._serialized_end=465
+  _globals['_GETUSERRESPONSE']._serialized_start=467
+  _globals['_GETUSERRESPONSE']._serialized_end=498
+  _globals['_ADDRESS']._serialized_start=500
+  _globals['_ADDRESS']._serialized_end=613
+  _globals['_SAVEADDRESSREQUEST']._serialized_start=615
+  _globals['_SAVEADDRESSREQUEST']._serialized_end=678
+  _globals['_SAVEADDRESSRESPONSE']._serialized_start=680
+  _globals['_SAVEADDRESSRESPONSE']._serialized_end=721
+  _globals['_DELETEADDRESSREQUEST']._serialized_start=723
+  _globals['_DELETEADDRESSREQUEST']._serialized_end=782
+  _globals['_DELETEADDRESSRESPONSE']._serialized_start=784
+  _globals['_DELETEADDRESSRESPONSE']._serialized_end=807
+  _globals['_LISTADDRESSESREQUEST']._serialized_start=809
+  _globals['_LISTADDRESSESREQUEST']._serialized_end=848
+  _globals['_LISTADDRESSESRESPONSE']._serialized_start=850
+  _globals['_LISTADDRESSESRESPONSE']._serialized_end=918
+  _globals['_GETSPENDINGREQUEST']._serialized_start=920
+  _globals['_GETSPENDINGREQUEST']._serialized_end=957
+  _globals['_GETSPENDINGRESPONSE']._serialized_start=959
+  _globals['_GETSPENDINGRESPONSE']._serialized_end=1022
+  _globals['_GETPOINTSTOTALSREQUEST']._serialized_start=1024
+  _globals['_GETPOINTSTOTALSREQUEST']._serialized_end=1065
+  _globals['_GETPOINTSTOTALSRESPONSE']._serialized_start=1067
+  _globals['_GETPOINTSTOTALSRESPONSE']._serialized_end=1167
+  _globals['_MEMBERSERVICE']._serialized_start=1252
+  _globals['_MEMBERSERVICE']._serialized_end=1975
 # @@protoc_insertion_point(module_scope)

@@ -44,6 +44,11 @@ class MemberServiceStub(object):
                 request_serializer=trypact__shop_dot_v1_dot_member__pb2.SignInRequest.SerializeToString,
                 response_deserializer=trypact__shop_dot_v1_dot_member__pb2.SignInResponse.FromString,
                 _registered_method=True)
+        self.GetUser = channel.unary_unary(
+                '/trypact_shop.v1.MemberService/GetUser',
+                request_serializer=trypact__shop_dot_v1_dot_member__pb2.GetUserRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_member__pb2.GetUserResponse.FromString,
+                _registered_method=True)
         self.SaveAddress = channel.unary_unary(
                 '/trypact_shop.v1.MemberService/SaveAddress',
                 request_serializer=trypact__shop_dot_v1_dot_member__pb2.SaveAddressRequest.SerializeToString,
@@ -84,6 +89,13 @@ class MemberServiceServicer(object):
 
     def SignIn(self, request, context):
         """UNAUTHENTICATED if name or password is wrong.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetUser(self, request, context):
+        """NOT_FOUND if there is no such user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -137,6 +149,11 @@ def add_MemberServiceServicer_to_server(servicer, server):
                     servicer.SignIn,
                     request_deserializer=trypact__shop_dot_v1_dot_member__pb2.SignInRequest.FromString,
                     response_serializer=trypact__shop_dot_v1_dot_member__pb2.SignInResponse.SerializeToString,
+            ),
+            'GetUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetUser,
+                    request_deserializer=trypact__shop_dot_v1_dot_member__pb2.GetUserRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_member__pb2.GetUserResponse.SerializeToString,
             ),
             'SaveAddress': grpc.unary_unary_rpc_method_handler(
                     servicer.SaveAddress,
@@ -218,6 +235,33 @@ class MemberService(object):
             '/trypact_shop.v1.MemberService/SignIn',
             trypact__shop_dot_v1_dot_member__pb2.SignInRequest.SerializeToString,
             trypact__shop_dot_v1_dot_member__pb2.SignInResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.MemberService/GetUser',
+            trypact__shop_dot_v1_dot_member__pb2.GetUserRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_member__pb2.GetUserResponse.FromString,
             options,
             channel_credentials,
             insecure,

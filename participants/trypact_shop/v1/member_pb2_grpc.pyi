@@ -37,6 +37,8 @@ class MemberServiceStub:
     """
     SignIn: _grpc.UnaryUnaryMultiCallable[_member_pb2.SignInRequest, _member_pb2.SignInResponse]
     """UNAUTHENTICATED if name or password is wrong."""
+    GetUser: _grpc.UnaryUnaryMultiCallable[_member_pb2.GetUserRequest, _member_pb2.GetUserResponse]
+    """NOT_FOUND if there is no such user."""
     SaveAddress: _grpc.UnaryUnaryMultiCallable[_member_pb2.SaveAddressRequest, _member_pb2.SaveAddressResponse]
     """Creates or changes an address of a user. A new address that the user has already is returned
     again. FAILED_PRECONDITION if the user has 20 addresses.
@@ -59,6 +61,8 @@ class MemberServiceAsyncStub(MemberServiceStub):
     """
     SignIn: _aio.UnaryUnaryMultiCallable[_member_pb2.SignInRequest, _member_pb2.SignInResponse]  # type: ignore[assignment]
     """UNAUTHENTICATED if name or password is wrong."""
+    GetUser: _aio.UnaryUnaryMultiCallable[_member_pb2.GetUserRequest, _member_pb2.GetUserResponse]  # type: ignore[assignment]
+    """NOT_FOUND if there is no such user."""
     SaveAddress: _aio.UnaryUnaryMultiCallable[_member_pb2.SaveAddressRequest, _member_pb2.SaveAddressResponse]  # type: ignore[assignment]
     """Creates or changes an address of a user. A new address that the user has already is returned
     again. FAILED_PRECONDITION if the user has 20 addresses.
@@ -90,6 +94,14 @@ class MemberServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_member_pb2.SignInResponse, _abc.Awaitable[_member_pb2.SignInResponse]]:
         """UNAUTHENTICATED if name or password is wrong."""
+
+    @_abc_1.abstractmethod
+    def GetUser(
+        self,
+        request: _member_pb2.GetUserRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_member_pb2.GetUserResponse, _abc.Awaitable[_member_pb2.GetUserResponse]]:
+        """NOT_FOUND if there is no such user."""
 
     @_abc_1.abstractmethod
     def SaveAddress(

@@ -1,12 +1,16 @@
 """Buyers of the running shop, with queries for the stock, money, coupon, points and payments."""
 
 import itertools
+from collections.abc import Iterable
 from typing import Any
 
 import httpx
+from sqlalchemy import Engine
 from trypact_shop.demo import orders
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.gateway import buyer as browser
+from trypact_shop.member.tables import users
+from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.v1 import (
     balance_pb2,
     coupon_pb2,
@@ -18,8 +22,16 @@ from trypact_shop.v1 import (
 )
 
 _numbers = itertools.count(1)
+USER_IDS = range(5_000, 10_000)
 TIMEOUT = 60.0
 RECIPIENT = {"name": "Li Wei", "mobile": "139", "address": "Kiln Lane 3"}
+
+
+def add_users(members: Engine, user_ids: Iterable[int]) -> None:
+    """Create accounts that cannot sign in; registering one takes 50 ms for its password."""
+    rows = ({"user_id": each, "name": f"buyer {each}", "password": ""} for each in user_ids)
+    with members.begin() as connection:
+        insert_all(connection, users, rows)
 
 
 class Buyer:
@@ -30,7 +42,7 @@ class Buyer:
     ) -> None:
         self.cluster = cluster
         self.number = next(_numbers)
-        self.user_id = 5000 + self.number
+        self.user_id = USER_IDS[self.number]
         self.sku_id = 9000 + self.number
         self.coupon_id = 7000 + self.number
         cluster.inventory.AddStock(
@@ -58,11 +70,7 @@ class Buyer:
         )
 
     def save_address(self) -> None:
-        """Create an account with an address, which the checkout needs for parcels."""
-        account = member_pb2.RegisterRequest(
-            user_id=self.user_id, name=f"buyer {self.user_id}", password="long enough"
-        )
-        self.cluster.member.Register(account, timeout=TIMEOUT)
+        """Save an address, which the checkout needs for parcels."""
         address = member_pb2.Address(user_id=self.user_id, recipient=RECIPIENT)
         request = member_pb2.SaveAddressRequest(address=address)
         self.cluster.member.SaveAddress(request, timeout=TIMEOUT)

@@ -1,5 +1,6 @@
 """Fixtures of the shop's tests: each runs on several databases."""
 
+import functools
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -7,10 +8,12 @@ from contextlib import contextmanager
 import pytest
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.processes import Children
+from trypact_shop.member.tables import metadata
+from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
 from trypact_shop.v1 import member_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer, add_users
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
 from tests.integration.shop.storefront_user import (
@@ -87,6 +90,7 @@ def cluster(
     if request.param == "swapped":
         next(servers)
 
+    @functools.cache
     def database_of(name: str) -> str:
         if request.param in ("sqlite", "browser"):
             return ""
@@ -100,6 +104,9 @@ def cluster(
     with Children(folder) as children:
         made = ShopCluster(children, folder, database_of, with_providers=True)
         made.open()
+        members = open_database(database_of("member") or f"sqlite:///{folder}/member.db", metadata)
+        add_users(members, USER_IDS)
+        members.dispose()
         # Accounts that tests create do not take the ids of the sample data.
         request = member_pb2.RegisterRequest(user_id=20_000, name="user", password=PASSWORD)
         made.member.Register(request, timeout=TIMEOUT)

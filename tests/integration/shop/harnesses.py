@@ -136,6 +136,9 @@ WAREHOUSE = Fixture(
 class FixedPrices:
     """The prices of the initial goods and coupons; shipping is free."""
 
+    async def check_buyer(self, user_id: int) -> None:
+        """Accept every buyer."""
+
     async def offer(self, lines: Sequence[Line]) -> Offer:
         return Offer([Item(11, line.sku_id, "tea", line.quantity, 900, 800) for line in lines])
 

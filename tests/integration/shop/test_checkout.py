@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 import pytest
 from redis import Redis
+from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.runtime.endpoints import REDIS_VARIABLE
 from trypact_shop.runtime.redis_storage import server_url
@@ -205,3 +206,26 @@ def test_submission_after_a_price_change_is_rejected(
         f"the amount to pay has changed from {change}",
     )
     assert buyer.holds_nothing()
+
+
+def test_cart_rejects_an_unknown_sku(cluster: ShopCluster, buyer: Buyer) -> None:
+    item = checkout_pb2.CartItem(sku_id=999_999, quantity=1)
+    setting = checkout_pb2.SetCartItemRequest(buyer_user_id=buyer.user_id, item=item)
+    adding = checkout_pb2.ChangeCartItemRequest(buyer_user_id=buyer.user_id, sku_id=999_999, add=1)
+    unknown = (grpc.StatusCode.NOT_FOUND, "there are no goods with sku 999999")
+
+    assert status_of(cluster.checkout.SetCartItem, setting) == unknown
+    assert status_of(cluster.checkout.ChangeCartItem, adding) == unknown
+    assert cart(buyer) == []
+
+
+def test_order_of_an_unknown_buyer_is_rejected_until_the_buyer_registers(buyer: Buyer) -> None:
+    new = seed.Buyer(buyer.user_id - 4_000, 0, ())
+    request = buyer.request(buyer_user_id=new.user_id, coupon_ids=[], money_paid_cents=0)
+
+    unknown = (grpc.StatusCode.NOT_FOUND, f"there is no user {new.user_id}")
+    assert status_of(buyer.submit, request) == unknown
+    assert buyer.stock() == (10, 0, 0)
+
+    seed.register(buyer.cluster.channels["member"], new)
+    assert buyer.submit(request).status == CREATED

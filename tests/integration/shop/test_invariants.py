@@ -55,6 +55,8 @@ def sold(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[
         for buyer in seed.buyers(4):
             seed.open_account(cluster.channels["balance"], buyer)
             seed.issue_coupons(cluster.channels["coupon"], buyer)
+        for buyer in orders.buyers_of(4):
+            seed.register(cluster.channels["member"], buyer)
         answers = Answers()
         for request in orders.planned(12, buyers=4):
             answers.add(request, orders.place(cluster, request))

@@ -89,7 +89,7 @@ async def test_unknown_goods_fail_only_their_own_order(tmp_path: Path) -> None:
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         stub: Any = inventory_pb2_grpc.InventoryServiceStub(channel)
         await stub.AddStock(inventory_pb2.AddStockRequest(goods=tea, warehouse_id=1, quantity=1))
-        prices = GrpcPrices(channel, channel)
+        prices = GrpcPrices(channel, channel, channel)
         found, unknown = await asyncio.gather(
             prices.offer([Line(1, 3)]),
             prices.offer([Line(1, 1), Line(2, 1)]),

@@ -104,13 +104,13 @@ async def test_cancellation_of_a_pending_order_can_be_repeated(serve: Any) -> No
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_order_gets_no_number_when_prices_are_unavailable(serve: Any) -> None:
+async def test_order_gets_no_number_when_its_lookups_are_unavailable(serve: Any) -> None:
     async with grpc.aio.insecure_channel(NOWHERE) as nowhere:
-        orders = await serve(GrpcPrices(nowhere, nowhere))
+        orders = await serve(GrpcPrices(nowhere, nowhere, nowhere))
         with pytest.raises(grpc.aio.AioRpcError) as raised:
             await orders.SubmitOrder(_request(), timeout=TIMEOUT)
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert "inventory does not answer" in raised.value.details()
+    assert "member does not answer" in raised.value.details()
     listed = await orders.ListOrders(order_pb2.ListOrdersRequest(), timeout=TIMEOUT)
     assert list(listed.orders) == []
 

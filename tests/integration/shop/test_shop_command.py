@@ -12,6 +12,7 @@ import httpx
 import psycopg
 import pytest
 from trypact_coordinator.cli.main import main
+from trypact_shop import seed
 from trypact_shop.cli.errors import CONFLICT
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.demo.processes import Child, Children, find_trypact
@@ -23,7 +24,7 @@ from trypact_shop.runtime.endpoints import (
 )
 from trypact_shop.v1 import balance_pb2, inventory_pb2, order_pb2, payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer
 from tests.integration.shop.conftest import create_database
 
 # The variables with the addresses of `trypact shop up`.
@@ -202,7 +203,8 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
     [
         (("show", 17), 4, "there is no order 17"),
         (("show", 10**40), 2, "is not in the range"),
-        (("place", 123456, "--buyer", 1), 4, "123456"),
+        (("place", 123456, "--buyer", USER_IDS[0]), 4, "sku 123456"),
+        (("place", 1, "--buyer", 654321), 4, "there is no user 654321"),
         (("place", "tea", "--buyer", 1), 2, "'tea' is neither SKU nor SKU:QUANTITY"),
         (("place", "1:2:3", "--buyer", 1), 2, "neither SKU nor SKU:QUANTITY"),
         (("place", f"1:{10**12}", "--buyer", 1), 2, "too large"),
@@ -316,6 +318,7 @@ def test_add_stock_keeps_the_values_of_omitted_options(buyer: Buyer, run: Run) -
 
 def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run) -> None:
     number = 80_000 + buyer.number
+    seed.register(buyer.cluster.channels["member"], seed.Buyer(number, 0, ()))
     assert run("add-stock", number, 5, "--name", "cup", "--price", "1.00", "--shop", 1)[0] == 0
     assert run("deposit", number, "10.00", "--coins", 5)[0] == 0
     assert run("issue-coupon", number, "--owner", number, "--worth", "0.30")[0] == 0

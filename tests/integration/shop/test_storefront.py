@@ -9,10 +9,14 @@ from urllib.parse import urljoin
 
 import httpx
 import pytest
+from redis import Redis
 from trypact_shop import seed
+from trypact_shop.checkout.cart import CartItem, cart_key, entry_of
 from trypact_shop.demo import payments
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.gateway import buyer as browser
+from trypact_shop.runtime.endpoints import REDIS_VARIABLE
+from trypact_shop.runtime.redis_storage import server_url
 from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2, return_pb2
 
 from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
@@ -405,9 +409,15 @@ def test_storefront_rejects_numbers_out_of_range(user: StorefrontUser, goods: Bu
         assert user.status == 404
 
 
-def test_storefront_shows_a_cart_with_unknown_goods(user: StorefrontUser) -> None:
+def test_storefront_shows_a_cart_with_unknown_goods(
+    cluster: ShopCluster, user: StorefrontUser
+) -> None:
     user.register()
-    user.post("/", sku_id="999999")
+    assert "There are no goods with sku 999999." in user.post("/", sku_id="999999")
+    # A cart can be older than the database of the inventory.
+    with Redis.from_url(server_url(cluster.environment()[REDIS_VARIABLE])) as redis:
+        entry = entry_of(CartItem(999_999, 1, selected=True))
+        redis.hset(cart_key(user.user_id(cluster)), "999999", str(entry))
     assert "Unknown item 999999" in user.open("/cart")
 
     user.open("/checkout")
