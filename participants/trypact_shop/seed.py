@@ -1,10 +1,10 @@
 """Sample data: two shops with their sellers and goods, buyers with coupons, and the platform."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import grpc
 
-from trypact_shop.contracts import member, supplier
+from trypact_shop.contracts import balance, member, supplier
 from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.v1 import (
     balance_pb2,
@@ -58,7 +58,21 @@ PHONE_CREDIT = Business(
 VOUCHER = Business(3, "Voucher", delivery=Delivery.VOUCHER)
 DOWNLOAD = Business(4, "Download", delivery=Delivery.CODE)
 BOOKING = Business(5, "Booking", delivery=Delivery.BOOKING, extra_name="Day and time")
-ORDER_TYPES = (MEMBERSHIP, VOUCHER, DOWNLOAD, BOOKING, PHONE_CREDIT)
+MOBILE_DATA = replace(PHONE_CREDIT, type=501, name="Mobile data")
+COIN_TOP_UP = Business(502, "Coins", deliver=balance.BUY_COINS.name, is_final=True)
+INSURANCE = Business(1000, "Insurance", delivery=Delivery.CODE, extra_name="Insured person")
+FLIGHT = Business(1001, "Flight", delivery=Delivery.BOOKING, extra_name="Passenger")
+ORDER_TYPES = (
+    MEMBERSHIP,
+    VOUCHER,
+    DOWNLOAD,
+    BOOKING,
+    PHONE_CREDIT,
+    MOBILE_DATA,
+    COIN_TOP_UP,
+    INSURANCE,
+    FLIGHT,
+)
 # Orders of this price have no shipping fee.
 FREE_FROM_CENTS = 20_000
 # The platform's commission in hundredths of a percent.
@@ -164,6 +178,17 @@ GOODS = (
         12_000,
         (0,),
         order_type=BOOKING.type,
+    ),
+    *(
+        Goods(
+            _TEA, sku_id, image, business.name, text, cents, cents, (0,), order_type=business.type
+        )
+        for sku_id, business, image, text, cents in (
+            (1012, MOBILE_DATA, "phone", "10 GB", 3_000),
+            (1013, COIN_TOP_UP, "card", "1,000 coins", 1_000),
+            (1014, INSURANCE, "book", "A week of travel; the code is the policy", 2_500),
+            (1015, FLIGHT, "voucher", "To the tea gardens of Yunnan", 48_000),
+        )
     ),
 )
 WAREHOUSES = (1, 2)
@@ -293,9 +318,9 @@ def register_staff(member: grpc.Channel) -> None:
         stub.Register(request, timeout=TIMEOUT_S)
 
 
-def open_account(balance: grpc.Channel, buyer: Buyer) -> None:
+def open_account(channel: grpc.Channel, buyer: Buyer) -> None:
     """Pay in a buyer's money. Raises grpc.RpcError."""
-    balance_pb2_grpc.BalanceServiceStub(balance).Deposit(
+    balance_pb2_grpc.BalanceServiceStub(channel).Deposit(
         balance_pb2.DepositRequest(
             user_id=buyer.user_id, money_cents=buyer.money_cents, coins=COINS
         ),

@@ -5,16 +5,17 @@ order type.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from enum import IntEnum
 from typing import Any
 
 from trypact import Branch, saga, tcc
+from trypact.enums import Kind
 
 from trypact_shop.contracts import inventory
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.errors import Invalid, PreconditionFailed
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.v1 import order_pb2
 
@@ -22,6 +23,7 @@ _TYPE_MAX = 2**31 - 1
 _NAME_CHARACTERS_MAX = 64
 # A participant and its action.
 _ACTION = re.compile(r"[a-z][a-z0-9_]{0,63}\.[a-z][a-z0-9_]{0,63}")
+_STEPS = ("deliver", "reserve", "release", "take_back")
 # The id of the branch with an action of the business.
 GOODS = "goods"
 
@@ -56,7 +58,7 @@ class Business:
         checks.whole("type", self.type, 1, _TYPE_MAX)
         checks.text("name", self.name, most=_NAME_CHARACTERS_MAX)
         checks.text("extra_name", self.extra_name, least=0, most=_NAME_CHARACTERS_MAX)
-        for field in ("deliver", "reserve", "release", "take_back"):
+        for field in _STEPS:
             action = getattr(self, field)
             is_required = field == "deliver" and self.delivery is Delivery.DIRECT
             if (action or is_required) and not _ACTION.fullmatch(action):
@@ -65,6 +67,17 @@ class Business:
             raise Invalid("release", repr(self.release), "an action exactly if `reserve` is one")
         if self.is_final and self.take_back:
             raise Invalid("take_back", repr(self.take_back), "empty, because the delivery is final")
+
+    def check_actions(self, registered: Mapping[str, Collection[Kind]]) -> None:
+        """Raise PreconditionFailed unless participants serve all actions; see `Client.actions`."""
+        for field in _STEPS:
+            action = getattr(self, field)
+            kind = Kind.SAGA if field == "deliver" and self.is_final else Kind.TCC
+            if action and kind not in registered.get(action, ()):
+                raise PreconditionFailed(
+                    f"order type {self.type} needs the action {action} for {kind} branches, which"
+                    " no participant has registered; start its participant, or correct the type"
+                )
 
     @property
     def message(self) -> order_pb2.OrderBusiness:

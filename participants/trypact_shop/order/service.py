@@ -26,7 +26,7 @@ from trypact_shop.order.changes import Changed, OrderChanges, Terms
 from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submission
 from trypact_shop.runtime import callers
-from trypact_shop.runtime.database import reading
+from trypact_shop.runtime.database import in_thread, reading
 from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
@@ -164,13 +164,20 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         return await submission.price(request, self._prices, self._business, self._pay_within_s)
 
     async def _business(self, order_type: int) -> Business:
-        """Return the business of an order type. Raises NotFound."""
+        """Return the business of an order type. Raises NotFound, and as `_check_actions`."""
+        business = await in_thread(self._reading, businesses.get, order_type)
+        await self._check_actions(business)
+        return business
 
-        def find() -> Business:
-            with self._reading.connect() as connection:
-                return businesses.get(connection, order_type)
+    async def _check_actions(self, business: Business) -> None:
+        """Raise PreconditionFailed for an action that is not registered, or NotAnswering.
 
-        return await asyncio.to_thread(find)
+        The coordinator would find a missing delivery only after the buyer has paid.
+        """
+        try:
+            business.check_actions(await self._client.actions())
+        except trypact.TrypactError as error:
+            raise NotAnswering(f"the actions of order type {business.type}: {error}") from error
 
     def _find_many(
         self, requests: Sequence[OrderRequest]
@@ -260,13 +267,13 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             queries.delete_order(connection, request)
         return order_pb2.DeleteOrderResponse()
 
-    @threaded
-    def RegisterOrderBusiness(  # noqa: N802
-        self, request: order_pb2.RegisterOrderBusinessRequest
+    async def RegisterOrderBusiness(  # noqa: N802
+        self, request: order_pb2.RegisterOrderBusinessRequest, context: Any
     ) -> order_pb2.RegisterOrderBusinessResponse:
         """Create or change an order type."""
-        with self._engine.begin() as connection:
-            businesses.register(connection, Business.of(request.business))
+        business = Business.of(request.business)
+        await self._check_actions(business)
+        await in_thread(self._engine, businesses.register, business)
         return order_pb2.RegisterOrderBusinessResponse()
 
     @threaded

@@ -24,7 +24,7 @@ def participant(fence: Fence) -> Participant:
 
 
 class Recharge:
-    """Tops up the credit of the phone number in `extra`. It is the pivot of its transaction."""
+    """Tops up credit or mobile data of the phone number in `extra`, as the pivot of its order."""
 
     def try_(self, call: Call[GoodsRequest], connection: Connection) -> None:
         """Top up the credit; refuse an unknown number."""

@@ -250,6 +250,7 @@ class OrderServiceServicer(object):
 
     def RegisterOrderBusiness(self, request, context):
         """Creates an order type, or changes its actions for new orders.
+        FAILED_PRECONDITION if no participant has registered one of its actions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

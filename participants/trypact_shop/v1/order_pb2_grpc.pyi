@@ -75,7 +75,9 @@ class OrderServiceStub:
     first; empty for an unknown order id.
     """
     RegisterOrderBusiness: _grpc.UnaryUnaryMultiCallable[_order_pb2.RegisterOrderBusinessRequest, _order_pb2.RegisterOrderBusinessResponse]
-    """Creates an order type, or changes its actions for new orders."""
+    """Creates an order type, or changes its actions for new orders.
+    FAILED_PRECONDITION if no participant has registered one of its actions.
+    """
     ListOrderBusinesses: _grpc.UnaryUnaryMultiCallable[_order_pb2.ListOrderBusinessesRequest, _order_pb2.ListOrderBusinessesResponse]
     """All order types, the one for goods from the stock included."""
     BlockBuyer: _grpc.UnaryUnaryMultiCallable[_order_pb2.BlockBuyerRequest, _order_pb2.BlockBuyerResponse]
@@ -130,7 +132,9 @@ class OrderServiceAsyncStub(OrderServiceStub):
     first; empty for an unknown order id.
     """
     RegisterOrderBusiness: _aio.UnaryUnaryMultiCallable[_order_pb2.RegisterOrderBusinessRequest, _order_pb2.RegisterOrderBusinessResponse]  # type: ignore[assignment]
-    """Creates an order type, or changes its actions for new orders."""
+    """Creates an order type, or changes its actions for new orders.
+    FAILED_PRECONDITION if no participant has registered one of its actions.
+    """
     ListOrderBusinesses: _aio.UnaryUnaryMultiCallable[_order_pb2.ListOrderBusinessesRequest, _order_pb2.ListOrderBusinessesResponse]  # type: ignore[assignment]
     """All order types, the one for goods from the stock included."""
     BlockBuyer: _aio.UnaryUnaryMultiCallable[_order_pb2.BlockBuyerRequest, _order_pb2.BlockBuyerResponse]  # type: ignore[assignment]
@@ -278,7 +282,9 @@ class OrderServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _order_pb2.RegisterOrderBusinessRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_order_pb2.RegisterOrderBusinessResponse, _abc.Awaitable[_order_pb2.RegisterOrderBusinessResponse]]:
-        """Creates an order type, or changes its actions for new orders."""
+        """Creates an order type, or changes its actions for new orders.
+        FAILED_PRECONDITION if no participant has registered one of its actions.
+        """
 
     @_abc_1.abstractmethod
     def ListOrderBusinesses(

@@ -20,11 +20,11 @@ from trypact.client.outcome import (
     decision_of,
     outcome_of,
 )
-from trypact.enums import Decision, Operation, WaitUntil
+from trypact.enums import Decision, Kind, Operation, WaitUntil
 from trypact.ids import new_xid
 from trypact.protocol.limits import PAGE_SIZE_MAX, TIMEOUT_MS_MAX
 from trypact.protocol.text import shorten
-from trypact.v1 import initiator_pb2, transaction_pb2
+from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 
 def parse_wait_until(value: WaitUntil | str | None) -> Any:
@@ -201,6 +201,17 @@ def report(
     )
     reply = yield from rpc_client.call(_rpc.REPORT_BRANCH, request)
     return ReportResult(decision_of(reply.decision), reply.accepted)
+
+
+def actions(rpc_client: RpcClient) -> RpcSteps[dict[str, set[Kind]]]:
+    """Return the kinds of each registered action."""
+    request = registry_pb2.ListParticipantsRequest()
+    reply = yield from rpc_client.call(_rpc.LIST_PARTICIPANTS, request)
+    return {
+        f"{participant.name}.{action.verb}": {kind for kind in Kind if kind.number in action.kinds}
+        for participant in reply.participants
+        for action in participant.actions
+    }
 
 
 def ping(rpc_client: RpcClient) -> RpcSteps[float]:

@@ -27,7 +27,7 @@ from trypact.enums import Decision
 from trypact.protocol.channels import ConnectionFailed, Connector, Options
 from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import TokenFileUnreadable
-from trypact.v1 import initiator_pb2
+from trypact.v1 import initiator_pb2, registry_pb2
 
 logger = logging.getLogger("trypact.client")
 
@@ -93,6 +93,9 @@ WAIT = _transaction_rpc("Wait", initiator_pb2.WaitResponse, waits_for_connection
 GET_DECISION = _transaction_rpc("GetDecision", initiator_pb2.GetDecisionResponse)
 GET_DECISIONS = _transaction_rpc("GetDecisions", initiator_pb2.GetDecisionsResponse)
 REPORT_BRANCH = _transaction_rpc("ReportBranch", initiator_pb2.ReportBranchResponse)
+LIST_PARTICIPANTS = Rpc(
+    "/trypact.v1.RegistryService/ListParticipants", registry_pb2.ListParticipantsResponse
+)
 HEALTH = Rpc("/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse)
 
 

@@ -21,7 +21,7 @@ from trypact.client._rpc import (
 from trypact.client.branches import Branch
 from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
 from trypact.client.transaction import JoinedTransaction, Transaction
-from trypact.enums import Operation, WaitUntil
+from trypact.enums import Kind, Operation, WaitUntil
 from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.protocol.channels import Connector
 
@@ -272,6 +272,14 @@ class Client:
                 self._rpc_client, xid, branch_id, operation, ok, refused, failed=failed
             )
         )
+
+    async def actions(self) -> dict[str, set[Kind]]:
+        """Return the kinds of branches that each registered action serves, by PARTICIPANT.ACTION.
+
+        The result includes the actions of stopped participants. Raises NotAllowed for a token
+        without the scope `viewer`.
+        """
+        return await self._run(_requests.actions(self._rpc_client))
 
     async def ping(self) -> float:
         """Return the seconds of one round trip. Raises CoordinatorUnavailable."""

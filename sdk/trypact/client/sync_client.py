@@ -30,7 +30,7 @@ from trypact.client._rpc import (
 from trypact.client.branches import Branch
 from trypact.client.outcome import Attempt, DecisionStatus, Outcome, ReportResult
 from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
-from trypact.enums import Operation, WaitUntil
+from trypact.enums import Kind, Operation, WaitUntil
 from trypact.errors import InvalidRequest
 from trypact.instrumentation import TransactionObserver, transaction_span
 from trypact.protocol.channels import Channel, Connector
@@ -182,6 +182,10 @@ class SyncClient:
                 self._rpc_client, xid, branch_id, operation, ok, refused, failed=failed
             )
         )
+
+    def actions(self) -> dict[str, set[Kind]]:
+        """Return the kinds of branches that each registered action serves; see `Client.actions`."""
+        return self._run(_requests.actions(self._rpc_client))
 
     def ping(self) -> float:
         """Return the seconds of one round trip; see `Client.ping`."""

@@ -390,7 +390,8 @@ class Environment(Client):
 
     async def _send(self, send: SendRequest) -> Any:
         process = self._coordinator
-        service = TransactionService(process.coordinator)
+        is_registry = "RegistryService" in send.rpc.path
+        service = (RegistryService if is_registry else TransactionService)(process.coordinator)
         method = send.rpc.path.rpartition("/")[2]
         work: Coroutine[Any, Any, Any] = getattr(service, method)(send.request, None)
         try:

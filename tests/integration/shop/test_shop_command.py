@@ -342,7 +342,9 @@ def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run) ->
     assert run("register-type", 2**31, *words)[0] == 2
     listed = run("order-types")[1].splitlines()
     assert [line.split()[:2] for line in listed[1:]][:1] == [["1", "Goods"]]
-    assert "600   Top-up" in listed[-1]
+    assert any("600   Top-up" in line for line in listed)
+    code, _, err = run("register-type", 601, "--name", "Typo", "--deliver", "supplier.recharg")
+    assert (code, "needs the action supplier.recharg" in err) == (1, True)
     sku_id = 81_000 + buyer.number
     goods = ("--name", "credit", "--price", "5.00", "--shop", 1, "--type", 600)
     assert run("add-stock", sku_id, 0, *goods)[0] == 0
