@@ -22,7 +22,7 @@ from trypact_shop.contracts.order import (
 from trypact_shop.contracts.prices import Settlement
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.pay import Pay
-from trypact_shop.flows.receive import Receive
+from trypact_shop.flows.receive import RETURN_WITHIN_S, Receive
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.flows.release import Release
@@ -30,7 +30,7 @@ from trypact_shop.flows.reprice import Reprice
 from trypact_shop.flows.return_timer import ReturnTimer
 from trypact_shop.flows.settle import Settle
 from trypact_shop.flows.settle_timer import SettleTimer
-from trypact_shop.flows.ship import Ship
+from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Submission
 
 HEAD = """# Transactions of the sample application
@@ -89,6 +89,9 @@ class Example:
     branches: Sequence[Branch]
 
 
+_SHIPPED = ShipRequest(7, 1007, "-", "-", expires_after_s=RECEIVED_AFTER_S)
+
+
 def order_examples() -> list[Example]:
     """Return one example for each transaction that changes an order."""
     item = Item(11, 1002, "tea", 2, 2_400, 1_950)
@@ -126,13 +129,13 @@ def order_examples() -> list[Example]:
             "If a refund is confirmed first, the order refuses the shipment, and the parcels stay"
             " in the warehouse. If the seller ships, `dispatch.ship` replaces"
             " `warehouse.outbound`.",
-            Ship(7, 1, ShipRequest(7, 1007, "-", "-"), 3, from_warehouse=True).branches(),
+            Ship(7, 1, _SHIPPED, 3, from_warehouse=True).branches(),
         ),
         Example(
             "order.receive",
             "Only the order changes. The timer for the settlement is durable. The redemption of a"
             " voucher is the same transaction. It excludes a refund, because both mark the order.",
-            Receive(7, 1, ReceiveRequest(7, 1007), 3).branches(),
+            Receive(7, 1, ReceiveRequest(7, 1007, expires_after_s=RETURN_WITHIN_S), 3).branches(),
         ),
         Example(
             "order.refund",

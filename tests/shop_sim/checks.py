@@ -117,6 +117,7 @@ def check_history(purchase: Purchase) -> None:
         ends = shop.status not in _TEMPORARY and (shop.status != _SHIPPED or shop.code)
         status = order_pb2.OrderStatus.Name(shop.status)
         assert ends, f"order {shop.order_id} of a shop stays {status}"
+        assert not shop.expire_time_s, f"order {shop.order_id} is {status}, and still expires"
 
 
 def _name(order: order_pb2.Order) -> str:

@@ -18,6 +18,7 @@ from typing import Any
 from trypact.testing import assert_atomic
 from trypact.testing.simulation import FaultInjector
 from trypact_shop import seed as samples
+from trypact_shop.contracts.order import ADDRESS_PARTS
 from trypact_shop.gateway.faults import ResponseFault
 from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
@@ -124,8 +125,12 @@ class Simulation:
             extra=self.rng.choice(("13800138000", "13800138000", longest_text())),
             buyer_comment=longest_text(),
             invoice_title=longest_text(),
+            source=longest_text(),
             recipient=order_pb2.Recipient(
-                name=longest_text(64), mobile=longest_text(32), address=longest_text()
+                name=longest_text(64),
+                mobile=longest_text(32),
+                address=longest_text(),
+                **dict.fromkeys(ADDRESS_PARTS, longest_text(32)),
             ),
             form=self.rng.choice(
                 (order_pb2.SUBMIT_FORM_ONE_SHOT, order_pb2.SUBMIT_FORM_INTERACTIVE)

@@ -211,6 +211,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             raise PreconditionFailed("the cart has changed, so the order was not placed")
         order.extra, order.buyer_comment = request.extra, request.buyer_comment
         order.invoice_title, order.client_type = request.invoice_title, request.client_type
+        order.source, order.marketplace = request.source, request.marketplace
         if order.HasField("recipient"):
             order.recipient.CopyFrom(await self._recipient(request))
         return order

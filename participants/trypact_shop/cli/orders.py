@@ -50,6 +50,10 @@ def item(text: str) -> tuple[int, int]:
     help="The program that places the order.",
 )
 @click.option("--ship-to", nargs=3, metavar="NAME PHONE ADDRESS", help="Recipient of the parcels.")
+@click.option("--source", default="", help="The page or campaign that has led to the order.")
+@click.option(
+    "--marketplace", type=click.IntRange(0, 32_767), default=0, help="Number of the market."
+)
 @repeatable
 @click.option("--interactive", is_flag=True, help="One Try after the other.")
 @output
@@ -64,6 +68,8 @@ def place(
     invoice: str,
     client: str | None,
     ship_to: tuple[str, str, str] | None,
+    source: str,
+    marketplace: int,
     request_id: str,
     interactive: bool,
     as_json: bool,
@@ -82,6 +88,8 @@ def place(
         extra=extra,
         buyer_comment=note,
         invoice_title=invoice,
+        source=source,
+        marketplace=marketplace,
         client_type=order_pb2.ClientType.Value(f"CLIENT_TYPE_{(client or 'unspecified').upper()}"),
     )
     if ship_to:
@@ -207,6 +215,7 @@ def block(user_id: int, reason: str) -> None:
 
 def print_order(order: Any, as_json: bool) -> None:
     """Print an order as text or as JSON."""
+    from trypact_shop.contracts.order import full_address
     from trypact_shop.v1 import order_pb2
 
     if as_json:
@@ -218,13 +227,15 @@ def print_order(order: Any, as_json: bool) -> None:
         click.echo(f"{order.business.name}  {order.extra}".rstrip())
     if order.HasField("recipient"):
         to = order.recipient
-        click.echo(f"ship to {to.name}, {to.mobile}, {to.address}")
+        click.echo(f"ship to {to.name}, {to.mobile}, {full_address(to)}")
     if order.buyer_comment:
         click.echo(f"note: {order.buyer_comment}")
     if order.invoice_title:
         click.echo(f"invoice to {order.invoice_title}")
     if order.client_type:
         click.echo(f"placed with {word(order_pb2.ClientType, order.client_type)}")
+    if order.source or order.marketplace:
+        click.echo(f"market {order.marketplace}, source {order.source or 'unknown'}")
     if order.cancel_reason:
         click.echo(f"cancelled: {order.cancel_reason}")
     if order.shops:

@@ -2,8 +2,9 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import IntEnum
+from typing import Any
 
 from trypact import Action
 
@@ -15,6 +16,8 @@ from trypact_shop.contracts.prices import Cart, Line, Shop
 
 # The code of a refusal after which the caller reads the order again, and repeats its request.
 ORDER_CHANGED = "order_changed"
+# The optional parts of an address, in the order in which they follow the street.
+ADDRESS_PARTS = ("town", "district", "city", "province", "postcode")
 
 
 class ClientType(IntEnum):
@@ -101,11 +104,30 @@ class Recipient:
     name: str
     mobile: str
     address: str
+    province: str = ""
+    city: str = ""
+    district: str = ""
+    town: str = ""
+    postcode: str = ""
 
     def __post_init__(self) -> None:
-        checks.text("recipient.name", self.name, most=64)
-        checks.text("recipient.mobile", self.mobile, most=32)
-        checks.text("recipient.address", self.address)
+        checks.text("name", self.name, most=64)
+        checks.text("mobile", self.mobile, most=32)
+        checks.text("address", self.address)
+        for part in ADDRESS_PARTS:
+            checks.text(part, getattr(self, part), least=0, most=32)
+
+    @classmethod
+    def of(cls, source: Any) -> "Recipient":
+        """Return the recipient of a message or a row. Raises Invalid."""
+        return cls(*(getattr(source, each.name) for each in fields(cls)))
+
+
+def full_address(recipient: Any) -> str:
+    """Return the address of a recipient with its parts, in one line."""
+    return ", ".join(
+        filter(None, (getattr(recipient, name) for name in ("address", *ADDRESS_PARTS)))
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +151,10 @@ class CreateRequest:
     buyer_comment: str = ""
     invoice_title: str = ""
     client_type: ClientType = ClientType.UNKNOWN
+    source: str = ""
+    marketplace: int = 0
+    # The time in seconds after which the order is cancelled if it is not paid.
+    pay_within_s: float = 0
 
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
@@ -364,6 +390,8 @@ class ShipRequest:
     has_parcel: bool = True
     # The number of pieces that the order must still have after its refunds; 0 for any number.
     pieces: int = 0
+    # The time in seconds after which the parcel counts as received; 0 without a parcel.
+    expires_after_s: float = 0
 
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)
@@ -381,6 +409,8 @@ class ReceiveRequest:
     shop_order_id: int
     # The code of a voucher or a booking; empty for a parcel.
     code: str = ""
+    # The time in seconds after which the received order is settled.
+    expires_after_s: float = 0
 
     def __post_init__(self) -> None:
         checks.identity("order_id", self.order_id)

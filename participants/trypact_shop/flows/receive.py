@@ -20,7 +20,6 @@ class Receive(Flow):
     request: order.ReceiveRequest
     # The version of the payment order that the caller has read.
     version: int
-    return_within_s: float = RETURN_WITHIN_S
     # Identifies the redemption of a code; empty for a parcel.
     redemption: str = ""
 
@@ -32,6 +31,6 @@ class Receive(Flow):
     def branches(self) -> list[Branch]:
         return [
             tcc(order.RECEIVE, self.request, id="order"),
-            message(order.SETTLE_DUE, self.request, id="timer", delay=self.return_within_s),
+            message(order.SETTLE_DUE, self.request, id="timer", delay=self.request.expires_after_s),
             self.sms(),
         ]

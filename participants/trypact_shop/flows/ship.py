@@ -20,7 +20,6 @@ class Ship(Flow):
     request: order.ShipRequest
     # The version of the payment order that the caller has read.
     version: int
-    received_after_s: float = RECEIVED_AFTER_S
     # Whether the parcels leave a warehouse. Otherwise a message closes them there.
     from_warehouse: bool = False
 
@@ -37,6 +36,6 @@ class Ship(Flow):
         else:
             branches.append(message(dispatch.SHIP, dispatch.ShippedRequest(*ids), id="parcels"))
         if request.has_parcel:
-            receive, delay = order.ReceiveRequest(*ids), self.received_after_s
+            receive, delay = order.ReceiveRequest(*ids), request.expires_after_s
             branches.append(message(order.RECEIVE_DUE, receive, id="timer", delay=delay))
         return [*branches, self.sms()]

@@ -31,8 +31,6 @@ class Submit:
     lines: list[Line]
     # Whether the confirmed order's items leave the buyer's cart.
     from_cart: bool
-    # The time in seconds after which the order is cancelled if it is not paid.
-    pay_within_s: float
 
     def branches(self) -> list[Branch]:
         create = self.create
@@ -58,7 +56,7 @@ class Submit:
                 lock = dispatch.DispatchRequest(order_id)
                 branches.append(message(topic=topics.ORDER_CREATED, payload=lock, id="created"))
             expire = order.ExpireRequest(order_id)
-            branches.append(message(order.EXPIRE, expire, id="timer", delay=self.pay_within_s))
+            branches.append(message(order.EXPIRE, expire, id="timer", delay=create.pay_within_s))
         if self.from_cart:
             clear = checkout.ClearCartRequest(order_id, buyer, self.lines)
             branches.append(message(checkout.CLEAR_CART, clear, id="cart"))
@@ -115,7 +113,7 @@ class Submit:
             else:
                 lock, expire = dispatch.DispatchRequest(order_id), order.ExpireRequest(order_id)
                 tx.message(topic=topics.ORDER_CREATED, payload=lock, id="created")
-                tx.message(order.EXPIRE, expire, id="timer", delay=self.pay_within_s)
+                tx.message(order.EXPIRE, expire, id="timer", delay=create.pay_within_s)
             if self.from_cart:
                 clear = checkout.ClearCartRequest(order_id, buyer, self.lines)
                 tx.message(checkout.CLEAR_CART, clear, id="cart")

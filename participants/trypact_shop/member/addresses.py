@@ -1,9 +1,11 @@
 """The address book of a user. The default address is the first one in its list."""
 
+from dataclasses import asdict
+
 from sqlalchemy import Connection, delete, func, select, update
 
-from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import NotFound, PreconditionFailed
+from trypact_shop.contracts.order import Recipient
 from trypact_shop.member.tables import address, users
 from trypact_shop.runtime.database import insert_numbered
 from trypact_shop.v1 import member_pb2, order_pb2
@@ -17,14 +19,7 @@ def save(connection: Connection, new: member_pb2.Address) -> int:
     If the user already has this new address, its id is returned. Raises Invalid, NotFound, or
     PreconditionFailed for too many addresses.
     """
-    values = {
-        "name": new.recipient.name,
-        "mobile": new.recipient.mobile,
-        "address": new.recipient.address,
-    }
-    checks.text("name", values["name"], most=64)
-    checks.text("mobile", values["mobile"], most=32)
-    checks.text("address", values["address"])
+    values = asdict(Recipient.of(new.recipient))
     _lock_user(connection, new.user_id)
     own = address.c.user_id == new.user_id
     if new.address_id:
@@ -65,7 +60,7 @@ def of_user(connection: Connection, user_id: int) -> list[member_pb2.Address]:
         member_pb2.Address(
             address_id=row.address_id,
             user_id=row.user_id,
-            recipient=order_pb2.Recipient(name=row.name, mobile=row.mobile, address=row.address),
+            recipient=order_pb2.Recipient(**asdict(Recipient.of(row))),
             is_default=number == 0,
         )
         for number, row in enumerate(rows)

@@ -20,6 +20,7 @@ from sqlalchemy import (
 )
 from trypact.inbox import Inbox, inbox_table
 
+from trypact_shop.contracts.order import ADDRESS_PARTS
 from trypact_shop.runtime.callers import Role
 from trypact_shop.runtime.database import COUNTED
 
@@ -55,6 +56,7 @@ address = Table(
     Column("name", String(64), nullable=False),
     Column("mobile", String(32), nullable=False),
     Column("address", String(255), nullable=False),
+    *(Column(part, String(32), nullable=False, server_default="") for part in ADDRESS_PARTS),
     Column("is_default", Boolean, nullable=False, server_default=false()),
 )
 

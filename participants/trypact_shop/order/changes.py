@@ -26,7 +26,7 @@ from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder, refun
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S, ReturnTimer
 from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
-from trypact_shop.order import queries, refunds, returns
+from trypact_shop.order import deliveries, queries, refunds, returns
 from trypact_shop.order.deliveries import order_of
 from trypact_shop.order.repricing import reprice
 from trypact_shop.order.submit import PAY_WITHIN_S, end_pending
@@ -239,15 +239,9 @@ class OrderChanges:
             parcel.parcel_number,
             has_parcel,
             pieces if from_warehouse else 0,
+            self._terms.received_after_s if has_parcel else 0,
         )
-        flow = Ship(
-            order.order_id,
-            order.buyer_user_id,
-            request,
-            order.version,
-            self._terms.received_after_s,
-            from_warehouse,
-        )
+        flow = Ship(order.order_id, order.buyer_user_id, request, order.version, from_warehouse)
         return await self._change_shop_order(
             order,
             shop_order_id,
@@ -277,11 +271,8 @@ class OrderChanges:
         self, order: order_pb2.Order, shop_order_id: int, code: str = "", redemption: str = ""
     ) -> Receive:
         """Return the flow that records the receipt of a shop's order."""
-        request = ReceiveRequest(order.order_id, shop_order_id, code)
-        within_s = self._terms.return_within_s
-        return Receive(
-            order.order_id, order.buyer_user_id, request, order.version, within_s, redemption
-        )
+        request = ReceiveRequest(order.order_id, shop_order_id, code, self._terms.return_within_s)
+        return Receive(order.order_id, order.buyer_user_id, request, order.version, redemption)
 
     async def settle(self, shop_order_id: int) -> Changed:
         """Settle a received order."""
@@ -309,6 +300,7 @@ class OrderChanges:
             order_id, order.buyer_user_id, shop_order_ids, self._terms.return_within_s
         )
         await self._begin(timer)
+        await self.locally(deliveries.record_settle_timer, order_id, timer.return_within_s)
 
     async def locally(
         self, change: Callable[..., _Result], *arguments: Any, **more: Any

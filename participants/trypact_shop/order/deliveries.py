@@ -13,11 +13,12 @@ import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, select, update
 from trypact.outbox import Message
 
 from trypact_shop.contracts.business import Delivery
 from trypact_shop.contracts.validation import ID_MAX
+from trypact_shop.order.marks import expire_time, lock
 from trypact_shop.order.shards import by_order, with_shard
 from trypact_shop.order.tables import Status, order_ship, orders, outbox
 from trypact_shop.runtime.bulk_insert import insert_all
@@ -57,6 +58,17 @@ def complete_payment(connection: Connection, order_id: int, delivery: Delivery) 
     if RULES[delivery].paid is Status.RECEIVED:
         timer = Message("order.settle_timer", {"order_id": order_id}, key=str(order_id))
         outbox.add(connection, timer)
+
+
+def record_settle_timer(connection: Connection, order_id: int, seconds: float) -> None:
+    """Record when the shops' orders of a payment order are settled, unless that is recorded."""
+    lock(connection, order_id)
+    connection.execute(
+        update(orders)
+        .where(by_order(orders.c.payment_order_id, order_id), orders.c.level > 1)
+        .where(orders.c.status == Status.RECEIVED, orders.c.expire_time == 0)
+        .values(expire_time=expire_time(seconds))
+    )
 
 
 def issue_codes(connection: Connection, shop_order_ids: Iterable[int]) -> None:

@@ -11,6 +11,7 @@ from trypact import payload
 from trypact_shop.contracts.business import STOCK
 from trypact_shop.contracts.order import ClientType, CreateRequest
 from trypact_shop.contracts.prices import Cart, line_costs
+from trypact_shop.order.marks import expire_time
 from trypact_shop.order.order_numbers import suborder_ids
 
 Rows = list[dict[str, Any]]
@@ -29,6 +30,8 @@ _EMPTY = {
     "buyer_comment": "",
     "invoice_title": "",
     "client_type": ClientType.UNKNOWN,
+    "source": "",
+    "marketplace": 0,
 }
 
 
@@ -87,6 +90,8 @@ def order_rows(request: CreateRequest) -> Rows:
             "buyer_comment": request.buyer_comment,
             "invoice_title": request.invoice_title,
             "client_type": request.client_type,
+            "source": request.source,
+            "marketplace": request.marketplace,
         }
     ]
     for shop in cart.shops:
@@ -117,6 +122,7 @@ def order_rows(request: CreateRequest) -> Rows:
         "payment_order_id": order_id,
         "buyer_user_id": request.buyer_user_id,
         "type": (request.business or STOCK).type,
+        "expire_time": 0 if request.is_paid else expire_time(request.pay_within_s),
     }
     return [_EMPTY | row | level | purchase for row, level in zip(rows, amounts(cart), strict=True)]
 

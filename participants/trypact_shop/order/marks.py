@@ -17,6 +17,7 @@ from sqlalchemy import (
     update,
 )
 from trypact import Refuse, RetryLater
+from trypact.clock import now_us
 
 from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.order import events
@@ -67,6 +68,11 @@ def _states(connection: Connection, order_ids: list[int]) -> dict[int, Any]:
     """Return the columns that the log and the events need, by the orders' numbers."""
     rows = connection.execute(_STATES, batch_parameters(order_ids))
     return {row.order_id: row for row in rows}
+
+
+def expire_time(seconds: float) -> int:
+    """Return the column `expire_time` for a timer that starts now; 0 seconds stand for no timer."""
+    return int(now_us() / 1e6 + seconds) if seconds else 0
 
 
 def with_version(values: dict[str, Any]) -> dict[str, Any]:

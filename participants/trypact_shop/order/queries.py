@@ -74,7 +74,6 @@ _submissions = select(
     order_submission.c.buyer_user_id.label("buyer"),
     order_submission.c.refused_by,
     order_submission.c.refused_reason,
-    order_submission.c.priced,
     order_submission.c.create_time.label("submit_time"),
     orders,
 )
@@ -89,6 +88,7 @@ _suborders: Select[Any] = (
         *orders.c["status", "status_ex", "reverse_status", "rate_status", "coupon_id"],
         *orders.c["price_cents", "promotion_amount_cents", "cost_cents", "ship_expense_cents"],
         *orders.c["refunded_cents", "refunded_quantity", "seller_comment", "tags", "external_id"],
+        *orders.c["expire_time", "settle_time"],
         item_order_ex.c.title,
         item_order_ex.c.price_cents.label("list_price_cents"),
         order_ship.c.express_company,
@@ -280,6 +280,8 @@ _OF_SELLERS = (
     "buyer_comment",
     "invoice_title",
     "client_type",
+    "source",
+    "marketplace",
     "cancel_reason",
 )
 
@@ -386,6 +388,8 @@ def as_placed(create: CreateRequest, rows: Rows) -> order_pb2.Order:
         buyer_comment=create.buyer_comment,
         invoice_title=create.invoice_title,
         client_type=_client_type(create),
+        source=create.source,
+        marketplace=create.marketplace,
         recipient=order_pb2.Recipient(**asdict(create.recipient)) if create.recipient else None,
     )
     for row in rows[1:]:
@@ -533,6 +537,8 @@ def _shop_order(row: Row[Any]) -> order_pb2.ShopOrder:
         refunded_cents=row.refunded_cents,
         has_open_return=row.reverse_status in (Reverse.OPEN, Reverse.REFUNDING),
         seller_notes=notes_of(row),
+        expire_time_s=row.expire_time,
+        settle_time_s=time_s(row.settle_time) if row.settle_time else 0,
     )
 
 
@@ -583,7 +589,7 @@ def _order(row: Row[Any], shops: list[order_pb2.ShopOrder]) -> order_pb2.Order:
         create_time_s=time_s(row.submit_time),
     )
     if order.status == order_pb2.ORDER_STATUS_CREATED:
-        order.expire_time_s = order.create_time_s + int(json.loads(row.priced)["pay_within_s"])
+        order.expire_time_s = row.expire_time
     if row.order_id is not None:
         order.price_cents = row.price_cents
         order.promotion_amount_cents = row.promotion_amount_cents
@@ -601,6 +607,7 @@ def _order(row: Row[Any], shops: list[order_pb2.ShopOrder]) -> order_pb2.Order:
         order.buyer_comment = row.buyer_comment
         order.invoice_title = row.invoice_title
         order.client_type = _client_type(row)
+        order.source, order.marketplace = row.source, row.marketplace
         order.cancel_reason = row.cancel_reason
         order.refunded_cents = row.refunded_cents
         order.refunded_coins = row.refunded_coins

@@ -325,10 +325,12 @@ def _order_request(request: order_pb2.SubmitOrderRequest) -> OrderRequest:
         ),
         from_cart=request.from_cart,
         extra=request.extra,
-        recipient=_recipient(request.recipient) if request.HasField("recipient") else None,
+        recipient=Recipient.of(request.recipient) if request.HasField("recipient") else None,
         buyer_comment=request.buyer_comment,
         invoice_title=request.invoice_title,
         client_type=_client_type(request.client_type),
+        source=request.source,
+        marketplace=request.marketplace,
     )
 
 
@@ -338,10 +340,6 @@ def _client_type(value: int) -> ClientType:
         return ClientType(value)
     except ValueError:
         raise Invalid("client_type", str(value), "IOS, ANDROID or WEB") from None
-
-
-def _recipient(message: order_pb2.Recipient) -> Recipient:
-    return Recipient(message.name, message.mobile, message.address)
 
 
 def _visible(order: order_pb2.Order) -> order_pb2.Order:

@@ -39,6 +39,7 @@ from trypact_shop.runtime.bulk_insert import insert_all
 
 # The time in seconds after which an unpaid order is cancelled.
 PAY_WITHIN_S = 1_800.0
+_MARKETPLACE_MAX = 2**15 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,8 @@ class OrderRequest:
     # The name on the invoice, if the buyer needs one.
     invoice_title: str = ""
     client_type: ClientType = ClientType.UNKNOWN
+    source: str = ""
+    marketplace: int = 0
 
     def __post_init__(self) -> None:
         checks.request_id(self.request_id)
@@ -80,6 +83,8 @@ class OrderRequest:
         checks.text("extra", self.extra, least=0)
         checks.text("buyer_comment", self.buyer_comment, least=0)
         checks.text("invoice_title", self.invoice_title, least=0)
+        checks.text("source", self.source, least=0)
+        checks.whole("marketplace", self.marketplace, 0, _MARKETPLACE_MAX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,12 +152,16 @@ class Submission:
             buyer_comment=self.request.buyer_comment,
             invoice_title=self.request.invoice_title,
             client_type=self.request.client_type,
+            source=self.request.source,
+            marketplace=self.request.marketplace,
+            # A stored submission has a float, and a repetition must send the same payload.
+            pay_within_s=float(self.priced.pay_within_s),
         )
 
     def flow(self) -> Submit:
         """Return the global transaction that creates the order."""
         create = self.create(self.priced.coupons)
-        return Submit(create, self.request.lines, self.request.from_cart, self.priced.pay_within_s)
+        return Submit(create, self.request.lines, self.request.from_cart)
 
 
 class Prices(Protocol):

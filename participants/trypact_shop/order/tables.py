@@ -167,6 +167,9 @@ orders = Table(
     Column("buyer_comment", String(255), nullable=False),
     Column("invoice_title", String(255), nullable=False),
     Column("client_type", SmallInteger, nullable=False),
+    # Of level 1: the page or campaign that has led to the order, and the number of its market.
+    Column("source", String(255), nullable=False),
+    Column("marketplace", SmallInteger, nullable=False),
     # Of level 2: the notes of the seller; tags are separated by commas.
     Column("seller_comment", String(255), nullable=False, server_default=""),
     Column("tags", String(1024), nullable=False, server_default=""),
@@ -174,6 +177,10 @@ orders = Table(
     Column("pay_id", BigInteger, nullable=False, server_default="0"),
     Column("pay_time", DateTime(timezone=True)),
     Column("confirm_time", DateTime(timezone=True)),
+    # When a timer ends the status, in seconds since 1970, or 0; and the time of the settlement.
+    # After the payment, each shop's order has its own times, and level 1 has none.
+    Column("expire_time", BigInteger, nullable=False),
+    Column("settle_time", DateTime(timezone=True)),
     Column("cancel_time", DateTime(timezone=True)),
     Column("cancel_reason", String(255), nullable=False, server_default=""),
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),

@@ -3,6 +3,7 @@
 from starlette.responses import Response
 from starlette.routing import Route
 
+from trypact_shop.contracts.order import ADDRESS_PARTS
 from trypact_shop.storefront.site import Site, Visit
 from trypact_shop.v1 import member_pb2, order_pb2
 
@@ -34,7 +35,7 @@ class Addresses:
 
 def address_of(visit: Visit, address_id: int = 0) -> member_pb2.Address:
     """Return the address that a form has."""
-    recipient = {name: visit.text(name) for name in ("name", "mobile", "address")}
+    recipient = {name: visit.text(name) for name in ("name", "mobile", "address", *ADDRESS_PARTS)}
     return member_pb2.Address(
         address_id=address_id,
         user_id=visit.user.user_id,

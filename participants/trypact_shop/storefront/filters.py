@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.order import full_address
 
 _PICTURES = {path.stem for path in (Path(__file__).parent / "static/goods").iterdir()}
 _SKU = re.compile(r"\bsku (\d+)")
@@ -84,6 +85,7 @@ def picture(image: str) -> str:
 
 
 FILTERS: dict[str, Callable[..., str]] = {
+    "address": full_address,
     "delivery": delivery,
     "money": money,
     "picture": picture,

@@ -254,6 +254,8 @@ class SubmitRequest(_message.Message):
     BUYER_COMMENT_FIELD_NUMBER: _builtins.int
     INVOICE_TITLE_FIELD_NUMBER: _builtins.int
     CLIENT_TYPE_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    MARKETPLACE_FIELD_NUMBER: _builtins.int
     buyer_user_id: _builtins.int
     token: _builtins.str
     extra: _builtins.str
@@ -263,6 +265,9 @@ class SubmitRequest(_message.Message):
     buyer_comment: _builtins.str
     invoice_title: _builtins.str
     client_type: _order_pb2.ClientType.ValueType
+    source: _builtins.str
+    """See SubmitOrderRequest."""
+    marketplace: _builtins.int
     def __init__(
         self,
         *,
@@ -273,10 +278,12 @@ class SubmitRequest(_message.Message):
         buyer_comment: _builtins.str = ...,
         invoice_title: _builtins.str = ...,
         client_type: _order_pb2.ClientType.ValueType = ...,
+        source: _builtins.str = ...,
+        marketplace: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_id", b"address_id", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "client_type", b"client_type", "extra", b"extra", "invoice_title", b"invoice_title", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_id", b"address_id", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "client_type", b"client_type", "extra", b"extra", "invoice_title", b"invoice_title", "marketplace", b"marketplace", "source", b"source", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -245,19 +245,36 @@ class Recipient(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     MOBILE_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
+    PROVINCE_FIELD_NUMBER: _builtins.int
+    CITY_FIELD_NUMBER: _builtins.int
+    DISTRICT_FIELD_NUMBER: _builtins.int
+    TOWN_FIELD_NUMBER: _builtins.int
+    POSTCODE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     mobile: _builtins.str
     address: _builtins.str
+    """The street and the number; the whole address if the parts below are empty."""
+    province: _builtins.str
+    """Optional, up to 32 characters each."""
+    city: _builtins.str
+    district: _builtins.str
+    town: _builtins.str
+    postcode: _builtins.str
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         mobile: _builtins.str = ...,
         address: _builtins.str = ...,
+        province: _builtins.str = ...,
+        city: _builtins.str = ...,
+        district: _builtins.str = ...,
+        town: _builtins.str = ...,
+        postcode: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "mobile", b"mobile", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "city", b"city", "district", b"district", "mobile", b"mobile", "name", b"name", "postcode", b"postcode", "province", b"province", "town", b"town"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -304,6 +321,8 @@ class ShopOrder(_message.Message):
     HAS_OPEN_RETURN_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
     SELLER_NOTES_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_S_FIELD_NUMBER: _builtins.int
+    SETTLE_TIME_S_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     shop_id: _builtins.int
     status: Global___OrderStatus.ValueType
@@ -320,6 +339,12 @@ class ShopOrder(_message.Message):
     """Whether a return has not ended. The order is settled after its end."""
     code: _builtins.str
     """The delivered code, or the code of a voucher or a booking. Sellers do not see it."""
+    expire_time_s: _builtins.int
+    """When a timer ends its status, in seconds since 1970: CREATED is cancelled, a SHIPPED parcel is
+    received, and RECEIVED is settled unless a return is open. 0 without such a timer.
+    """
+    settle_time_s: _builtins.int
+    """When it became COMPLETED, in seconds since 1970; 0 before that."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___OrderItem]: ...
     @_builtins.property
@@ -346,10 +371,12 @@ class ShopOrder(_message.Message):
         has_open_return: _builtins.bool = ...,
         code: _builtins.str = ...,
         seller_notes: Global___SellerNotes | None = ...,
+        expire_time_s: _builtins.int = ...,
+        settle_time_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel", "seller_notes", b"seller_notes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "coupon_id", b"coupon_id", "has_open_return", b"has_open_return", "items", b"items", "order_id", b"order_id", "parcel", b"parcel", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "refunded_cents", b"refunded_cents", "seller_notes", b"seller_notes", "ship_expense_cents", b"ship_expense_cents", "shop_id", b"shop_id", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "coupon_id", b"coupon_id", "expire_time_s", b"expire_time_s", "has_open_return", b"has_open_return", "items", b"items", "order_id", b"order_id", "parcel", b"parcel", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "refunded_cents", b"refunded_cents", "seller_notes", b"seller_notes", "settle_time_s", b"settle_time_s", "ship_expense_cents", b"ship_expense_cents", "shop_id", b"shop_id", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -504,6 +531,8 @@ class Order(_message.Message):
     INVOICE_TITLE_FIELD_NUMBER: _builtins.int
     CLIENT_TYPE_FIELD_NUMBER: _builtins.int
     CANCEL_REASON_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    MARKETPLACE_FIELD_NUMBER: _builtins.int
     order_id: _builtins.int
     buyer_user_id: _builtins.int
     status: Global___OrderStatus.ValueType
@@ -543,6 +572,9 @@ class Order(_message.Message):
     client_type: Global___ClientType.ValueType
     cancel_reason: _builtins.str
     """Why the order was cancelled after its creation."""
+    source: _builtins.str
+    """See SubmitOrderRequest."""
+    marketplace: _builtins.int
     @_builtins.property
     def shops(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShopOrder]: ...
     @_builtins.property
@@ -586,10 +618,12 @@ class Order(_message.Message):
         invoice_title: _builtins.str = ...,
         client_type: Global___ClientType.ValueType = ...,
         cancel_reason: _builtins.str = ...,
+        source: _builtins.str = ...,
+        marketplace: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["business", b"business", "recipient", b"recipient", "refusal", b"refusal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["business", b"business", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "cancel_reason", b"cancel_reason", "client_type", b"client_type", "coins_paid", b"coins_paid", "coupon_id", b"coupon_id", "create_time_s", b"create_time_s", "expire_time_s", b"expire_time_s", "extra", b"extra", "invoice_title", b"invoice_title", "money_paid_cents", b"money_paid_cents", "order_id", b"order_id", "pay_amount_cents", b"pay_amount_cents", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "recipient", b"recipient", "refunded_cents", b"refunded_cents", "refunded_coins", b"refunded_coins", "refunded_money_cents", b"refunded_money_cents", "refusal", b"refusal", "ship_expense_cents", b"ship_expense_cents", "shops", b"shops", "status", b"status", "version", b"version", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["business", b"business", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "cancel_reason", b"cancel_reason", "client_type", b"client_type", "coins_paid", b"coins_paid", "coupon_id", b"coupon_id", "create_time_s", b"create_time_s", "expire_time_s", b"expire_time_s", "extra", b"extra", "invoice_title", b"invoice_title", "marketplace", b"marketplace", "money_paid_cents", b"money_paid_cents", "order_id", b"order_id", "pay_amount_cents", b"pay_amount_cents", "price_cents", b"price_cents", "promotion_amount_cents", b"promotion_amount_cents", "recipient", b"recipient", "refunded_cents", b"refunded_cents", "refunded_coins", b"refunded_coins", "refunded_money_cents", b"refunded_money_cents", "refusal", b"refusal", "ship_expense_cents", b"ship_expense_cents", "shops", b"shops", "source", b"source", "status", b"status", "version", b"version", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -613,6 +647,8 @@ class SubmitOrderRequest(_message.Message):
     BUYER_COMMENT_FIELD_NUMBER: _builtins.int
     INVOICE_TITLE_FIELD_NUMBER: _builtins.int
     CLIENT_TYPE_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    MARKETPLACE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Chosen by the caller: 1 to 64 visible ASCII characters."""
     buyer_user_id: _builtins.int
@@ -634,6 +670,10 @@ class SubmitOrderRequest(_message.Message):
     invoice_title: _builtins.str
     """The name on the invoice; empty for none."""
     client_type: Global___ClientType.ValueType
+    source: _builtins.str
+    """The page or the campaign that has led to the order; up to 255 characters."""
+    marketplace: _builtins.int
+    """The number of the market in which it is placed, if the platform runs several; up to 32,767."""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitOrderLine]: ...
     @_builtins.property
@@ -661,10 +701,12 @@ class SubmitOrderRequest(_message.Message):
         buyer_comment: _builtins.str = ...,
         invoice_title: _builtins.str = ...,
         client_type: Global___ClientType.ValueType = ...,
+        source: _builtins.str = ...,
+        marketplace: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_money_paid_cents", b"_money_paid_cents", "_pay_amount_cents", b"_pay_amount_cents", "money_paid_cents", b"money_paid_cents", "pay_amount_cents", b"pay_amount_cents", "recipient", b"recipient"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_money_paid_cents", b"_money_paid_cents", "_pay_amount_cents", b"_pay_amount_cents", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "client_type", b"client_type", "coins_paid", b"coins_paid", "coupon_ids", b"coupon_ids", "extra", b"extra", "form", b"form", "from_cart", b"from_cart", "invoice_title", b"invoice_title", "lines", b"lines", "money_paid_cents", b"money_paid_cents", "pay_amount_cents", b"pay_amount_cents", "recipient", b"recipient", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_money_paid_cents", b"_money_paid_cents", "_pay_amount_cents", b"_pay_amount_cents", "buyer_comment", b"buyer_comment", "buyer_user_id", b"buyer_user_id", "client_type", b"client_type", "coins_paid", b"coins_paid", "coupon_ids", b"coupon_ids", "extra", b"extra", "form", b"form", "from_cart", b"from_cart", "invoice_title", b"invoice_title", "lines", b"lines", "marketplace", b"marketplace", "money_paid_cents", b"money_paid_cents", "pay_amount_cents", b"pay_amount_cents", "recipient", b"recipient", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__money_paid_cents: _TypeAlias = _typing.Literal["money_paid_cents"]  # noqa: Y015
     _WhichOneofArgType__money_paid_cents: _TypeAlias = _typing.Literal["_money_paid_cents", b"_money_paid_cents"]  # noqa: Y015

@@ -10,7 +10,7 @@ from trypact_shop.member import accounts, addresses
 from trypact_shop.v1 import checkout_pb2, member_pb2, order_pb2
 
 from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser
@@ -119,3 +119,24 @@ def test_repeated_submission_has_the_recipient_of_the_first_one(
 
     assert repeated == first
     assert repeated.recipient.address == "Harbour Road 1"
+
+
+def test_order_keeps_the_parts_of_its_address(user: StorefrontUser, goods: Buyer) -> None:
+    parts = {
+        "province": "浙江",
+        "city": "杭州",
+        "district": "西湖",
+        "town": "转塘",
+        "postcode": "310024",
+    }
+    user.register()
+    user.post("/", sku_id=str(goods.sku_id))
+    user.open("/checkout")
+
+    page = user.post("/checkout", token=user.hidden("token"), **RECIPIENT, **parts)
+
+    assert "Kiln Lane 3, 转塘, 西湖, 杭州, 浙江, 310024" in page
+    query = order_pb2.GetOrderRequest(order_id=int(user.path.rpartition("/")[2]))
+    order = goods.cluster.order.GetOrder(query, timeout=TIMEOUT).order
+    assert order.recipient == order_pb2.Recipient(**RECIPIENT, **parts)
+    assert 'name="town" value="转塘"' in user.open("/addresses")

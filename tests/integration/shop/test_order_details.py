@@ -9,12 +9,13 @@ from trypact_shop.contracts.errors import Forbidden, Invalid, NotFound, Precondi
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.order import queries, seller_notes, tables
 from trypact_shop.runtime.callers import Caller, Role
-from trypact_shop.v1 import order_pb2
+from trypact_shop.v1 import checkout_pb2, order_pb2
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.integration.shop.test_checkout import preview, set_item
 
 SHOP_ORDER = 1007
 SELLER = Caller(Role.SELLER, frozenset({11}))
@@ -93,3 +94,16 @@ def test_notes_and_deletion_lock_the_order_before_they_check_it(orders: Particip
         with pytest.raises(PreconditionFailed):
             queries.delete_order(changing, deletion)
         assert other.scalars(unlocked).all() == [2007]
+
+
+def test_order_keeps_its_source_and_marketplace_from_the_checkout(cluster: ShopCluster) -> None:
+    buyer = Buyer(cluster)
+    buyer.save_address()
+    set_item(buyer, 1)
+    request = checkout_pb2.SubmitRequest(
+        buyer_user_id=buyer.user_id, token=preview(buyer).token, source="spring", marketplace=2
+    )
+
+    order = cluster.checkout.Submit(request, timeout=TIMEOUT).order
+
+    assert (order.source, order.marketplace) == ("spring", 2)

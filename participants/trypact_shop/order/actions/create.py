@@ -44,7 +44,13 @@ _CONFIRM = {
     for status in Status
 }
 _CANCEL = settling(
-    _INIT, {"status": Status.CANCELLED, "status_ex": StatusEx.NONE, "cancel_time": func.now()}
+    _INIT,
+    {
+        "status": Status.CANCELLED,
+        "status_ex": StatusEx.NONE,
+        "cancel_time": func.now(),
+        "expire_time": 0,
+    },
 )
 _BLOCKED = select(blocked_buyer.c.user_id, blocked_buyer.c.reason).where(
     blocked_buyer.c.user_id.in_(bindparam("users", expanding=True))

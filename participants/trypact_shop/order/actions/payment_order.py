@@ -46,8 +46,8 @@ class _Move(ABC):
 
     def confirm(self, call: Call[Any], connection: Connection) -> None:
         """Change the status."""
-        after = {"status": self.target, "status_ex": StatusEx.NONE} | self.also(call.request)
-        self._settle(call, connection, after)
+        after = {"status": self.target, "status_ex": StatusEx.NONE, "expire_time": 0}
+        self._settle(call, connection, after | self.also(call.request))
 
     def cancel(self, call: Call[Any], connection: Connection) -> None:
         """Remove the mark."""

@@ -29,7 +29,7 @@ from trypact_shop.runtime.database import must_change
 
 _MARKED = {"status_ex": StatusEx.REFUNDING}
 _RELEASE = settling(_MARKED, {"status_ex": StatusEx.NONE}, IN_BATCH)
-_COLUMNS = ("status", "refunded_cents", "refunded_quantity", "is_coupon_returned")
+_COLUMNS = ("status", "refunded_cents", "refunded_quantity", "is_coupon_returned", "expire_time")
 _RECORD = (
     update(orders)
     .where(by_order(orders.c.order_id, THIS))
@@ -105,6 +105,7 @@ def refunded_orders(rows: Sequence[Row[Any]], request: RefundRequest) -> list[di
                     "new_refunded_cents": row.refunded_cents + cents[row.order_id],
                     "new_refunded_quantity": quantity,
                     "new_is_coupon_returned": returned,
+                    "new_expire_time": 0 if status == Status.CLOSED else row.expire_time,
                 }
             )
     return changed

@@ -14,6 +14,7 @@ from trypact_shop.order.marks import (
     THIS,
     Change,
     check_version,
+    expire_time,
     illegal,
     lock,
     mark,
@@ -44,6 +45,10 @@ class _ShopMove(ABC):
     def record(self, request: Any, connection: Connection) -> None:
         """Write what the change adds to other tables."""
 
+    def times(self, request: Any) -> dict[str, Any]:
+        """Return the new times of the shop's order."""
+        return {"expire_time": expire_time(request.expires_after_s)}
+
     def check(  # noqa: B027 - most changes need none
         self, request: Any, order: Row[Any], shop_order: Row[Any]
     ) -> None:
@@ -63,7 +68,7 @@ class _ShopMove(ABC):
 
     def confirm(self, call: Call[Any], connection: Connection) -> None:
         """Change the status."""
-        self._settle(call, connection, self.target)
+        self._settle(call, connection, self.target, **self.times(call.request))
         self.record(call.request, connection)
 
     def cancel(self, call: Call[Any], connection: Connection) -> None:
@@ -79,13 +84,15 @@ class _ShopMove(ABC):
             orders.c.status == self.source,
         )
 
-    def _settle(self, call: Call[Any], connection: Connection, status: Status) -> None:
+    def _settle(
+        self, call: Call[Any], connection: Connection, status: Status, **times: Any
+    ) -> None:
         request, before = call.request, {"status_ex": self.during}
         after = {"status": status, "status_ex": StatusEx.NONE}
         these = self._these(request)
         count = connection.execute(select(func.count()).where(these)).scalar_one()
         change = Change(request.shop_order_id, call.xid)
-        statement = settling(before, after, these)
+        statement = settling(before, after | times, these)
         settle(connection, self.operation, [change], statement, expected=max(count, 1))
         after["status"] = connection.execute(_LOWEST, {"this": request.order_id}).scalar_one()
         statement = settling(before, after, IN_BATCH)
@@ -158,6 +165,10 @@ class Settle(_ShopMove):
         if shop_order.reverse_status in (Reverse.OPEN, Reverse.REFUNDING):
             raise Refuse(f"return_open: a return of order {shop_order.order_id} has not ended")
         check_version(order, request.version)
+
+    def times(self, request: SettleRequest) -> dict[str, Any]:
+        """Return the time of the settlement; no timer follows it."""
+        return {"expire_time": 0, "settle_time": func.now()}
 
     def record(self, request: SettleRequest, connection: Connection) -> None:
         """Write nothing; the payment participant has the amounts."""

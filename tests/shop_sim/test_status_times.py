@@ -1,0 +1,52 @@
+"""The times of an order: each status ends at its `expire_time`, and the settlement has its time."""
+
+import asyncio
+
+import pytest
+from trypact.clock import now_us
+from trypact_shop.v1 import order_pb2
+
+from tests.shop_sim.actions import Purchase, ship
+from tests.shop_sim.conftest import Market
+from tests.shop_sim.test_races import pay
+
+pytestmark = pytest.mark.long
+
+
+async def statuses_around_expiry(purchase: Purchase) -> list[str]:
+    """Return the status of the shop's order 1 s before its `expire_time`, and 3 s after it."""
+    await asyncio.sleep(2)
+    (shop,) = (await purchase.read()).shops
+    assert not shop.settle_time_s
+    statuses = []
+    for offset_s in (-1, 3):
+        await asyncio.sleep(shop.expire_time_s + offset_s - now_us() / 1e6)
+        status = (await purchase.read()).status
+        statuses.append(order_pb2.OrderStatus.Name(status).removeprefix("ORDER_STATUS_"))
+    return statuses
+
+
+async def test_unpaid_order_is_cancelled_at_its_expire_time(market: Market) -> None:
+    purchase = await market.buy()
+    assert purchase.answers[0].expire_time_s == purchase.answers[0].shops[0].expire_time_s
+    assert await statuses_around_expiry(purchase) == ["CREATED", "CANCELLED"]
+    assert purchase.answers[-1].shops[0].expire_time_s == 0
+
+
+async def test_parcel_is_received_and_settled_at_its_expire_times(market: Market) -> None:
+    purchase = await market.buy()
+    await pay(purchase)
+    await asyncio.sleep(2)
+    assert (await purchase.read()).shops[0].expire_time_s == 0
+    await ship(purchase)
+
+    assert await statuses_around_expiry(purchase) == ["SHIPPED", "RECEIVED"]
+    assert await statuses_around_expiry(purchase) == ["RECEIVED", "COMPLETED"]
+
+    (shop,) = purchase.answers[-1].shops
+    assert (shop.expire_time_s, shop.settle_time_s) == (0, pytest.approx(now_us() / 1e6, abs=4))
+
+
+async def test_membership_is_settled_at_its_expire_time(market: Market) -> None:
+    purchase = await market.buy(sku_id=1007, money_paid_cents=None)
+    assert await statuses_around_expiry(purchase) == ["RECEIVED", "COMPLETED"]
