@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.run import running_orders
+from tests.cluster.shop import ShopOrders
 
 pytestmark = [pytest.mark.postgres, pytest.mark.linux]
 
@@ -30,3 +31,9 @@ async def test_orders_are_atomic_under_faults(tmp_path: Path) -> None:
             injected = await faults.inject(name)
             assert injected.takeover_seconds < TAKEOVER_SECONDS_MAX
     assert not faults.orders.errors
+
+
+@pytest.mark.processes
+async def test_shop_keeps_its_invariants_when_a_coordinator_is_killed(tmp_path: Path) -> None:
+    async with running_orders(tmp_path, random.Random(1), kind=ShopOrders) as faults:
+        await faults.inject("coordinator killed")

@@ -21,7 +21,8 @@ from trypact.outbox import (
 )
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.events import Event
-from trypact_shop.demo.cluster import wait_for
+from trypact_shop.demo import money_back
+from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.flows.flow import Refused
 from trypact_shop.member import spending
 from trypact_shop.member.tables import inbox, metadata
@@ -34,8 +35,11 @@ from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 from trypact_shop.runtime.redis_storage import RedisStorage
 
 from tests.integration.shop import harnesses
+from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.conftest import restarted
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.integration.shop.storefront_user import StorefrontUser
 from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
@@ -283,7 +287,9 @@ async def test_member_service_adds_each_event_of_a_backlog_once(
         spending.add_event(first, connection)
     await publish(broker_url, first, event("order.paid", 2, 1_000), event("order.refunded", 2, 300))
 
-    async with consuming(broker_url, members, inbox, spending.add_event):
+    # Two instances of the service share the backlog.
+    instances = [consuming(broker_url, members, inbox, spending.add_event) for _ in range(2)]
+    async with instances[0], instances[1]:
         await wait_for_spending(members, 2, 701)
 
 
@@ -297,6 +303,25 @@ async def test_member_service_follows_an_embedded_broker_that_starts_later_and_r
             with RedisStorage().open(url):
                 await publish(url, event("order.paid", count, 100))
                 await wait_for_spending(members, count, count * 100)
+
+
+@pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("broker_url", ["jetstream", "rabbitmq"], indirect=True)
+def test_page_shows_the_spending_of_orders_that_were_paid_while_it_had_no_consumer(
+    cluster: ShopCluster, broker_url: str, user: StorefrontUser, goods: Buyer
+) -> None:
+    """The demo shows the same with Redis."""
+    broker = {EVENTS_VARIABLE: broker_url}
+    user.register()
+    fields = {"buyer_user_id": user.pay_in(cluster), "coupon_ids": []}
+    with restarted(cluster, "order", broker):
+        _, refunded = (goods.submit(goods.request(**fields)) for _ in range(2))
+        money_back.refund(cluster, refunded, single_piece=True)
+        assert "Paid orders" not in user.open("/orders")
+
+        with restarted(cluster, "member", broker):
+            sums = "Paid orders: 2 · Spent after refunds: ¥24.00"
+            wait_for(sums, lambda: sums in user.open("/orders"), TIMEOUT)
 
 
 @pytest.mark.parametrize("url", ["redis", "kafka://127.0.0.1:9092", "redis://127.0.0.1:x"])

@@ -3,10 +3,13 @@
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from trypact_shop.contracts.errors import Invalid
+from trypact_shop.payment.accounts import open_gateways
+from trypact_shop.runtime.endpoints import KEYS_VARIABLE
 from trypact_shop.runtime.gateway_keys import load_key, load_public_key, load_secret
 
 PEM = serialization.Encoding.PEM
@@ -46,3 +49,13 @@ def test_wechat_secret_is_created_once_and_has_32_characters(tmp_path: Path) -> 
     (tmp_path / "wechat.secret").write_text("short")
     with pytest.raises(Invalid, match=r"wechat\.secret: 5 characters; allowed: 32 characters"):
         load_secret(tmp_path)
+
+
+async def test_gateway_gets_the_public_url_for_callbacks_from_the_settings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(KEYS_VARIABLE, str(tmp_path))
+    monkeypatch.setenv("TRYPACT_SHOP_NOTIFY_URL", "https://tunnel.test/payed/notify")
+    async with httpx.AsyncClient() as http:
+        page = await open_gateways("127.0.0.1:7072", http)["alipay"].page("17_1", 100, "tea")
+    assert page.fields["notify_url"] == "https://tunnel.test/payed/notify"
