@@ -56,6 +56,14 @@ async def pay(purchase: Purchase) -> None:
     await pay_at(purchase, await open_page(purchase))
 
 
+async def pay_any_price(purchase: Purchase) -> None:
+    """Pay, and pay again if a new price has closed the trade or refused the payment."""
+    await attempt(pay, purchase)
+    await asyncio.sleep(5)
+    if (await purchase.read()).status == order_pb2.ORDER_STATUS_CREATED:
+        await pay(purchase)
+
+
 async def after(seconds: float, step: Step, purchase: Purchase) -> None:
     await asyncio.sleep(seconds)
     await attempt(step, purchase)
@@ -67,7 +75,7 @@ async def after(seconds: float, step: Step, purchase: Purchase) -> None:
         # A number is the time in seconds until a timer of the shop.
         ([], pay, cancel, {"PAID", "CANCELLED"}),
         ([], pay, PAY_WITHIN_S, {"PAID", "CANCELLED"}),
-        ([], pay, reprice, {"PAID"}),
+        ([], pay_any_price, reprice, {"PAID"}),
         ([], cancel, cancel, {"CANCELLED"}),
         ([], cancel, PAY_WITHIN_S, {"CANCELLED"}),
         ([pay], refund, refund, {"CLOSED"}),
