@@ -7,6 +7,7 @@ transaction and returns its outcome. The branches are in `flows/submit.py`.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date
 from typing import Any, Protocol
@@ -40,6 +41,8 @@ from trypact_shop.runtime.bulk_insert import insert_all
 # The time in seconds after which an unpaid order is cancelled.
 PAY_WITHIN_S = 1_800.0
 _MARKETPLACE_MAX = 2**15 - 1
+# How long the answer waits for the Cancels after a participant has failed, in seconds.
+_CANCEL_WAIT_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,7 +323,12 @@ async def execute(client: trypact.Client, submission: Submission) -> Refused | N
             await flow.execute(client)
     except trypact.TransactionCancelled as cancelled:
         # Wait for the Cancels, so that all reservations are released before the answer.
-        await client.wait(cancelled.xid)
+        if cancelled.refused_branch_id:
+            await client.wait(cancelled.xid)
+        else:
+            # A stopped participant gets its Cancel when it runs again. The decision is final.
+            with suppress(trypact.TrypactError):
+                await client.wait(cancelled.xid, request_timeout=_CANCEL_WAIT_S)
         return refusal(cancelled.outcome)
     except trypact.BranchRefused as refused:
         return refusal(await client.wait(refused.xid))

@@ -1,10 +1,10 @@
 """The services that the storefront calls, and the data of its pages."""
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from grpc import StatusCode
 from grpc.aio import AioRpcError
@@ -46,6 +46,8 @@ _LISTED_MAX = 100
 # The available pieces of goods without stock, such as memberships.
 _UNLIMITED = 1_000
 
+ResultT = TypeVar("ResultT")
+
 
 class Rejected(Exception):
     """The input of a form cannot be accepted; the text explains why."""
@@ -70,9 +72,20 @@ class Goods:
 class Wallet:
     """The means of payment of a buyer, beside the gateway."""
 
-    money_cents: int
+    # None while the balance service does not answer.
+    money_cents: int | None
     coins: int
     coupons: list[coupon_pb2.Coupon]
+
+
+async def if_available(call: Awaitable[ResultT]) -> ResultT | None:
+    """Return the result of a call, or None if its service is unavailable."""
+    try:
+        return await call
+    except AioRpcError as error:
+        if error.code() is not StatusCode.UNAVAILABLE:
+            raise
+        return None
 
 
 class Services:
@@ -192,16 +205,17 @@ class Services:
 
     async def wallet(self, user_id: int) -> Wallet:
         """Return the balance, the coins and the unused coupons of a user."""
+        query = balance_pb2.ListAccountsRequest(user_ids=[user_id])
         accounts, coupons = await asyncio.gather(
-            self._balance.ListAccounts(
-                balance_pb2.ListAccountsRequest(user_ids=[user_id]), timeout=TIMEOUT_S
-            ),
+            if_available(self._balance.ListAccounts(query, timeout=TIMEOUT_S)),
             self._coupon.ListCoupons(
                 coupon_pb2.ListCouponsRequest(user_id=user_id), timeout=TIMEOUT_S
             ),
         )
-        account = accounts.accounts[0] if accounts.accounts else balance_pb2.Account()
         free = [each for each in coupons.coupons if each.state == coupon_pb2.COUPON_STATE_FREE]
+        if accounts is None:
+            return Wallet(None, 0, free)
+        account = accounts.accounts[0] if accounts.accounts else balance_pb2.Account()
         return Wallet(account.money_available_cents, account.coins_available, free)
 
     async def cart(self, user_id: int) -> Sequence[checkout_pb2.CartItem]:

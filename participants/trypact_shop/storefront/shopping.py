@@ -133,7 +133,8 @@ class Shopping:
         if "coins" in choice:
             request.coins_paid = min(wallet.coins, open_cents)
         if "balance" in choice:
-            request.money_paid_cents = min(wallet.money_cents, open_cents - request.coins_paid)
+            money_cents = open_cents if wallet.money_cents is None else wallet.money_cents
+            request.money_paid_cents = min(money_cents, open_cents - request.coins_paid)
         if request.coins_paid or request.money_paid_cents:
             priced = await self._services.preview(request)
         return priced
@@ -149,7 +150,8 @@ class Shopping:
                 raise
             # The order may be placed. The same token never places a second one.
             return await self._site.render(visit, "retry.html", 503)
-        if not order.HasField("refusal"):
+        # The buyer cannot correct an order that has failed, and its page links to the transaction.
+        if not order.HasField("refusal") or order.refusal.code == "failed":
             return visit.redirect(f"/orders/{order.order_id}")
         goods = await self._services.goods()
         reason = f"The order was refused: {reason_text(order.refusal, goods)}"

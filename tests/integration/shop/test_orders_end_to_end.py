@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 import pytest
-from trypact_shop.demo.cluster import ShopCluster
+from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import balance_pb2, coupon_pb2, inventory_pb2, order_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
@@ -309,7 +309,7 @@ def test_participant_crash_after_commit_leaves_no_partial_order(buyer: Buyer, na
         if operation == "try" and order.status == order_pb2.ORDER_STATUS_CANCELLED:
             # The participant has started after the deadline of the transaction.
             assert order.refusal.code == "failed"
-            assert unlucky.holds_nothing()
+            wait_for("the reservations are released", unlucky.holds_nothing, TIMEOUT)
             continue
         assert order.status == order_pb2.ORDER_STATUS_PAID
         assert unlucky.stock() == (8, 0, 0)
