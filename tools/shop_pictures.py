@@ -66,7 +66,7 @@ def main() -> None:
         seller.get_by_role("button", name=re.compile("Ship shop order")).first.click()
         expect(seller.get_by_role("status")).to_contain_text("is shipped")
         buyer.goto(paid)
-        buyer.set_viewport_size({"width": 1120, "height": 1040})
+        buyer.set_viewport_size({"width": 1120, "height": 1060})
         take(buyer, "order")
         buyer.set_viewport_size({"width": 1120, "height": 700})
         buyer.locator("small a").last.click()

@@ -205,12 +205,13 @@ async def change_return(purchase: Purchase) -> None:
     if not found:
         return
     # Mostly the steps that lead to a refund.
-    (step,) = purchase.rng.choices(return_pb2.ReturnStep.values()[1:], (3, 1, 3, 1, 1))
+    (step,) = purchase.rng.choices(return_pb2.ReturnStep.values()[1:], (3, 1, 3, 1, 1, 3))
     request = return_pb2.ChangeReturnRequest(
         return_id=purchase.rng.choice(found).return_id,
         step=step,
         remark=longest_text(),
         parcel=order_pb2.Parcel(express_company=longest_text(), parcel_number=longest_text()),
+        is_unsellable=step == return_pb2.RETURN_STEP_RECEIVE and purchase.rng.random() < 0.3,
     )
     await purchase.returns.ChangeReturn(request, timeout=TIMEOUT_S)
 

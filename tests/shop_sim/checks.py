@@ -11,6 +11,7 @@ from trypact_shop.v1 import (
     order_pb2,
     payment_pb2,
     payment_pb2_grpc,
+    return_pb2,
     warehouse_pb2,
     warehouse_pb2_grpc,
 )
@@ -73,6 +74,7 @@ async def check_shop(shop: Shop, purchases: Sequence[Purchase]) -> int:
     for purchase in purchases:
         answers.add(purchase.request, await purchase.read())
         await check_parcels(purchase)
+        await check_returns(purchase)
         check_history(purchase)
     # The refund of such a payment balances the books, but the buyer has lost a valid order.
     lost = [tx.xid for tx in shop.env.transactions() if cancel_reason(tx).startswith("not_locked")]
@@ -101,6 +103,19 @@ async def check_parcels(purchase: Purchase) -> None:
         assert parcel.state not in waiting or parcel.shop_order_id in paid, (
             f"parcel {parcel.shipment_id} of order {parcel.shop_order_id} stays in the warehouse"
         )
+
+
+async def check_returns(purchase: Purchase) -> None:
+    """Check that goods which came back were refunded only after the review of their document."""
+    query = return_pb2.ListReturnsRequest(order_id=purchase.order_id)
+    for each in (await purchase.returns.ListReturns(query)).returns:
+        states = [change.state for change in each.changes]
+        assert states[-1] == each.state, f"the log of return {each.return_id} is incomplete"
+        if each.HasField("parcel") and return_pb2.RETURN_STATE_REFUNDING in states:
+            before = states[: states.index(return_pb2.RETURN_STATE_REFUNDING)]
+            is_reviewed = return_pb2.RETURN_STATE_IN_REVIEW in before
+            assert is_reviewed, f"return {each.return_id} was refunded without a review"
+            assert each.HasField("stock_document"), f"return {each.return_id} has no document"
 
 
 def check_history(purchase: Purchase) -> None:

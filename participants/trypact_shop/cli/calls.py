@@ -10,11 +10,11 @@ from trypact_shop.runtime.endpoints import endpoint_of
 TIMEOUT_S = 60.0
 
 
-def call(participant: str, method: str, request: Any, what: str) -> Any:
+def call(service: str, method: str, request: Any, what: str) -> Any:
     """Call one method of a participant's own service.
 
     Args:
-        participant: "order"; its service is OrderService.
+        service: "order" for OrderService. The participant has the same name, except for "return".
         method: "GetOrder".
         request: its request.
         what: what did not work if it fails, as "order 17 cannot be shown".
@@ -23,9 +23,10 @@ def call(participant: str, method: str, request: Any, what: str) -> Any:
     """
     import grpc
 
+    participant = "order" if service == "return" else service
     endpoint = endpoint_of(participant)
     with grpc.insecure_channel(endpoint) as channel:
-        send: Callable[..., Any] = getattr(_stub(participant, channel), method)
+        send: Callable[..., Any] = getattr(_stub(service, channel), method)
         try:
             return send(request, timeout=TIMEOUT_S)
         except grpc.RpcError as error:

@@ -5,10 +5,11 @@ from trypact_shop.v1 import order_pb2, return_pb2
 
 _TIMEOUT_S = 30.0
 KINDS = ("orders before the shipment", "single pieces", "pieces returned after the shipment")
-# The answers of seller and buyer after an application for a return.
+# The answers of seller, buyer and platform after an application for a return.
 _ANSWERS = (
     return_pb2.RETURN_STEP_AGREE,
     return_pb2.RETURN_STEP_SEND_BACK,
+    return_pb2.RETURN_STEP_RECEIVE,
     return_pb2.RETURN_STEP_AGREE,
 )
 _PARCEL = order_pb2.Parcel(express_company="SF Express", parcel_number="SF2")

@@ -392,7 +392,7 @@ def _has_changed(refused: Refused) -> bool:
 
 def _refund_of(order: order_pb2.Order, row: Any) -> RefundOrder | Refused:
     """Return the flow for a return."""
-    if row.reason == ReturnReason.LOST:
+    if row.reason == ReturnReason.LOST or row.is_unsellable:
         goods = GoodsAfterRefund.WRITTEN_OFF
     else:
         goods = GoodsAfterRefund.KEPT if row.keeps_goods else GoodsAfterRefund.RETURNED

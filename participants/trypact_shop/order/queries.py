@@ -43,9 +43,11 @@ from trypact_shop.order.tables import (
     order_operate_log,
     order_refund,
     order_return,
+    order_return_log,
     order_ship,
     order_submission,
     orders,
+    return_stock_document,
 )
 from trypact_shop.runtime.callers import Caller
 from trypact_shop.runtime.database import save, time_s
@@ -107,6 +109,9 @@ _suborders: Select[Any] = (
     .where(orders.c.level > 1)
     .order_by(orders.c.order_id)
 )
+_returns = select(order_return, *return_stock_document.c["document_id", "is_unsellable"]).outerjoin(
+    return_stock_document, return_stock_document.c.return_id == order_return.c.return_id
+)
 
 
 def get_orders(
@@ -130,8 +135,8 @@ def payment_order_id(connection: Connection, shop_order_id: int) -> int:
 
 
 def return_of(connection: Connection, return_id: int) -> Row[Any]:
-    """Return a row of `order_return`. Raises NotFound."""
-    query = select(order_return).where(order_return.c.return_id == return_id)
+    """Return a row of `order_return` with its return-stock document, if any. Raises NotFound."""
+    query = _returns.where(order_return.c.return_id == return_id)
     row = connection.execute(query).first()
     if row is None:
         raise NotFound(f"there is no return {return_id}")
@@ -149,7 +154,7 @@ def returns(
     """Return the first PAGE_SIZE_MAX matching returns that the caller may see."""
     number = order_return.c.return_id
     first = number.asc() if request.oldest_first else number.desc()
-    query = select(order_return).order_by(first).limit(PAGE_SIZE_MAX)
+    query = _returns.order_by(first).limit(PAGE_SIZE_MAX)
     if request.buyer_user_id:
         query = query.where(order_return.c.buyer_user_id == request.buyer_user_id)
     if request.order_id:
@@ -158,11 +163,31 @@ def returns(
         query = query.where(order_return.c.state.in_(request.states))
     if caller.is_seller:
         query = query.where(order_return.c.seller_shop_id.in_(caller.shop_ids))
-    return [return_message(row) for row in connection.execute(query)]
+    return return_messages(connection, connection.execute(query).all())
 
 
-def return_message(row: Row[Any]) -> return_pb2.Return:
-    """Return the message of a row; its numbers are those of the table's enums."""
+def return_messages(connection: Connection, rows: Sequence[Row[Any]]) -> list[return_pb2.Return]:
+    """Return the messages of returns with their changes; the enums have the tables' numbers."""
+    found = {row.return_id: _return(row) for row in rows}
+    versions = {row.return_id: row.version for row in rows}
+    log = order_return_log
+    query = select(log).where(log.c.return_id.in_(list(found))).order_by(log.c.version)
+    for each in connection.execute(query):
+        # The log is read later than the returns, so it can have newer changes.
+        if each.version <= versions[each.return_id]:
+            found[each.return_id].changes.add(
+                step=each.step,
+                state=each.state,
+                remark=each.remark,
+                time_s=time_s(each.create_time),
+            )
+    return list(found.values())
+
+
+def _return(row: Row[Any]) -> return_pb2.Return:
+    document = return_pb2.ReturnStockDocument(
+        document_id=row.document_id, is_unsellable=row.is_unsellable
+    )
     return return_pb2.Return(
         return_id=row.return_id,
         order_id=row.order_id,
@@ -178,7 +203,7 @@ def return_message(row: Row[Any]) -> return_pb2.Return:
         keeps_goods=row.keeps_goods,
         state=row.state,
         parcel=_parcel(row),
-        remark=row.remark,
+        stock_document=document if row.document_id else None,
     )
 
 

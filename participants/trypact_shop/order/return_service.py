@@ -53,6 +53,7 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
             remark=request.remark,
             express_company=request.parcel.express_company,
             parcel_number=request.parcel.parcel_number,
+            is_unsellable=request.is_unsellable,
             expected_state=_known(ReturnState, "expected_state", expected) if expected else None,
         )
         changed = await asyncio.to_thread(self._get, request.return_id)
@@ -73,7 +74,9 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
 
     def _get(self, return_id: int) -> return_pb2.Return:
         with self._reading.connect() as connection:
-            return queries.return_message(queries.return_of(connection, return_id))
+            return queries.return_messages(connection, [queries.return_of(connection, return_id)])[
+                0
+            ]
 
 
 def _known(values: type[_Value], field: str, number: int) -> _Value:

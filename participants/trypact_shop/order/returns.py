@@ -1,15 +1,15 @@
 """Returns of shipped goods: the answers of buyer, seller and platform.
 
-    APPLIED ----- agree --> AGREED -- send back --> SENT_BACK -- agree --> REFUNDING --> REFUNDED
-       |                                                |
-       +--------- reject ------> REJECTED <--- reject --+
-                                    | appeal
-                                 APPEALED -- agree --> as above; reject --> ENDED
+    APPLIED -- agree --> AGREED -- send back --> SENT_BACK -- receive --> IN_REVIEW
+       |                                             |                     |     | agree
+       +-------- reject ------> REJECTED <-- reject -+---------------------+     v
+                                   | appeal                                  REFUNDING --> REFUNDED
+                                APPEALED -- agree --> the first missing step; reject --> ENDED
 
-If the buyer has no goods to send back, an agreement leads to REFUNDING at once. A buyer can
-withdraw a return until the goods are sent back. These steps are local changes; the refund at the
-end is the global transaction `order.refund`. Each answer has a time limit, after which the return
-continues by itself.
+The receipt of the goods writes their return-stock document, which the platform reviews. If no goods
+come back, an agreement leads to REFUNDING at once. A buyer can withdraw a return until the goods
+are sent back. These steps are local changes; money and stock move only in the global transaction
+`order.refund`. Each answer has a time limit, after which the return continues by itself.
 
 A rejected return stays open until its buyer withdraws it or the time for an appeal ends. So neither
 the settlement nor another return can prevent the appeal.
@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any
 
-from sqlalchemy import Connection, Row, func, select, update
+from sqlalchemy import Connection, Row, func, insert, select, update
 from trypact.outbox import Message
 
 from trypact_shop.contracts import validation as checks
@@ -34,9 +34,11 @@ from trypact_shop.order.tables import (
     Reverse,
     Status,
     order_return,
+    order_return_log,
     order_ship,
     orders,
     outbox,
+    return_stock_document,
 )
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.callers import Role
@@ -51,6 +53,7 @@ class Step(IntEnum):
     SEND_BACK = 3
     APPEAL = 4
     WITHDRAW = 5
+    RECEIVE = 6
 
 
 _NEXT = {
@@ -59,8 +62,10 @@ _NEXT = {
     (ReturnState.APPLIED, Step.WITHDRAW): ReturnState.ENDED,
     (ReturnState.AGREED, Step.SEND_BACK): ReturnState.SENT_BACK,
     (ReturnState.AGREED, Step.WITHDRAW): ReturnState.ENDED,
-    (ReturnState.SENT_BACK, Step.AGREE): ReturnState.REFUNDING,
+    (ReturnState.SENT_BACK, Step.RECEIVE): ReturnState.IN_REVIEW,
     (ReturnState.SENT_BACK, Step.REJECT): ReturnState.REJECTED,
+    (ReturnState.IN_REVIEW, Step.AGREE): ReturnState.REFUNDING,
+    (ReturnState.IN_REVIEW, Step.REJECT): ReturnState.REJECTED,
     (ReturnState.REJECTED, Step.APPEAL): ReturnState.APPEALED,
     (ReturnState.REJECTED, Step.WITHDRAW): ReturnState.ENDED,
     (ReturnState.APPEALED, Step.AGREE): ReturnState.AGREED,
@@ -71,7 +76,8 @@ _NEXT = {
 _OVERDUE = {
     ReturnState.APPLIED: Step.AGREE,
     ReturnState.AGREED: Step.WITHDRAW,
-    ReturnState.SENT_BACK: Step.AGREE,
+    ReturnState.SENT_BACK: Step.RECEIVE,
+    ReturnState.IN_REVIEW: Step.AGREE,
     ReturnState.REJECTED: Step.WITHDRAW,
 }
 _REVERSE = {
@@ -80,6 +86,7 @@ _REVERSE = {
     ReturnState.REFUNDED: Reverse.ENDED_REFUNDED,
 }
 _RETURNABLE = (Status.SHIPPED, Status.RECEIVED)
+_OF_PLATFORM = (ReturnState.IN_REVIEW, ReturnState.APPEALED)
 
 
 def apply(
@@ -133,6 +140,7 @@ def apply(
         express_company=parcel.express_company if is_refused else "",
         parcel_number=parcel.parcel_number if is_refused else "",
     )
+    _log(connection, return_id, 0, ReturnState.APPLIED)
     _set_reverse(connection, order.payment_order_id, shop_order_id, Reverse.OPEN)
     _start_timer(connection, return_id, 0, ReturnState.APPLIED)
     return return_id
@@ -178,9 +186,12 @@ def change(
     remark: str = "",
     express_company: str = "",
     parcel_number: str = "",
+    is_unsellable: bool = False,
     expected_state: ReturnState | None = None,
 ) -> None:
     """Continue a return with an answer; with `expected_state`, only in this state.
+
+    `is_unsellable` is for the step that writes the return-stock document.
 
     Raises Invalid, NotFound, Forbidden or PreconditionFailed, and RetryLater while a transaction
     changes the order.
@@ -198,37 +209,48 @@ def change(
             f" allowed: {allowed}"
         )
     checks.text("remark", remark, least=0)
-    values: dict[str, Any] = {"remark": remark} if remark else {}
+    values: dict[str, Any] = {}
     if step == Step.SEND_BACK:
         checks.text("express_company", express_company)
         checks.text("parcel_number", parcel_number)
         values |= {"express_company": express_company, "parcel_number": parcel_number}
-    if target == ReturnState.AGREED and _has_nothing_to_send(row):
-        target = ReturnState.REFUNDING
+    if target == ReturnState.AGREED:
+        target = _after_agreement(row)
+    if target == ReturnState.IN_REVIEW:
+        document = {"return_id": return_id, "is_unsellable": is_unsellable}
+        connection.execute(insert(return_stock_document).values(document))
+    elif is_unsellable:
+        raise Invalid("is_unsellable", "this step writes no document", "with the step RECEIVE")
     if target == ReturnState.REFUNDING:
         values["state_before_refund"] = state
-    _move(connection, row, target, values)
+    _move(connection, row, target, values, step, remark)
 
 
 def _check_caller(row: Row[Any], step: Step) -> None:
     """Raise Forbidden if the caller is a seller or the platform, and may not take this step.
 
-    The platform decides appeals. The seller of the goods answers in all other states.
+    The platform reviews documents and decides appeals. The seller of the goods answers otherwise.
     """
     caller = callers.current()
     if caller.role is None:
         return
     caller.check_shop(row.seller_shop_id, f"return {row.return_id}")
-    decides = Role.PLATFORM if row.state == ReturnState.APPEALED else Role.SELLER
-    if step not in (Step.AGREE, Step.REJECT):
-        raise Forbidden(f"{step.name} is a step of the buyer; allowed: AGREE or REJECT")
+    decides = Role.PLATFORM if row.state in _OF_PLATFORM else Role.SELLER
+    if step not in (Step.AGREE, Step.RECEIVE, Step.REJECT):
+        raise Forbidden(f"{step.name} is a step of the buyer; allowed: AGREE, RECEIVE or REJECT")
     if caller.role is not decides:
         state = ReturnState(row.state).name
         raise Forbidden(f"return {row.return_id} is {state}; allowed: an answer of the {decides}")
 
 
-def _has_nothing_to_send(row: Row[Any]) -> bool:
-    return bool(row.keeps_goods or row.reason == ReturnReason.LOST or row.parcel_number)
+def _after_agreement(row: Row[Any]) -> ReturnState:
+    """Return the state after an agreement to an application or an appeal."""
+    if row.keeps_goods or row.reason == ReturnReason.LOST or row.document_id:
+        return ReturnState.REFUNDING
+    if not row.parcel_number:
+        return ReturnState.AGREED
+    # An appeal replaces the seller's receipt, so that the seller cannot reject the goods again.
+    return ReturnState.IN_REVIEW if row.state == ReturnState.APPEALED else ReturnState.SENT_BACK
 
 
 def continue_overdue(connection: Connection, return_id: int, version: int) -> None:
@@ -236,9 +258,7 @@ def continue_overdue(connection: Connection, return_id: int, version: int) -> No
     row = _lock_return(connection, return_id)
     step = _OVERDUE.get(ReturnState(row.state))
     if row.version == version and step is not None:
-        # A rejected return keeps the seller's reason.
-        remark = "" if row.state == ReturnState.REJECTED else "no answer in time"
-        change(connection, return_id, step, remark=remark)
+        change(connection, return_id, step, remark="no answer in time")
 
 
 def end_refunded(connection: Connection, return_id: int) -> None:
@@ -256,7 +276,7 @@ def refuse_refund(connection: Connection, return_id: int, version: int, reason: 
     if row.version != version or row.state != ReturnState.REFUNDING:
         return
     before = ReturnState(row.state_before_refund)
-    _move(connection, row, before if reason else ReturnState.REFUNDING, {"remark": reason})
+    _move(connection, row, before if reason else ReturnState.REFUNDING, {}, remark=reason)
 
 
 def request_settlement(connection: Connection, shop_order_id: int) -> None:
@@ -276,7 +296,12 @@ def _lock_return(connection: Connection, return_id: int) -> Row[Any]:
 
 
 def _move(
-    connection: Connection, row: Row[Any], target: ReturnState, values: dict[str, Any]
+    connection: Connection,
+    row: Row[Any],
+    target: ReturnState,
+    values: dict[str, Any],
+    step: int = 0,
+    remark: str = "",
 ) -> None:
     """Change the state, and request what follows from it."""
     version = row.version + 1
@@ -285,6 +310,8 @@ def _move(
         .where(order_return.c.return_id == row.return_id)
         .values(values | {"state": target, "version": version, "update_time": func.now()})
     )
+    if target != row.state:
+        _log(connection, row.return_id, version, target, step=step, remark=remark)
     reverse = _REVERSE.get(target, Reverse.OPEN)
     _set_reverse(connection, row.order_id, row.shop_order_id, reverse)
     if target == ReturnState.REFUNDING:
@@ -294,6 +321,13 @@ def _move(
         _start_timer(connection, row.return_id, version, target)
     elif target in _REVERSE:
         _settle_if_due(connection, row.shop_order_id)
+
+
+def _log(
+    connection: Connection, return_id: int, version: int, state: ReturnState, **answer: Any
+) -> None:
+    entry = {"return_id": return_id, "version": version, "state": state}
+    connection.execute(insert(order_return_log).values(entry | answer))
 
 
 def _start_timer(connection: Connection, return_id: int, version: int, state: ReturnState) -> None:

@@ -101,6 +101,8 @@ class ReturnState(IntEnum):
     REFUNDING = 6
     REFUNDED = 7
     ENDED = 8
+    # The goods have arrived, and the platform reviews their return-stock document.
+    IN_REVIEW = 9
 
 
 class ReturnReason(IntEnum):
@@ -280,13 +282,35 @@ order_return = Table(
     Column("state_before_refund", SmallInteger, nullable=False, server_default="0"),
     Column("express_company", String(255), nullable=False, server_default=""),
     Column("parcel_number", String(255), nullable=False, server_default=""),
-    # The last answer of the seller, the platform or the payment gateway.
-    Column("remark", String(1024), nullable=False, server_default=""),
     Column("version", Integer, nullable=False, server_default="0"),
     Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
     Column("update_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
-    CheckConstraint("state BETWEEN 1 AND 8", name="order_return_state"),
+    CheckConstraint("state BETWEEN 1 AND 9", name="order_return_state"),
     CheckConstraint("reason BETWEEN 1 AND 4", name="order_return_reason"),
+)
+
+# Each change of the state of a return, identified by the version that it has created.
+order_return_log = Table(
+    "order_return_log",
+    metadata,
+    Column("return_id", BigInteger, primary_key=True, autoincrement=False),
+    Column("version", Integer, primary_key=True, autoincrement=False),
+    # 0 for the application, and for the outcome of a refund.
+    Column("step", SmallInteger, nullable=False, server_default="0"),
+    Column("state", SmallInteger, nullable=False),
+    # The text of the answer, or the reason why the refund was refused.
+    Column("remark", String(1024), nullable=False, server_default=""),
+    Column("create_time", DateTime(timezone=True), nullable=False, server_default=func.now()),
+)
+
+# The record that the items of a return have arrived. The stock changes only with the refund.
+return_stock_document = Table(
+    "return_stock_document",
+    metadata,
+    Column("document_id", COUNTED, primary_key=True),
+    Column("return_id", BigInteger, nullable=False, unique=True),
+    # Whether the refund writes the pieces off.
+    Column("is_unsellable", Boolean, nullable=False),
 )
 
 # The rating of an order of level 3.

@@ -27,7 +27,7 @@ class Role(StrEnum):
     BUYER = "buyer"
     # Ships the orders of its shops, changes their prices and stock, and answers their returns.
     SELLER = "seller"
-    # Decides appeals, and compares payments with the bills of the gateways.
+    # Reviews returned goods, decides appeals, and compares payments with the gateways' bills.
     PLATFORM = "platform"
 
 

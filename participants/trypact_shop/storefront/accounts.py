@@ -17,7 +17,7 @@ SAMPLES = {
     "password": seed.PASSWORD,
 }
 # The first page of each role that has an office.
-_OFFICES = {"seller": "/office/ship", "platform": "/platform/appeals"}
+_OFFICES = {"seller": "/office/ship", "platform": "/platform/returns"}
 
 
 class Accounts:

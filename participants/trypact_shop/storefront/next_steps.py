@@ -38,8 +38,9 @@ _OF_RETURNS = {
     "applied": Step("The seller answers your return.", Role.SELLER, "/office/returns"),
     "agreed": Step("You send the goods back and enter the parcel number."),
     "rejected": Step("You can appeal against the rejection of your return."),
-    "appealed": Step("The platform decides your appeal.", Role.PLATFORM, "/platform/appeals"),
-    "sent_back": Step("The seller checks and refunds the goods.", Role.SELLER, "/office/returns"),
+    "appealed": Step("The platform decides your appeal.", Role.PLATFORM, "/platform/returns"),
+    "sent_back": Step("The seller receives and checks the goods.", Role.SELLER, "/office/returns"),
+    "in_review": Step("The platform reviews your return.", Role.PLATFORM, "/platform/returns"),
     "refunding": Step("You receive the refund."),
 }
 

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Sequence
+from typing import Any
 
 from starlette.responses import Response
 from starlette.routing import Route
 
 from trypact_shop.storefront.next_steps import next_steps
 from trypact_shop.storefront.returns import show_snapshots
-from trypact_shop.storefront.services import Rejected
+from trypact_shop.storefront.services import Rejected, if_available
 from trypact_shop.storefront.site import Access, Site, Visit, number
 from trypact_shop.v1 import order_pb2, payment_pb2, return_pb2
 
@@ -74,7 +75,7 @@ class Orders:
         spending, orders, goods, returns = await asyncio.gather(
             self._services.spending(visit.user.user_id),
             self._services.orders(visit.user.user_id, deleted=deleted),
-            self._services.goods(),
+            if_available(self._services.goods()),
             self._services.returns(user_id=visit.user.user_id),
         )
         await self._services.query_trades(orders)
@@ -84,7 +85,7 @@ class Orders:
             "orders.html",
             spending=spending,
             orders=orders,
-            goods=goods,
+            goods=goods or {},
             deleted=deleted,
             next_steps=steps,
         )
@@ -99,7 +100,7 @@ class Orders:
             self._services.payments(order.order_id),
             self._services.movements(order.order_id),
             self._services.returns(order.order_id),
-            self._services.goods(),
+            if_available(self._services.goods()),
             self._services.payment_link(order.order_id),
         )
         _show_payment_as_pending(order, payments)
@@ -108,12 +109,12 @@ class Orders:
             visit,
             "order.html",
             order=order,
-            events=events,
+            history=_history(events, returns),
             payments=payments,
             movements=movements,
             returns=returns,
             next_steps=next_steps(order, returns),
-            goods=goods,
+            goods=goods or {},
             pay_url=self._payment_url + link,
         )
 
@@ -202,6 +203,32 @@ class Orders:
         trade = visit.request.query_params.get("out_trade_no", "")
         order_id = number(trade.partition("_")[0])
         return visit.redirect(f"/orders/{order_id}" if order_id > 0 else "/orders")
+
+
+def _history(
+    events: Sequence[order_pb2.OrderEvent], returns: Sequence[return_pb2.Return]
+) -> list[tuple[Any, return_pb2.Return | None]]:
+    """Return the transactions of an order and the changes of its returns, newest first.
+
+    A change comes with its return, a transaction with None.
+    """
+    # Times have whole seconds. Within one, a return follows its shipment and precedes its refund.
+    entries: list[tuple[int, int, Any, return_pb2.Return | None]] = []
+    is_late = False
+    for event in events:
+        is_late = event.action in ("refund", "settle") or (
+            is_late and entries[-1][0] == event.time_s
+        )
+        entries.append((event.time_s, 2 if is_late else 0, event, None))
+    entries += (
+        (change.time_s, 1, change, each)
+        for each in reversed(returns)
+        for change in each.changes
+        # The transaction of the refund stands for this change.
+        if change.state != return_pb2.RETURN_STATE_REFUNDED
+    )
+    entries.sort(key=lambda entry: entry[:2])
+    return [entry[2:] for entry in reversed(entries)]
 
 
 def _show_payment_as_pending(

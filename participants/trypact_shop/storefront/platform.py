@@ -15,7 +15,7 @@ class Platform:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._services = site.services
-        self._appeals = Returns(site, "/platform/appeals", Access.PLATFORM)
+        self._appeals = Returns(site, "/platform/returns", Access.PLATFORM)
 
     def routes(self) -> list[Route]:
         """Return the routes."""

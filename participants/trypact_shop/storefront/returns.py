@@ -7,8 +7,24 @@ from starlette.routing import Route
 
 from trypact_shop.contracts.prices import RefundableLine
 from trypact_shop.storefront import work
+from trypact_shop.storefront.services import Rejected
 from trypact_shop.storefront.site import Access, Site, Visit
 from trypact_shop.v1 import order_pb2, return_pb2
+
+# The answers of sellers and of the platform, and their words in a notice.
+_ANSWERS = {
+    "agree": (return_pb2.RETURN_STEP_AGREE, "agreed"),
+    "receive": (return_pb2.RETURN_STEP_RECEIVE, "received"),
+    "reject": (return_pb2.RETURN_STEP_REJECT, "rejected"),
+}
+# The next step after an answer, by the new state.
+_FOLLOWING = {
+    return_pb2.RETURN_STATE_AGREED: " The buyer sends the goods back next.",
+    return_pb2.RETURN_STATE_SENT_BACK: " The carrier returns the parcel next.",
+    return_pb2.RETURN_STATE_IN_REVIEW: " The platform reviews the return-stock document next.",
+    return_pb2.RETURN_STATE_REFUNDING: " The refund has started.",
+    return_pb2.RETURN_STATE_REFUNDED: " The refund has started.",
+}
 
 
 async def show_snapshots(site: Site, visit: Visit, back: str) -> Response:
@@ -61,20 +77,19 @@ class Returns:
         return await self._site.render(visit, "office_returns.html", jobs=jobs)
 
     async def _answer(self, visit: Visit) -> Response:
-        return_id, is_agreed = visit.number("return_id"), visit.text("answer") == "agree"
+        if visit.text("answer") not in _ANSWERS:
+            raise Rejected("The form is not valid. Load the page again.")
+        return_id, (step, done) = visit.number("return_id"), _ANSWERS[visit.text("answer")]
         request = return_pb2.ChangeReturnRequest(
             return_id=return_id,
-            step=return_pb2.RETURN_STEP_AGREE if is_agreed else return_pb2.RETURN_STEP_REJECT,
+            step=step,
             remark=visit.text("remark"),
+            is_unsellable="unsellable" in visit.form and step != return_pb2.RETURN_STEP_REJECT,
             expected_state=return_pb2.ReturnState.ValueType(visit.count("state")),
         )
         changed = await self._services.change_return(request)
         visit.link_to_buyer(changed)
-        notice = f"Return {return_id} {'agreed' if is_agreed else 'rejected'}."
-        if changed.state == return_pb2.RETURN_STATE_AGREED:
-            notice += " The buyer sends the goods back next."
-        elif is_agreed:
-            notice += " The refund has started."
+        notice = f"Return {return_id} {done}.{_FOLLOWING.get(changed.state, '')}"
         return visit.redirect(self._path, notice)
 
 

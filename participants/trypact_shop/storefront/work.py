@@ -7,7 +7,7 @@ from trypact_shop.v1 import order_pb2, return_pb2
 # The states in which a return needs the answer of a role.
 _UNANSWERED: dict[str, list[return_pb2.ReturnState.ValueType]] = {
     Role.SELLER: [return_pb2.RETURN_STATE_APPLIED, return_pb2.RETURN_STATE_SENT_BACK],
-    Role.PLATFORM: [return_pb2.RETURN_STATE_APPEALED],
+    Role.PLATFORM: [return_pb2.RETURN_STATE_IN_REVIEW, return_pb2.RETURN_STATE_APPEALED],
 }
 
 
@@ -27,5 +27,5 @@ async def counts(services: Services, role: str) -> dict[str, int]:
     """Return the number of listed jobs by the path of their page."""
     returns = len(await to_answer(services, role))
     if role == Role.PLATFORM:
-        return {"/platform/appeals": returns}
+        return {"/platform/returns": returns}
     return {"/office/ship": len(await to_ship(services)), "/office/returns": returns}

@@ -25,33 +25,37 @@ _sym_db = _symbol_database.Default()
 from trypact_shop.v1 import order_pb2 as trypact__shop_dot_v1_dot_order__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ctrypact_shop/v1/return.proto\x12\x0ftrypact_shop.v1\x1a\x1btrypact_shop/v1/order.proto\"\xd0\x02\n\x06Return\x12\x11\n\treturn_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\x12\x15\n\rshop_order_id\x18\x03 \x01(\x03\x12\x0f\n\x07shop_id\x18\x04 \x01(\x03\x12\x15\n\rbuyer_user_id\x18\x05 \x01(\x03\x12*\n\x05items\x18\x06 \x03(\x0b\x32\x1b.trypact_shop.v1.ItemPieces\x12-\n\x06reason\x18\x07 \x01(\x0e\x32\x1d.trypact_shop.v1.ReturnReason\x12\x0c\n\x04note\x18\x08 \x01(\t\x12\x13\n\x0bkeeps_goods\x18\t \x01(\x08\x12+\n\x05state\x18\n \x01(\x0e\x32\x1c.trypact_shop.v1.ReturnState\x12\'\n\x06parcel\x18\x0b \x01(\x0b\x32\x17.trypact_shop.v1.Parcel\x12\x0e\n\x06remark\x18\x0c \x01(\t\"\xac\x01\n\x15\x41pplyForReturnRequest\x12\x15\n\rshop_order_id\x18\x01 \x01(\x03\x12*\n\x05items\x18\x02 \x03(\x0b\x32\x1b.trypact_shop.v1.ItemPieces\x12-\n\x06reason\x18\x03 \x01(\x0e\x32\x1d.trypact_shop.v1.ReturnReason\x12\x0c\n\x04note\x18\x04 \x01(\t\x12\x13\n\x0bkeeps_goods\x18\x05 \x01(\x08\"I\n\x16\x41pplyForReturnResponse\x12/\n\x0ereturn_request\x18\x01 \x01(\x0b\x32\x17.trypact_shop.v1.Return\"\xc2\x01\n\x13\x43hangeReturnRequest\x12\x11\n\treturn_id\x18\x01 \x01(\x03\x12)\n\x04step\x18\x02 \x01(\x0e\x32\x1b.trypact_shop.v1.ReturnStep\x12\x0e\n\x06remark\x18\x03 \x01(\t\x12\'\n\x06parcel\x18\x04 \x01(\x0b\x32\x17.trypact_shop.v1.Parcel\x12\x34\n\x0e\x65xpected_state\x18\x05 \x01(\x0e\x32\x1c.trypact_shop.v1.ReturnState\"G\n\x14\x43hangeReturnResponse\x12/\n\x0ereturn_request\x18\x01 \x01(\x0b\x32\x17.trypact_shop.v1.Return\"\x81\x01\n\x12ListReturnsRequest\x12\x15\n\rbuyer_user_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\x12,\n\x06states\x18\x03 \x03(\x0e\x32\x1c.trypact_shop.v1.ReturnState\x12\x14\n\x0coldest_first\x18\x04 \x01(\x08\"?\n\x13ListReturnsResponse\x12(\n\x07returns\x18\x01 \x03(\x0b\x32\x17.trypact_shop.v1.Return*\x9b\x01\n\x0cReturnReason\x12\x1d\n\x19RETURN_REASON_UNSPECIFIED\x10\x00\x12\x16\n\x12RETURN_REASON_LOST\x10\x01\x12\x19\n\x15RETURN_REASON_REFUSED\x10\x02\x12\x1e\n\x1aRETURN_REASON_DISSATISFIED\x10\x03\x12\x19\n\x15RETURN_REASON_DAMAGED\x10\x04*\xff\x01\n\x0bReturnState\x12\x1c\n\x18RETURN_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14RETURN_STATE_APPLIED\x10\x01\x12\x17\n\x13RETURN_STATE_AGREED\x10\x02\x12\x19\n\x15RETURN_STATE_REJECTED\x10\x03\x12\x19\n\x15RETURN_STATE_APPEALED\x10\x04\x12\x1a\n\x16RETURN_STATE_SENT_BACK\x10\x05\x12\x1a\n\x16RETURN_STATE_REFUNDING\x10\x06\x12\x19\n\x15RETURN_STATE_REFUNDED\x10\x07\x12\x16\n\x12RETURN_STATE_ENDED\x10\x08*\xa5\x01\n\nReturnStep\x12\x1b\n\x17RETURN_STEP_UNSPECIFIED\x10\x00\x12\x15\n\x11RETURN_STEP_AGREE\x10\x01\x12\x16\n\x12RETURN_STEP_REJECT\x10\x02\x12\x19\n\x15RETURN_STEP_SEND_BACK\x10\x03\x12\x16\n\x12RETURN_STEP_APPEAL\x10\x04\x12\x18\n\x14RETURN_STEP_WITHDRAW\x10\x05\x32\xa9\x02\n\rReturnService\x12\x61\n\x0e\x41pplyForReturn\x12&.trypact_shop.v1.ApplyForReturnRequest\x1a\'.trypact_shop.v1.ApplyForReturnResponse\x12[\n\x0c\x43hangeReturn\x12$.trypact_shop.v1.ChangeReturnRequest\x1a%.trypact_shop.v1.ChangeReturnResponse\x12X\n\x0bListReturns\x12#.trypact_shop.v1.ListReturnsRequest\x1a$.trypact_shop.v1.ListReturnsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ctrypact_shop/v1/return.proto\x12\x0ftrypact_shop.v1\x1a\x1btrypact_shop/v1/order.proto\"A\n\x13ReturnStockDocument\x12\x13\n\x0b\x64ocument_id\x18\x01 \x01(\x03\x12\x15\n\ris_unsellable\x18\x02 \x01(\x08\"\x86\x01\n\x0cReturnChange\x12)\n\x04step\x18\x01 \x01(\x0e\x32\x1b.trypact_shop.v1.ReturnStep\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.trypact_shop.v1.ReturnState\x12\x0e\n\x06remark\x18\x03 \x01(\t\x12\x0e\n\x06time_s\x18\x04 \x01(\x03\"\xae\x03\n\x06Return\x12\x11\n\treturn_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\x12\x15\n\rshop_order_id\x18\x03 \x01(\x03\x12\x0f\n\x07shop_id\x18\x04 \x01(\x03\x12\x15\n\rbuyer_user_id\x18\x05 \x01(\x03\x12*\n\x05items\x18\x06 \x03(\x0b\x32\x1b.trypact_shop.v1.ItemPieces\x12-\n\x06reason\x18\x07 \x01(\x0e\x32\x1d.trypact_shop.v1.ReturnReason\x12\x0c\n\x04note\x18\x08 \x01(\t\x12\x13\n\x0bkeeps_goods\x18\t \x01(\x08\x12+\n\x05state\x18\n \x01(\x0e\x32\x1c.trypact_shop.v1.ReturnState\x12\'\n\x06parcel\x18\x0b \x01(\x0b\x32\x17.trypact_shop.v1.Parcel\x12.\n\x07\x63hanges\x18\x0c \x03(\x0b\x32\x1d.trypact_shop.v1.ReturnChange\x12<\n\x0estock_document\x18\r \x01(\x0b\x32$.trypact_shop.v1.ReturnStockDocument\"\xac\x01\n\x15\x41pplyForReturnRequest\x12\x15\n\rshop_order_id\x18\x01 \x01(\x03\x12*\n\x05items\x18\x02 \x03(\x0b\x32\x1b.trypact_shop.v1.ItemPieces\x12-\n\x06reason\x18\x03 \x01(\x0e\x32\x1d.trypact_shop.v1.ReturnReason\x12\x0c\n\x04note\x18\x04 \x01(\t\x12\x13\n\x0bkeeps_goods\x18\x05 \x01(\x08\"I\n\x16\x41pplyForReturnResponse\x12/\n\x0ereturn_request\x18\x01 \x01(\x0b\x32\x17.trypact_shop.v1.Return\"\xd9\x01\n\x13\x43hangeReturnRequest\x12\x11\n\treturn_id\x18\x01 \x01(\x03\x12)\n\x04step\x18\x02 \x01(\x0e\x32\x1b.trypact_shop.v1.ReturnStep\x12\x0e\n\x06remark\x18\x03 \x01(\t\x12\'\n\x06parcel\x18\x04 \x01(\x0b\x32\x17.trypact_shop.v1.Parcel\x12\x34\n\x0e\x65xpected_state\x18\x05 \x01(\x0e\x32\x1c.trypact_shop.v1.ReturnState\x12\x15\n\ris_unsellable\x18\x06 \x01(\x08\"G\n\x14\x43hangeReturnResponse\x12/\n\x0ereturn_request\x18\x01 \x01(\x0b\x32\x17.trypact_shop.v1.Return\"\x81\x01\n\x12ListReturnsRequest\x12\x15\n\rbuyer_user_id\x18\x01 \x01(\x03\x12\x10\n\x08order_id\x18\x02 \x01(\x03\x12,\n\x06states\x18\x03 \x03(\x0e\x32\x1c.trypact_shop.v1.ReturnState\x12\x14\n\x0coldest_first\x18\x04 \x01(\x08\"?\n\x13ListReturnsResponse\x12(\n\x07returns\x18\x01 \x03(\x0b\x32\x17.trypact_shop.v1.Return*\x9b\x01\n\x0cReturnReason\x12\x1d\n\x19RETURN_REASON_UNSPECIFIED\x10\x00\x12\x16\n\x12RETURN_REASON_LOST\x10\x01\x12\x19\n\x15RETURN_REASON_REFUSED\x10\x02\x12\x1e\n\x1aRETURN_REASON_DISSATISFIED\x10\x03\x12\x19\n\x15RETURN_REASON_DAMAGED\x10\x04*\x9b\x02\n\x0bReturnState\x12\x1c\n\x18RETURN_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14RETURN_STATE_APPLIED\x10\x01\x12\x17\n\x13RETURN_STATE_AGREED\x10\x02\x12\x19\n\x15RETURN_STATE_REJECTED\x10\x03\x12\x19\n\x15RETURN_STATE_APPEALED\x10\x04\x12\x1a\n\x16RETURN_STATE_SENT_BACK\x10\x05\x12\x1a\n\x16RETURN_STATE_REFUNDING\x10\x06\x12\x19\n\x15RETURN_STATE_REFUNDED\x10\x07\x12\x16\n\x12RETURN_STATE_ENDED\x10\x08\x12\x1a\n\x16RETURN_STATE_IN_REVIEW\x10\t*\xbe\x01\n\nReturnStep\x12\x1b\n\x17RETURN_STEP_UNSPECIFIED\x10\x00\x12\x15\n\x11RETURN_STEP_AGREE\x10\x01\x12\x16\n\x12RETURN_STEP_REJECT\x10\x02\x12\x19\n\x15RETURN_STEP_SEND_BACK\x10\x03\x12\x16\n\x12RETURN_STEP_APPEAL\x10\x04\x12\x18\n\x14RETURN_STEP_WITHDRAW\x10\x05\x12\x17\n\x13RETURN_STEP_RECEIVE\x10\x06\x32\xa9\x02\n\rReturnService\x12\x61\n\x0e\x41pplyForReturn\x12&.trypact_shop.v1.ApplyForReturnRequest\x1a\'.trypact_shop.v1.ApplyForReturnResponse\x12[\n\x0c\x43hangeReturn\x12$.trypact_shop.v1.ChangeReturnRequest\x1a%.trypact_shop.v1.ChangeReturnResponse\x12X\n\x0bListReturns\x12#.trypact_shop.v1.ListReturnsRequest\x1a$.trypact_shop.v1.ListReturnsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'trypact_shop.v1.return_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_RETURNREASON']._serialized_start=1135
-  _globals['_RETURNREASON']._serialized_end=1290
-  _globals['_RETURNSTATE']._serialized_start=1293
-  _globals['_RETURNSTATE']._serialized_end=1548
-  _globals['_RETURNSTEP']._serialized_start=1551
-  _globals['_RETURNSTEP']._serialized_end=1716
-  _globals['_RETURN']._serialized_start=79
-  _globals['_RETURN']._serialized_end=415
-  _globals['_APPLYFORRETURNREQUEST']._serialized_start=418
-  _globals['_APPLYFORRETURNREQUEST']._serialized_end=590
-  _globals['_APPLYFORRETURNRESPONSE']._serialized_start=592
-  _globals['_APPLYFORRETURNRESPONSE']._serialized_end=665
-  _globals['_CHANGERETURNREQUEST']._serialized_start=668
-  _globals['_CHANGERETURNREQUEST']._serialized_end=862
-  _globals['_CHANGERETURNRESPONSE']._serialized_start=864
-  _globals['_CHANGERETURNRESPONSE']._serialized_end=935
-  _globals['_LISTRETURNSREQUEST']._serialized_start=938
-  _globals['_LISTRETURNSREQUEST']._serialized_end=1067
-  _globals['_LISTRETURNSRESPONSE']._serialized_start=1069
-  _globals['_LISTRETURNSRESPONSE']._serialized_end=1132
-  _globals['_RETURNSERVICE']._serialized_start=1719
-  _globals['_RETURNSERVICE']._serialized_end=2016
+  _globals['_RETURNREASON']._serialized_start=1456
+  _globals['_RETURNREASON']._serialized_end=1611
+  _globals['_RETURNSTATE']._serialized_start=1614
+  _globals['_RETURNSTATE']._serialized_end=1897
+  _globals['_RETURNSTEP']._serialized_start=1900
+  _globals['_RETURNSTEP']._serialized_end=2090
+  _globals['_RETURNSTOCKDOCUMENT']._serialized_start=78
+  _globals['_RETURNSTOCKDOCUMENT']._serialized_end=143
+  _globals['_RETURNCHANGE']._serialized_start=146
+  _globals['_RETURNCHANGE']._serialized_end=280
+  _globals['_RETURN']._serialized_start=283
+  _globals['_RETURN']._serialized_end=713
+  _globals['_APPLYFORRETURNREQUEST']._serialized_start=716
+  _globals['_APPLYFORRETURNREQUEST']._serialized_end=888
+  _globals['_APPLYFORRETURNRESPONSE']._serialized_start=890
+  _globals['_APPLYFORRETURNRESPONSE']._serialized_end=963
+  _globals['_CHANGERETURNREQUEST']._serialized_start=966
+  _globals['_CHANGERETURNREQUEST']._serialized_end=1183
+  _globals['_CHANGERETURNRESPONSE']._serialized_start=1185
+  _globals['_CHANGERETURNRESPONSE']._serialized_end=1256
+  _globals['_LISTRETURNSREQUEST']._serialized_start=1259
+  _globals['_LISTRETURNSREQUEST']._serialized_end=1388
+  _globals['_LISTRETURNSRESPONSE']._serialized_start=1390
+  _globals['_LISTRETURNSRESPONSE']._serialized_end=1453
+  _globals['_RETURNSERVICE']._serialized_start=2093
+  _globals['_RETURNSERVICE']._serialized_end=2390
 # @@protoc_insertion_point(module_scope)

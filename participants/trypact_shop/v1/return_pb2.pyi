@@ -61,11 +61,13 @@ class _ReturnStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReturnSta
     RETURN_STATE_APPEALED: _ReturnState.ValueType  # 4
     """The platform has to decide: AGREE or REJECT."""
     RETURN_STATE_SENT_BACK: _ReturnState.ValueType  # 5
-    """The seller has to check the goods: AGREE or REJECT."""
+    """The seller has to check the goods: RECEIVE or REJECT."""
     RETURN_STATE_REFUNDING: _ReturnState.ValueType  # 6
     RETURN_STATE_REFUNDED: _ReturnState.ValueType  # 7
     RETURN_STATE_ENDED: _ReturnState.ValueType  # 8
     """Withdrawn by the buyer, or rejected by the platform."""
+    RETURN_STATE_IN_REVIEW: _ReturnState.ValueType  # 9
+    """The platform has to review the return-stock document: AGREE or REJECT."""
 
 class ReturnState(_ReturnState, metaclass=_ReturnStateEnumTypeWrapper): ...
 
@@ -79,11 +81,13 @@ RETURN_STATE_REJECTED: ReturnState.ValueType  # 3
 RETURN_STATE_APPEALED: ReturnState.ValueType  # 4
 """The platform has to decide: AGREE or REJECT."""
 RETURN_STATE_SENT_BACK: ReturnState.ValueType  # 5
-"""The seller has to check the goods: AGREE or REJECT."""
+"""The seller has to check the goods: RECEIVE or REJECT."""
 RETURN_STATE_REFUNDING: ReturnState.ValueType  # 6
 RETURN_STATE_REFUNDED: ReturnState.ValueType  # 7
 RETURN_STATE_ENDED: ReturnState.ValueType  # 8
 """Withdrawn by the buyer, or rejected by the platform."""
+RETURN_STATE_IN_REVIEW: ReturnState.ValueType  # 9
+"""The platform has to review the return-stock document: AGREE or REJECT."""
 Global___ReturnState: _TypeAlias = ReturnState  # noqa: Y015
 
 class _ReturnStep:
@@ -94,28 +98,91 @@ class _ReturnStepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReturnStep
     DESCRIPTOR: _descriptor.EnumDescriptor
     RETURN_STEP_UNSPECIFIED: _ReturnStep.ValueType  # 0
     RETURN_STEP_AGREE: _ReturnStep.ValueType  # 1
-    """By the seller, or by the platform after an appeal. Without goods to send back, the refund
-    starts.
+    """By the seller, or by the platform in a review or after an appeal. The refund starts after the
+    review, or at once if no goods come back.
     """
     RETURN_STEP_REJECT: _ReturnStep.ValueType  # 2
     RETURN_STEP_SEND_BACK: _ReturnStep.ValueType  # 3
     """By the buyer, with the parcel."""
     RETURN_STEP_APPEAL: _ReturnStep.ValueType  # 4
     RETURN_STEP_WITHDRAW: _ReturnStep.ValueType  # 5
+    RETURN_STEP_RECEIVE: _ReturnStep.ValueType  # 6
+    """By the seller, when the goods have arrived. It writes the return-stock document."""
 
 class ReturnStep(_ReturnStep, metaclass=_ReturnStepEnumTypeWrapper): ...
 
 RETURN_STEP_UNSPECIFIED: ReturnStep.ValueType  # 0
 RETURN_STEP_AGREE: ReturnStep.ValueType  # 1
-"""By the seller, or by the platform after an appeal. Without goods to send back, the refund
-starts.
+"""By the seller, or by the platform in a review or after an appeal. The refund starts after the
+review, or at once if no goods come back.
 """
 RETURN_STEP_REJECT: ReturnStep.ValueType  # 2
 RETURN_STEP_SEND_BACK: ReturnStep.ValueType  # 3
 """By the buyer, with the parcel."""
 RETURN_STEP_APPEAL: ReturnStep.ValueType  # 4
 RETURN_STEP_WITHDRAW: ReturnStep.ValueType  # 5
+RETURN_STEP_RECEIVE: ReturnStep.ValueType  # 6
+"""By the seller, when the goods have arrived. It writes the return-stock document."""
 Global___ReturnStep: _TypeAlias = ReturnStep  # noqa: Y015
+
+@_typing.final
+class ReturnStockDocument(_message.Message):
+    """The record that the items of a return have arrived. The stock changes only with the refund."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DOCUMENT_ID_FIELD_NUMBER: _builtins.int
+    IS_UNSELLABLE_FIELD_NUMBER: _builtins.int
+    document_id: _builtins.int
+    is_unsellable: _builtins.bool
+    """Whether the refund writes the pieces off, instead of adding them to the stock."""
+    def __init__(
+        self,
+        *,
+        document_id: _builtins.int = ...,
+        is_unsellable: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["document_id", b"document_id", "is_unsellable", b"is_unsellable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReturnStockDocument: _TypeAlias = ReturnStockDocument  # noqa: Y015
+
+@_typing.final
+class ReturnChange(_message.Message):
+    """A change of the state of a return."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REMARK_FIELD_NUMBER: _builtins.int
+    TIME_S_FIELD_NUMBER: _builtins.int
+    step: Global___ReturnStep.ValueType
+    """UNSPECIFIED for the application, and for the outcome of a refund."""
+    state: Global___ReturnState.ValueType
+    """The state after the change."""
+    remark: _builtins.str
+    """The text of the answer, or the reason why the refund was refused."""
+    time_s: _builtins.int
+    """In seconds since 1970."""
+    def __init__(
+        self,
+        *,
+        step: Global___ReturnStep.ValueType = ...,
+        state: Global___ReturnState.ValueType = ...,
+        remark: _builtins.str = ...,
+        time_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["remark", b"remark", "state", b"state", "step", b"step", "time_s", b"time_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReturnChange: _TypeAlias = ReturnChange  # noqa: Y015
 
 @_typing.final
 class Return(_message.Message):
@@ -132,7 +199,8 @@ class Return(_message.Message):
     KEEPS_GOODS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     PARCEL_FIELD_NUMBER: _builtins.int
-    REMARK_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    STOCK_DOCUMENT_FIELD_NUMBER: _builtins.int
     return_id: _builtins.int
     order_id: _builtins.int
     """The payment order, and the order of the shop."""
@@ -145,14 +213,18 @@ class Return(_message.Message):
     keeps_goods: _builtins.bool
     """Whether the buyer asks for the money only."""
     state: Global___ReturnState.ValueType
-    remark: _builtins.str
-    """The last answer of the seller, the platform or the payment gateway."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[_order_pb2.ItemPieces]: ...
     @_builtins.property
     def parcel(self) -> _order_pb2.Parcel:
         """The parcel with the returned goods."""
 
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReturnChange]:
+        """Oldest first; the last change has led to `state`."""
+
+    @_builtins.property
+    def stock_document(self) -> Global___ReturnStockDocument: ...
     def __init__(
         self,
         *,
@@ -167,11 +239,12 @@ class Return(_message.Message):
         keeps_goods: _builtins.bool = ...,
         state: Global___ReturnState.ValueType = ...,
         parcel: _order_pb2.Parcel | None = ...,
-        remark: _builtins.str = ...,
+        changes: _abc.Iterable[Global___ReturnChange] | None = ...,
+        stock_document: Global___ReturnStockDocument | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel", "stock_document", b"stock_document"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["buyer_user_id", b"buyer_user_id", "items", b"items", "keeps_goods", b"keeps_goods", "note", b"note", "order_id", b"order_id", "parcel", b"parcel", "reason", b"reason", "remark", b"remark", "return_id", b"return_id", "shop_id", b"shop_id", "shop_order_id", b"shop_order_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buyer_user_id", b"buyer_user_id", "changes", b"changes", "items", b"items", "keeps_goods", b"keeps_goods", "note", b"note", "order_id", b"order_id", "parcel", b"parcel", "reason", b"reason", "return_id", b"return_id", "shop_id", b"shop_id", "shop_order_id", b"shop_order_id", "state", b"state", "stock_document", b"stock_document"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -241,11 +314,14 @@ class ChangeReturnRequest(_message.Message):
     REMARK_FIELD_NUMBER: _builtins.int
     PARCEL_FIELD_NUMBER: _builtins.int
     EXPECTED_STATE_FIELD_NUMBER: _builtins.int
+    IS_UNSELLABLE_FIELD_NUMBER: _builtins.int
     return_id: _builtins.int
     step: Global___ReturnStep.ValueType
     remark: _builtins.str
     expected_state: Global___ReturnState.ValueType
     """If set, FAILED_PRECONDITION in other states. AGREE pays the refund in some states only."""
+    is_unsellable: _builtins.bool
+    """For the step that writes the return-stock document."""
     @_builtins.property
     def parcel(self) -> _order_pb2.Parcel:
         """Required for SEND_BACK."""
@@ -258,10 +334,11 @@ class ChangeReturnRequest(_message.Message):
         remark: _builtins.str = ...,
         parcel: _order_pb2.Parcel | None = ...,
         expected_state: Global___ReturnState.ValueType = ...,
+        is_unsellable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["parcel", b"parcel"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_state", b"expected_state", "parcel", b"parcel", "remark", b"remark", "return_id", b"return_id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_state", b"expected_state", "is_unsellable", b"is_unsellable", "parcel", b"parcel", "remark", b"remark", "return_id", b"return_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

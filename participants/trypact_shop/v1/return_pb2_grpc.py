@@ -26,8 +26,9 @@ if _version_not_supported:
 
 
 class ReturnServiceStub(object):
-    """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
-    return continues by itself. The refund at the end is a global transaction.
+    """A buyer applies for a return, buyer and seller answer in turn, and the platform reviews the
+    document of the returned goods. Each has 5 days; then the return continues by itself. The refund
+    at the end is a global transaction.
     """
 
     def __init__(self, channel):
@@ -54,8 +55,9 @@ class ReturnServiceStub(object):
 
 
 class ReturnServiceServicer(object):
-    """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
-    return continues by itself. The refund at the end is a global transaction.
+    """A buyer applies for a return, buyer and seller answer in turn, and the platform reviews the
+    document of the returned goods. Each has 5 days; then the return continues by itself. The refund
+    at the end is a global transaction.
     """
 
     def ApplyForReturn(self, request, context):
@@ -106,8 +108,9 @@ def add_ReturnServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReturnService(object):
-    """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
-    return continues by itself. The refund at the end is a global transaction.
+    """A buyer applies for a return, buyer and seller answer in turn, and the platform reviews the
+    document of the returned goods. Each has 5 days; then the return continues by itself. The refund
+    at the end is a global transaction.
     """
 
     @staticmethod

@@ -27,8 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReturnServiceStub:
-    """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
-    return continues by itself. The refund at the end is a global transaction.
+    """A buyer applies for a return, buyer and seller answer in turn, and the platform reviews the
+    document of the returned goods. Each has 5 days; then the return continues by itself. The refund
+    at the end is a global transaction.
     """
 
     @_typing.overload
@@ -44,8 +45,9 @@ class ReturnServiceStub:
 
 @_typing.type_check_only
 class ReturnServiceAsyncStub(ReturnServiceStub):
-    """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
-    return continues by itself. The refund at the end is a global transaction.
+    """A buyer applies for a return, buyer and seller answer in turn, and the platform reviews the
+    document of the returned goods. Each has 5 days; then the return continues by itself. The refund
+    at the end is a global transaction.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -57,8 +59,9 @@ class ReturnServiceAsyncStub(ReturnServiceStub):
     """At most 200 returns, by default the newest first."""
 
 class ReturnServiceServicer(metaclass=_abc_1.ABCMeta):
-    """A buyer applies for a return, and buyer and seller answer in turn. Each has 5 days; then the
-    return continues by itself. The refund at the end is a global transaction.
+    """A buyer applies for a return, buyer and seller answer in turn, and the platform reviews the
+    document of the returned goods. Each has 5 days; then the return continues by itself. The refund
+    at the end is a global transaction.
     """
 
     @_abc_1.abstractmethod

@@ -121,7 +121,7 @@ class RefundShop(Shop):
         await self.run_jobs()
         return return_id
 
-    async def answer(self, return_id: int, step: Step, **values: str) -> ReturnState:
+    async def answer(self, return_id: int, step: Step, **values: Any) -> ReturnState:
         """Continue a return; return its state."""
         await self.changes.locally(returns.change, return_id, step, **values)
         await self.run_jobs()
@@ -265,11 +265,60 @@ async def test_return_is_refunded_after_the_goods_arrive(shop: RefundShop) -> No
     # The order is not settled before the return has ended.
     await shop.wait_days(4)
     assert (await shop.get()).shops[0].status == RECEIVED
+    with pytest.raises(PreconditionFailed, match="AGREE is not possible; allowed: RECEIVE, REJECT"):
+        await shop.answer(return_id, Step.AGREE)
+    assert await shop.answer(return_id, Step.RECEIVE) == ReturnState.IN_REVIEW
+    with pytest.raises(PreconditionFailed, match="is IN_REVIEW, so RECEIVE is not possible"):
+        await shop.answer(return_id, Step.RECEIVE)
+    assert (shop.stock()[0], (await shop.get()).refunded_cents) == ((4, 3, 0), 0)
     assert await shop.answer(return_id, Step.AGREE) == ReturnState.REFUNDED
     order = await shop.get()
     assert order.shops[0].status == COMPLETED
     assert order.shops[0].refunded_cents == 700
     assert shop.stock()[0] == (5, 2, 0)
+    assert shop.opened["order"].one("return_stock_document")["return_id"] == return_id
+
+
+async def sent_back(shop: RefundShop) -> int:
+    """Ship the tea, and send one piece back; return the return's id."""
+    await shop.changes.ship(TEA_SHOP, PARCEL)
+    return_id = await shop.apply()
+    await shop.answer(return_id, Step.AGREE)
+    await shop.answer(return_id, Step.SEND_BACK, express_company="SF", parcel_number="SF2")
+    return return_id
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("steps", "stock"),
+    [
+        ("RECEIVE REJECT APPEAL AGREE", (4, 2, 1)),
+        ("RECEIVE REJECT APPEAL REJECT", (4, 3, 0)),
+        # An appeal against the seller does not skip the document and its review.
+        ("REJECT APPEAL AGREE AGREE", (5, 2, 0)),
+    ],
+)
+async def test_disputed_return_moves_stock_and_money_only_with_its_last_step(
+    shop: RefundShop, steps: str, stock: tuple[int, int, int]
+) -> None:
+    return_id = await sent_back(shop)
+    for step in steps.split():
+        assert (shop.stock()[0], (await shop.get()).refunded_cents) == ((4, 3, 0), 0)
+        await shop.answer(return_id, Step[step], is_unsellable=step == "RECEIVE")
+
+    assert shop.stock()[0] == stock
+    assert (await shop.get()).refunded_cents == (700 if steps.endswith("AGREE") else 0)
+    assert shop.opened["order"].one("return_stock_document")["return_id"] == return_id
+
+
+@pytest.mark.long
+async def test_return_is_received_and_reviewed_without_answers(shop: RefundShop) -> None:
+    return_id = await sent_back(shop)
+    await shop.wait_days(5)
+    assert (shop.state(return_id), shop.stock()[0]) == (ReturnState.IN_REVIEW, (4, 3, 0))
+    await shop.wait_days(5)
+    await shop.run_jobs()
+    assert (shop.state(return_id), shop.stock()[0]) == (ReturnState.REFUNDED, (5, 2, 0))
 
 
 async def test_return_continues_without_answers(shop: RefundShop) -> None:
@@ -352,6 +401,8 @@ async def test_refused_parcel_is_refunded_and_restocked(shop: RefundShop) -> Non
     await shop.changes.ship(TEA_SHOP, PARCEL)
     return_id = await shop.apply(pieces={}, reason=ReturnReason.REFUSED)
     assert shop.opened["order"].one("order_return")["parcel_number"] == PARCEL.parcel_number
+    assert await shop.answer(return_id, Step.AGREE) == ReturnState.SENT_BACK
+    assert await shop.answer(return_id, Step.RECEIVE) == ReturnState.IN_REVIEW
     assert await shop.answer(return_id, Step.AGREE) == ReturnState.REFUNDED
     tea = (await shop.get()).shops[0]
     assert (tea.status, tea.refunded_cents) == (CLOSED, 2100)
@@ -385,7 +436,9 @@ async def test_return_can_be_agreed_again_when_the_gateway_refuses_its_refund(
         assert await shop.answer(return_id, Step.AGREE) == ReturnState.APPLIED
         assert shop.stock()[0] == (4, 3, 0)
         assert shop.wallet() == (400, 1)
-    assert "refund_refused: ACQ." in shop.opened["order"].one("order_return")["remark"]
+    with shop.orders.connect() as connection:
+        (found,) = queries.returns(connection, return_pb2.ListReturnsRequest(), TEA_SELLER)
+    assert "refund_refused: ACQ." in found.changes[-1].remark
 
 
 async def test_appeal_stays_with_the_platform_when_the_gateway_refuses_its_refund(

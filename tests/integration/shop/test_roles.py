@@ -131,7 +131,7 @@ def test_platform_decides_appeals(
     order = goods.submit(goods.request())
     return_id = apply_for_return(cluster, order)
     answer = {"return_id": str(return_id), "answer": "reject", "remark": "it was used"}
-    platform.post("/platform/appeals", **answer)
+    platform.post("/platform/returns", **answer)
     assert (platform.status, "status “applied”" in platform.problem()) == (422, True)
     seller.post("/office/returns", **answer)
     appeal = return_pb2.ChangeReturnRequest(
@@ -143,8 +143,8 @@ def test_platform_decides_appeals(
     assert f'value="{return_id}"' not in seller.open("/office/returns")
     seller.post("/office/returns", **answer)
     assert (seller.status, "status “appealed”" in seller.problem()) == (422, True)
-    assert "it was not" in platform.open("/platform/appeals")
-    platform.post("/platform/appeals", return_id=str(return_id), answer="agree")
+    assert "it was not" in platform.open("/platform/returns")
+    platform.post("/platform/returns", return_id=str(return_id), answer="agree")
 
     assert f"Return {return_id} agreed." in platform.page
     query = return_pb2.ListReturnsRequest(order_id=order.order_id)
@@ -230,7 +230,7 @@ def test_pages_are_closed_to_other_roles(
     for path in ("/office", "/office/ship", "/office/prices", "/office/returns", "/office/stock"):
         platform.open(path)
         assert (platform.status, "Only sellers" in platform.page) == (403, True)
-    for path in ("/platform/appeals", "/platform/payments", "/platform/settlements"):
+    for path in ("/platform/returns", "/platform/payments", "/platform/settlements"):
         seller.open(path)
         assert (seller.status, "Only the platform" in seller.page) == (403, True)
     seller.post("/sign-out")

@@ -416,6 +416,30 @@ def test_shop_up_names_the_service_whose_address_is_in_use(
     assert not (tmp_path / "data").exists()
 
 
+def test_shop_commands_lead_a_return_through_its_review(
+    run: Run, cluster: ShopCluster, buyer: Buyer
+) -> None:
+    order = buyer.submit(buyer.request())
+    shop_order_id = order.shops[0].order_id
+    ship = order_pb2.ShipOrderRequest(
+        shop_order_id=shop_order_id, express_company="SF", parcel_number="SF1"
+    )
+    cluster.order.ShipOrder(ship, timeout=TIMEOUT)
+    number = run("return", shop_order_id, "--reason", "damaged")[1].splitlines()[1].split()[0]
+    code, _, err = run("answer-return", number, "agree", "--unsellable")
+    assert (code != 0, "this step writes no document" in err) == (True, True)
+    run("answer-return", number, "agree")
+    run("answer-return", number, "send_back", "--carrier", "SF", "--number", "SF2")
+    assert "in_review" in run("answer-return", number, "receive")[1]
+    assert (buyer.stock(), buyer.money()) == ((8, 0, 0), (8_900, 0, 1_100))
+
+    run("answer-return", number, "agree")
+
+    wait_for("the return is refunded", lambda: "refunded" in run("returns", order.order_id)[1], 60)
+    buyer.wait_for_stock((10, 0, 0))
+    wait_for("the money is back", lambda: buyer.money() == (10_000, 0, 0), TIMEOUT)
+
+
 @pytest.mark.linux
 def test_shop_up_keeps_running_when_a_participant_ends(
     cluster: ShopCluster, tmp_path: Path

@@ -601,7 +601,7 @@ def place_shipped_order(
     return order
 
 
-def test_answer_from_an_outdated_page_does_not_refund_a_return(
+def test_answer_from_an_outdated_page_does_not_change_a_return(
     cluster: ShopCluster, storefront: str, seller: StorefrontUser, goods: Buyer
 ) -> None:
     buyer = StorefrontUser(storefront)
@@ -625,8 +625,8 @@ def test_answer_from_an_outdated_page_does_not_refund_a_return(
     seller.post("/office/returns", return_id=str(return_id), state=state, answer="agree")
 
     assert seller.problem().startswith(f"Return {return_id} has changed")
-    seller.post("/office/returns", return_id=str(return_id), answer="agree")
-    assert "The refund has started" in seller.page
+    seller.post("/office/returns", return_id=str(return_id), answer="receive")
+    assert "The platform reviews the return-stock document next" in seller.page
 
 
 def test_storefront_refunds_single_pieces(
@@ -654,8 +654,12 @@ def test_storefront_refunds_single_pieces(
     goods.wait_for_stock((9, 0, 0))
 
 
-def test_storefront_leads_buyer_and_seller_through_a_return(
-    cluster: ShopCluster, user: StorefrontUser, storefront: str, goods: Buyer
+def test_storefront_leads_buyer_seller_and_platform_through_a_return(
+    cluster: ShopCluster,
+    user: StorefrontUser,
+    storefront: str,
+    goods: Buyer,
+    platform: StorefrontUser,
 ) -> None:
     user.register()
     order = place_shipped_order(cluster, user, goods)
@@ -671,7 +675,10 @@ def test_storefront_leads_buyer_and_seller_through_a_return(
     seller = StorefrontUser(storefront)
     seller.post("/sign-in", name=register_seller(cluster), password=PASSWORD)
     assert "a crack" in seller.open("/office/returns")
-    seller.post("/office/returns", return_id=return_id, answer="agree")
+    seller.post("/office/returns", return_id=return_id, answer="reject", remark="no way")
+    assert "no way" in user.open(page).partition("<aside>")[0]
+    user.post(page, action="answer_return", return_id=return_id, step="appeal")
+    platform.post("/platform/returns", return_id=return_id, answer="agree")
     answer = {"action": "answer_return", "return_id": return_id, "step": "send_back"}
     user.post(page, **answer, express_company="", parcel_number="SF2")
     assert user.problem() == "Enter the carrier."
@@ -680,10 +687,66 @@ def test_storefront_leads_buyer_and_seller_through_a_return(
     assert 'name="express_company" value="SF"' in user.page
     user.post(page, **answer, express_company="SF", parcel_number="SF2")
     assert "parcel SF2" in seller.open("/office/returns")
+    seller.post("/office/returns", return_id=return_id, answer="receive")
     seller.post("/office/returns", return_id=return_id, answer="agree")
+    assert (seller.status, "status “in review”" in seller.problem()) == (422, True)
+    assert "fit for sale, not booked yet" in platform.open("/platform/returns")
+    platform.post("/platform/returns", return_id=return_id, answer="agree")
 
-    wait_for("the return is refunded", lambda: "1 refunded: ¥8.00" in user.open(page), TIMEOUT)
+    def is_refunded() -> bool:
+        return all(text in user.open(page) for text in ("1 refunded: ¥8.00", "order.refund-return"))
+
+    wait_for("the return is refunded", is_refunded, TIMEOUT)
     goods.wait_for_stock((8, 0, 0))
+    current, _, history = user.open(page).partition("<h2>History</h2>")
+    assert ("no way" in current, "fit for sale, in stock again" in current) == (False, True)
+    assert re.findall(r"<li>\s*([^<\n]+)\s*<small>", history)[::-1] == [
+        "Placed",
+        "Shipped",
+        "Return requested",
+        "Return rejected: “no way”",
+        "Return appealed",
+        "Return agreed",
+        "Return sent back",
+        "Returned goods received",
+        "Refund approved",
+        "Refunded",
+    ]
+
+
+def test_storefront_shows_each_total_as_the_sum_of_its_lines(
+    cluster: ShopCluster, user: StorefrontUser, goods: Buyer
+) -> None:
+    user.register()
+    shop = inventory_pb2.Shop(shop_id=goods.sku_id, shop_name="Far", ship_expense_cents=650)
+    cluster.inventory.SaveShop(inventory_pb2.SaveShopRequest(shop=shop), timeout=TIMEOUT)
+    user_id = user.pay_in(cluster, coins=419)
+    request = goods.request(
+        buyer_user_id=user_id, coupon_ids=[], coins_paid=419, money_paid_cents=1
+    )
+    request.lines.add(sku_id=Buyer(cluster, shop_id=shop.shop_id).sku_id, quantity=1)
+    order_id = goods.submit(request).order_id
+    opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
+    browser.pay(cluster.payment.OpenPayment(opening, timeout=TIMEOUT).url)
+    page = f"/orders/{order_id}"
+    wait_for("the order is paid", lambda: "Cancel and refund" in user.open(page), TIMEOUT)
+    user.post(page, action="refund")
+    wait_for("the order is refunded", lambda: "Total refunded" in user.open(page), TIMEOUT)
+
+    assert re.findall("<dt>(.*)</dt><dd>(.*)</dd>", user.page) == [
+        ("Goods", "¥24.00"),
+        ("Shipping, Far", "¥6.50"),
+        ("Order total", "¥30.50"),
+        ("419 coins", "−¥4.19"),
+        ("Balance", "−¥0.01"),
+        ("Rest paid", "¥26.30"),
+        ("Refunded goods", "¥24.00"),
+        ("Refunded shipping", "¥6.50"),
+        ("Total refunded", "¥30.50"),
+        ("as 419 coins", "¥4.19"),
+        ("to the balance", "¥0.01"),
+        ("through the gateway", "¥26.30"),
+    ]
 
 
 def test_storefront_changes_only_returns_of_the_user(
@@ -774,6 +837,6 @@ def test_storefront_opens_the_office_with_the_open_work_after_the_sign_in(
 
     user.post("/sign-in", name=register_seller(cluster, 77), password=PASSWORD)
 
-    assert (user.path, platform.path) == ("/office/ship", "/platform/appeals")
+    assert (user.path, platform.path) == ("/office/ship", "/platform/returns")
     counts = re.findall(r'>([\w ]+) <b class="count">(\d+)', user.open("/office/stock"))
     assert counts == [("To ship", "1"), ("Returns", "1")]

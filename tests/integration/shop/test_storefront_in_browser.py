@@ -19,6 +19,7 @@ from tests.integration.shop.storefront_user import (
     PASSWORD,
     StorefrontUser,
     new_name,
+    register_platform,
     register_seller,
 )
 from tests.integration.shop.test_ratings import deliver
@@ -130,8 +131,8 @@ def place_order(page: Page) -> None:
     page.wait_for_url("**/orders/*")
 
 
-def return_piece(page: Page, office: Page) -> None:
-    """Return a piece of a received order, with the answers of its seller."""
+def return_piece(page: Page, office: Page, platform: str) -> None:
+    """Return a piece of a received order, with the answers of its seller and the platform."""
     page.get_by_text("Return goods").click()
     page.get_by_label("tea, pieces").fill("1")
     check(page)
@@ -151,6 +152,11 @@ def return_piece(page: Page, office: Page) -> None:
     page.get_by_label("Parcel number").press("Enter")
     expect(page.locator("form.return")).to_contain_text("Return sent back")
     office.reload()
+    job.get_by_role("button", name="Goods received").click()
+    expect(page.locator("form.return")).to_contain_text("Return in review")
+    sign_in(office, platform)
+    expect(job).to_contain_text("fit for sale, not booked yet")
+    check(office)
     job.get_by_role("button", name="Agree and refund").click()
     expect(page.locator("form.return")).to_contain_text("Return refunded")
     expect(page.locator("section", has_text="Payments")).to_contain_text("−¥8.00")
@@ -187,7 +193,7 @@ def test_browser_leads_from_the_goods_to_a_returned_parcel_on_a_phone(
     expect_status(page, "Shipped")
     page.get_by_role("button", name="It has arrived").click()
     expect_status(page, "Received")
-    return_piece(page, office)
+    return_piece(page, office, register_platform(cluster))
     goods.wait_for_stock((9, 0, 0))
 
 
@@ -249,7 +255,7 @@ BUYER_PAGES = ("/", "/cart", "/checkout", "/orders", "/addresses")
 SELLER_PAGES = tuple(
     f"/office/{name}" for name in ("codes", "orders", "prices", "ratings", "stock")
 )
-PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("appeals", "payments", "settlements"))
+PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("returns", "payments", "settlements"))
 
 
 @pytest.mark.parametrize("screen", [WIDE, NARROW], ids=["wide", "narrow"])
