@@ -116,7 +116,7 @@ def up(
     Without --coordinator it also runs `trypact dev`, unless a coordinator runs at the default
     address. An empty shop gets sample data: goods, buyers, sellers and the platform.
     If a process ends, all other processes keep running, and the command that restarts it is
-    printed.
+    printed. On a loopback address, the platform's pages can stop and start services.
     """
     import signal
 
@@ -195,6 +195,7 @@ def _start(
     databases: Mapping[str, str],
 ) -> dict[str, str]:
     """Start all processes at the given addresses; return the variables of their environment."""
+    from trypact_shop.cli.control import launch_with_control
     from trypact_shop.demo.processes import provider_environment
     from trypact_shop.runtime.endpoints import ENDPOINTS
 
@@ -211,8 +212,12 @@ def _start(
     added = children.add_participants(endpoints, coordinator, lambda name: databases.get(name, ""))
     for child in set(added.values()):
         child.launch(environment)
-    is_local = _is_local(storefront, settings)
-    children.add_storefront(storefront, payment_http, sample_accounts=is_local).launch(environment)
+    # The password of the platform's sample account is public, so other hosts get no control.
+    if _is_local(storefront, settings):
+        pages = children.add_storefront(storefront, payment_http, sample_accounts=True)
+        launch_with_control(pages, children.all, environment)
+    else:
+        children.add_storefront(storefront, payment_http).launch(environment)
     for child in children.all.values():
         child.wait_ready()
     return environment
@@ -348,7 +353,7 @@ def _print_accounts(buyers: int) -> None:
     accounts = {
         f"buyer1 to buyer{buyers}": "order, pay, cancel and return goods",
         ", ".join(shop.seller for shop in seeds.SHOPS): "ship orders and answer returns",
-        seeds.PLATFORM: "decides appeals",
+        seeds.PLATFORM: "reviews returns, decides appeals, stops services",
     }
     click.echo(f"Sample accounts, with the password {seeds.PASSWORD}:", err=True)
     for names, work in accounts.items():

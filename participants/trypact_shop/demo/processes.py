@@ -74,8 +74,8 @@ class Child:
         self.launch(environment)
         self.wait_ready()
 
-    def launch(self, environment: Mapping[str, str] | None = None) -> None:
-        """Start it; `wait_ready` waits until it listens."""
+    def launch(self, environment: Mapping[str, str] | None = None, fds: Sequence[int] = ()) -> None:
+        """Start it with inherited file descriptors; `wait_ready` waits until it listens."""
         # The old reader ends first, so that its output is not taken for the new run's.
         if self._reader is not None:
             self._reader.join()
@@ -87,6 +87,7 @@ class Child:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
+            pass_fds=fds,
             text=True,
             errors="replace",
             # Its own session: Ctrl-C reaches only this process, which stops all children.

@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import os
+import socket
 import sys
 
 import click
@@ -15,6 +17,7 @@ from trypact_shop.runtime.endpoints import (
 )
 from trypact_shop.runtime.http_server import bind, serve_until_signal
 from trypact_shop.storefront.app import storefront
+from trypact_shop.storefront.control import CONTROL_VARIABLE, Control
 from trypact_shop.storefront.services import Services
 
 
@@ -66,6 +69,8 @@ def main(
 async def _serve(
     listen: str, payment_url: str, console_url: str, https: bool, sample_accounts: bool
 ) -> None:
+    fd = os.environ.get(CONTROL_VARIABLE)
+    control = Control(socket.socket(fileno=int(fd))) if fd else None
     with bind(listen) as http_socket:
         async with Services() as services:
             app = storefront(
@@ -74,6 +79,7 @@ async def _serve(
                 console_url=console_url,
                 https=https,
                 sample_accounts=sample_accounts,
+                control=control,
             )
             await serve_until_signal(app, http_socket)
 

@@ -15,6 +15,7 @@ from starlette.staticfiles import StaticFiles
 from trypact_shop.runtime.http_server import SecurityHeaders
 from trypact_shop.storefront.accounts import SAMPLES, Accounts
 from trypact_shop.storefront.addresses import Addresses
+from trypact_shop.storefront.control import Control
 from trypact_shop.storefront.office import Office
 from trypact_shop.storefront.orders import Orders
 from trypact_shop.storefront.platform import Platform
@@ -30,6 +31,7 @@ def storefront(
     console_url: str = "",
     https: bool = False,
     sample_accounts: bool = False,
+    control: Control | None = None,
 ) -> Starlette:
     """Return the web application.
 
@@ -41,8 +43,10 @@ def storefront(
         console_url: the URL of the coordinator's console, for links to transactions.
         https: whether browsers reach the pages by HTTPS; the session cookie is Secure then.
         sample_accounts: whether pages have sign-in forms with the password of the sample accounts.
+        control: stops and starts services; without it, the platform has no such page.
     """
-    site = Site(services, console_url=console_url, samples=SAMPLES if sample_accounts else None)
+    samples = SAMPLES if sample_accounts else None
+    site = Site(services, control, console_url=console_url, samples=samples)
 
     async def show_http_error(request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)  # noqa: S101 (the handler's type)

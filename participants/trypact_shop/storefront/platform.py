@@ -1,30 +1,42 @@
-"""The pages of the platform: appeals, payments and settlements."""
+"""The pages of the platform: returns, payments, settlements and services."""
 
+from functools import partial
 from typing import Any
 
 from starlette.responses import Response
 from starlette.routing import Route
 
+from trypact_shop.storefront.control import ACTIONS, SERVICES, Control
 from trypact_shop.storefront.returns import Returns
+from trypact_shop.storefront.services import Rejected
 from trypact_shop.storefront.site import Access, Site, Visit
+
+_SERVICES = "/platform/services"
 
 
 class Platform:
-    """Decides appeals, and shows the money of all shops."""
+    """Reviews returns, decides appeals, and shows the money of all shops."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
         self._services = site.services
-        self._appeals = Returns(site, "/platform/returns", Access.PLATFORM)
+        self._returns = Returns(site, "/platform/returns", Access.PLATFORM)
 
     def routes(self) -> list[Route]:
         """Return the routes."""
         platform = Access.PLATFORM
-        return [
-            *self._appeals.routes(),
+        routes = [
+            *self._returns.routes(),
             self._site.page("/platform/payments", self._show_payments, self._compare, platform),
             self._site.page("/platform/settlements", self._show_settlements, access=platform),
         ]
+        if self._site.control is not None:
+            change = partial(_change_service, self._site.control)
+            routes.append(self._site.page(_SERVICES, self._show_services, change, platform))
+        return routes
+
+    async def _show_services(self, visit: Visit) -> Response:
+        return await self._site.render(visit, "platform_services.html")
 
     async def _show_payments(self, visit: Visit) -> Response:
         """List the recorded movements of money at the gateways."""
@@ -44,3 +56,12 @@ class Platform:
         """List how the money of each settled order is divided."""
         settlements = await self._services.settlements()
         return await self._site.render(visit, "platform_settlements.html", settlements=settlements)
+
+
+async def _change_service(control: Control, visit: Visit) -> Response:
+    """Stop or start a service."""
+    action, service = visit.text("action"), visit.text("service")
+    if action not in ACTIONS or service not in SERVICES:
+        raise Rejected("The form is not valid. Load the page again.")
+    await control.change(action, service)
+    return visit.redirect(_SERVICES)

@@ -21,6 +21,7 @@ from starlette.templating import Jinja2Templates
 
 from trypact_shop.runtime.callers import UNRESTRICTED, Caller, Role, acting_for
 from trypact_shop.storefront import work
+from trypact_shop.storefront.control import Control
 from trypact_shop.storefront.filters import FILTERS, user_message
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
@@ -135,11 +136,13 @@ class Site:
 
     Args:
         services: the shop's services.
+        control: stops and starts services, under `trypact shop up`.
         settings: more variables for the templates.
     """
 
-    def __init__(self, services: Services, **settings: object) -> None:
+    def __init__(self, services: Services, control: Control | None, **settings: object) -> None:
         self.services = services
+        self.control = control
         self._templates = Jinja2Templates(FOLDER / "templates")
         self._templates.env.filters |= FILTERS
         self._templates.env.globals |= settings
@@ -209,12 +212,12 @@ class Site:
         if visit.user.role != Role.BUYER:
             with suppress(AioRpcError), acting_for(visit.user.caller):
                 context["open_work"] = await work.counts(self.services, visit.user.role)
-        return self._render(visit, template, status_code, **context)
+        return await self._render(visit, template, status_code, **context)
 
     async def show_error(self, request: Request, status_code: int, details: str) -> Response:
         """Return a page that explains an error."""
         visit = Visit(request, _user_of(request))
-        return self._render(visit, "error.html", status_code, details=details)
+        return await self._render(visit, "error.html", status_code, details=details)
 
     async def show_rpc_error(self, request: Request, error: Exception) -> Response:
         """Return a page that explains the error of a service."""
@@ -222,11 +225,14 @@ class Site:
         details = error.details() or error.code().name
         return await self.show_error(request, _STATUSES.get(error.code(), 500), details)
 
-    def _render(self, visit: Visit, template: str, status_code: int, **context: Any) -> Response:
+    async def _render(
+        self, visit: Visit, template: str, status_code: int, **context: Any
+    ) -> Response:
         request = visit.request
         context |= {
             "visit": visit,
             "user": visit.user,
+            "service_states": await self.control.states() if self.control else {},
             "notice": request.session.pop("notice", ""),
             "buyer_page": request.session.pop("buyer_page", None),
             TOKEN_FIELD: _token(request),
