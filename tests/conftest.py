@@ -19,6 +19,7 @@ from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisCluster, RedisSentinel, RedisServer
+from tests.servers.rocketmq import RocketMqServer
 
 pytest_plugins = ["tests.tiers"]
 
@@ -165,3 +166,9 @@ def kafka_server() -> Iterator[KafkaServer]:
     server = KafkaServer()
     yield server
     server.remove()
+
+
+@pytest.fixture(scope="session")
+def rocketmq_server() -> RocketMqServer:
+    """The RocketMQ cluster that a variable names."""
+    return RocketMqServer()

@@ -2,8 +2,8 @@
 
 * `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
   It also has most repetitions of MariaDB's cases on MySQL; see `DIFFERS_ON_MYSQL`.
-* `extended` (added by `make test-all`): the test needs a program of `PROGRAMS`, or has the marker
-  `processes` or `long`.
+* `extended` (added by `make test-all`): the test needs a program of `PROGRAMS` or RocketMQ, or has
+  the marker `processes` or `long`.
 * `lint` (`make lint`): the test has the marker `reads_repository`.
 * `quick` (`make test`): all other tests, and the few tests with processes that are marked `smoke`.
 
@@ -24,7 +24,7 @@ import pytest
 from tests.servers import programs
 from tests.servers.names import has_namespaces
 from tests.servers.process import BIN
-from tests.servers.programs import PROGRAMS, check_marker, find, install_command
+from tests.servers.programs import PROGRAMS, ROCKETMQ_VARIABLE, check_marker, find, install_command
 
 MARKERS = {
     "lint": "tier of `make lint`; assigned by tests/tiers.py",
@@ -37,6 +37,7 @@ MARKERS = {
     "long": "runs in one process, but takes too long for `make test`",
     "linux": "needs Linux, for example /proc",
     "namespaces": "needs the right to create a mount namespace of Linux",
+    "rocketmq": f"needs the server that {ROCKETMQ_VARIABLE} names; skipped without it",
     **{name: f"needs {program.files[0]}" for name, program in PROGRAMS.items()},
 }
 MARKER_OF_FIXTURE = {
@@ -51,6 +52,7 @@ MARKER_OF_FIXTURE = {
     "nats_server": "nats",
     "rabbitmq_server": "rabbitmq",
     "kafka_server": "kafka",
+    "rocketmq_server": "rocketmq",
     "chromium": "chromium",
     "node": "node",
 }
@@ -66,6 +68,7 @@ PARAMETERS_OF_MARKER = {
     "nats": {"jetstream"},
     "rabbitmq": {"rabbitmq"},
     "kafka": {"kafka"},
+    "rocketmq": {"rocketmq"},
 }
 # A case whose parameter selects MySQL repeats a case for MariaDB. It is in `soak`, except in these
 # files, which test concurrency and the SQL, locks and errors in which the two servers can differ.
@@ -124,6 +127,8 @@ def pytest_runtest_setup(item: pytest.Function) -> Generator[None]:
         missing.append("linux")
     if "namespaces" in markers and not has_namespaces():
         missing.append("namespaces")
+    if "rocketmq" in markers and not os.environ.get(ROCKETMQ_VARIABLE):
+        missing.append(f"RocketMQ: set {ROCKETMQ_VARIABLE} (see tests/servers/rocketmq.py)")
     if missing:
         pytest.skip(_AND.join(f"missing {name}" for name in missing))  # noqa: TID251
     return (yield)
@@ -160,7 +165,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def _tier(markers: set[str]) -> str:
     if "soak" in markers:
         return "soak"
-    if markers & PROGRAMS.keys():
+    if markers & {*PROGRAMS, "rocketmq"}:
         return "extended"
     if "reads_repository" in markers:
         return "lint"

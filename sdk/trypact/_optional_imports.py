@@ -16,6 +16,7 @@ _INSTALLED_BY = {
     "opentelemetry": "trypact[otel]",
     "psycopg": "trypact[psycopg]",
     "redis": "trypact[redis]",
+    "rocketmq": "trypact[rocketmq]",
     "sqlalchemy": "trypact[sqlalchemy]",
 }
 

@@ -31,14 +31,16 @@ from tests.examples.conftest import NATS_SHOWN, POSTGRES_SHOWN, RABBITMQ_SHOWN, 
 from tests.examples.services import participants, serving
 from tests.servers.kafka import KafkaServer
 from tests.servers.nats import NatsServer
-from tests.servers.programs import PROGRAMS
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
+from tests.servers.rocketmq import RocketMqServer
+from tests.tiers import MARKERS
 
 # Address in the examples -> the fixture with the real address.
 SERVERS = {
     "127.0.0.1:7000": "coordinator",
     "127.0.0.1:9092": "kafka_url",
+    "127.0.0.1:8081": "rocketmq_url",
     NATS_SHOWN: "nats_url",
     RABBITMQ_SHOWN: "rabbitmq_url",
     REDIS_SHOWN: "redis_url",
@@ -103,6 +105,14 @@ def kafka_url(kafka_server: KafkaServer) -> str:
     """The address of a Kafka server with the topics of the examples."""
     kafka_server.create_topics("order.due", "order.lost", "order.sent")
     return kafka_server.address
+
+
+@pytest.fixture(scope="module")
+def rocketmq_url(rocketmq_server: RocketMqServer) -> str:
+    """The address of a RocketMQ server with the topics and groups of the examples."""
+    rocketmq_server.create_topics("order.due", "order.lost", "order.sent")
+    rocketmq_server.create_groups("insurance", "mail")
+    return rocketmq_server.address
 
 
 @pytest.fixture
@@ -178,7 +188,7 @@ def with_markers(each: Documented) -> Any:
     servers = (
         fixture.removesuffix("_url") for shown, fixture in SERVERS.items() if shown in each.doc
     )
-    marks = [getattr(pytest.mark, server) for server in servers if server in PROGRAMS]
+    marks = [getattr(pytest.mark, server) for server in servers if server in MARKERS]
     return pytest.param(each, id=each.name, marks=marks)
 
 

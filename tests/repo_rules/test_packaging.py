@@ -23,7 +23,7 @@ TRYPACT = PYPROJECT["project"]
 SHOP = tomllib.loads((ROOT / "participants/pyproject.toml").read_text())["project"]
 # The requirements that each package may import, including those of optional features.
 MAY_IMPORT = {
-    "trypact": ["trypact[django,kafka,msgspec,nats,otel,psycopg,rabbitmq,redis,testing]"],
+    "trypact": ["trypact[django,kafka,msgspec,nats,otel,psycopg,rabbitmq,redis,rocketmq,testing]"],
     "trypact_coordinator": ["trypact[server]"],
     "trypact_shop": ["trypact-shop", "trypact[nats,rabbitmq]"],
 }

@@ -15,6 +15,8 @@ _PATH = f"{os.environ.get('PATH', '')}:/usr/sbin"
 _POSTGRES_VERSIONS = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")), reverse=True)
 # Programs without a Debian package, shared by all checkouts; tools/servers.sh installs them.
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "trypact"
+# Names a running server; see tests/servers/rocketmq.py.
+ROCKETMQ_VARIABLE = "TRYPACT_TEST_ROCKETMQ"
 
 
 class Program(NamedTuple):

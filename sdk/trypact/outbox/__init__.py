@@ -2,7 +2,7 @@
 
 `Outbox` writes messages into a table next to the business rows. `Relay` publishes committed
 messages through a `Publisher`: to participants, Redis Streams, NATS JetStream, RabbitMQ, Kafka,
-or your own class. Consumers use `trypact.inbox` to detect duplicates.
+RocketMQ, or your own class. Consumers use `trypact.inbox` to detect duplicates.
 
 Needs the extra `trypact[sqlalchemy]`; some publishers need a further extra. Modules are imported on
 first use, which keeps `import trypact` fast.
@@ -38,6 +38,12 @@ if TYPE_CHECKING:
     )
     from trypact.outbox.redis_streams import RedisDelivery, RedisPublisher, RedisSubscription
     from trypact.outbox.relay import Relay, RelayConfig
+    from trypact.outbox.rocketmq import (
+        RocketMqConnection,
+        RocketMqDelivery,
+        RocketMqPublisher,
+        RocketMqSubscription,
+    )
     from trypact.outbox.tables import outbox_table
     from trypact.outbox.transactions import transaction_message
 
@@ -65,6 +71,10 @@ __all__ = [
     "RedisSubscription",
     "Relay",
     "RelayConfig",
+    "RocketMqConnection",
+    "RocketMqDelivery",
+    "RocketMqPublisher",
+    "RocketMqSubscription",
     "Sent",
     "State",
     "Unknown",
@@ -95,6 +105,10 @@ __getattr__ = lazy_exports(
         "RedisPublisher": "redis_streams",
         "RedisSubscription": "redis_streams",
         "Relay": "relay",
+        "RocketMqConnection": "rocketmq",
+        "RocketMqDelivery": "rocketmq",
+        "RocketMqPublisher": "rocketmq",
+        "RocketMqSubscription": "rocketmq",
         "connect_nats": "jetstream",
         "connect_rabbitmq": "rabbitmq",
         "outbox_table": "tables",

@@ -414,18 +414,26 @@ class AsyncChannel(_ReplacedChannel):
 
         return call
 
-    def open_stream(self, path: str, metadata: Metadata, *, is_optional: bool = False) -> "Stream":
+    def open_stream(
+        self,
+        path: str,
+        metadata: Metadata,
+        *,
+        is_optional: bool = False,
+        timeout: float | None = None,
+    ) -> "Stream":
         """Open a stream of bytes in both directions.
 
         Args:
             path: the full name of the method.
             metadata: of the call.
             is_optional: the right server may return UNIMPLEMENTED too.
+            timeout: seconds for the whole call; None for no limit.
         """
         connection = self._acquire()
         try:
             method = connection.channel.stream_stream(path, None, None)
-            call = method(metadata=self._connector.metadata(metadata))
+            call = method(timeout=timeout, metadata=self._connector.metadata(metadata))
         except BaseException:
             self._release(connection)
             raise

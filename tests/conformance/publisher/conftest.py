@@ -15,6 +15,7 @@ import trypact
 from nats.js.api import DiscardPolicy, StreamConfig
 from sqlalchemy import Connection
 from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.ids import new_xid
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.outbox import (
     BranchPublisher,
@@ -30,6 +31,9 @@ from trypact.outbox import (
     RabbitSubscription,
     RedisPublisher,
     RedisSubscription,
+    RocketMqConnection,
+    RocketMqPublisher,
+    RocketMqSubscription,
     Unknown,
 )
 from trypact.outbox.redis_streams import stream_of
@@ -37,12 +41,14 @@ from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 
 from tests.servers.nats import NatsServer
+from tests.servers.process import free_port
+from tests.servers.proxy import Proxy
 from tests.servers.redis import DEPLOYMENTS, RedisDeployment, RedisSentinel
 
 TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
 # On NATS and RabbitMQ, its stream or queue holds one message and rejects further ones.
 FULL_TOPIC = "full.paid"
-DESTINATIONS = ("branches", *DEPLOYMENTS, "jetstream", "rabbitmq", "kafka")
+DESTINATIONS = ("branches", *DEPLOYMENTS, "jetstream", "rabbitmq", "kafka", "rocketmq")
 WAIT_S_MAX = 20
 
 
@@ -329,11 +335,36 @@ class Kafka(WithInbox):
         return KafkaSubscription(self._server.settings, TOPIC, self._name, prefix=f"{self._name}.")
 
 
+class RocketMq(WithInbox):
+    """A RocketMQ cluster behind a TCP proxy, and a topic with one queue."""
+
+    @contextlib.asynccontextmanager
+    async def _connected(self) -> AsyncIterator[Publisher]:
+        # The cluster outlives the test run.
+        self._name = f"test_{new_xid().replace('-', '')}"
+        self._server.create_topics(f"{self._name}.{TOPIC}")
+        self._server.create_groups(self._name)
+        self._proxy = Proxy(self._server.port, own_port=free_port())
+        async with self._proxy, RocketMqConnection(f"127.0.0.1:{self._proxy.port}") as connection:
+            self._connection = connection
+            yield RocketMqPublisher(connection, prefix=f"{self._name}.")
+
+    def subscription(self) -> RocketMqSubscription:
+        prefix = f"{self._name}."
+        return RocketMqSubscription(self._connection, TOPIC, self._name, prefix=prefix, idle=10)
+
+    async def stop(self) -> None:
+        await self._proxy.__aexit__()
+
+    async def start(self) -> None:
+        await self._proxy.__aenter__()
+
+
 async def _ignore(error: Exception) -> None:
     """Ignore errors while a test has stopped the server."""
 
 
-_WITH_INBOX = {"rabbitmq": Rabbit, "kafka": Kafka}
+_WITH_INBOX = {"rabbitmq": Rabbit, "kafka": Kafka, "rocketmq": RocketMq}
 _numbers = itertools.count(1)
 
 

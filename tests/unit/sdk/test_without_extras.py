@@ -25,6 +25,7 @@ def without(library: str, code: str) -> "subprocess.CompletedProcess[str]":
         ("nats", "outbox.JetStreamPublisher", "nats"),
         ("aio_pika", "outbox.RabbitPublisher", "rabbitmq"),
         ("confluent_kafka", "outbox.KafkaPublisher", "kafka"),
+        ("rocketmq", "outbox.RocketMqPublisher", "rocketmq"),
         ("sqlalchemy", "inbox.Inbox", "sqlalchemy"),
     ],
 )
