@@ -40,6 +40,8 @@ class Installation(ABC):
     server: Any
     # The port that the client uses.
     port: int
+    # The port of HOST, if the server sends that address to its clients; otherwise 0.
+    advertised_port = 0
 
     @abstractmethod
     def __init__(self, certificates: Path | None, *, is_foreign: bool) -> None: ...
@@ -145,7 +147,8 @@ async def failover(
             stack.callback(servers[-1].server.remove)
         if fault is Fault.CERTIFICATES:
             shutil.copy(folder / "0" / "ca.pem", folder / "trusted.pem")
-        endpoint = await stack.enter_async_context(Endpoint(HOST, servers[0].port))
+        endpoint = Endpoint(HOST, servers[0].port, servers[0].advertised_port)
+        await stack.enter_async_context(endpoint)
         yield Failover(fault, servers, endpoint, folder)
 
 

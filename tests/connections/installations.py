@@ -1,10 +1,12 @@
 """The databases and brokers of the SDK, as servers for `failover`."""
 
+from functools import cache
 from pathlib import Path
 
 from redis import Redis
 
-from tests.connections.failover import Installation
+from tests.connections.failover import HOST, Installation
+from tests.servers.kafka import KafkaServer
 from tests.servers.mysql import MariaDbServer, MySqlServer, Server
 from tests.servers.nats import NatsServer
 from tests.servers.postgres import PostgresServer
@@ -120,3 +122,31 @@ class Rabbit(Installation):
             ]
         self.server = RabbitMqServer("\n".join([*lines, ""]))
         self.port = tls_port if certificates else self.server.port
+
+
+# Both servers of a cell have the same name and port.
+_kafka_port = cache(free_port)
+
+
+class Kafka(Installation):
+    def __init__(self, certificates: Path | None, *, is_foreign: bool) -> None:
+        self.port, self.advertised_port = free_port(), _kafka_port()
+        own, password = "PLAINTEXT://{address}", "other" if is_foreign else PASSWORD
+        protocol = "SASL_SSL" if certificates else "SASL_PLAINTEXT"
+        settings = {
+            "listeners": f"{own},CONTROLLER://{{controller}},SHOP://127.0.0.1:{self.port}",
+            "advertised.listeners": f"{own},SHOP://{HOST}:{self.advertised_port}",
+            "listener.security.protocol.map": (
+                f"PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SHOP:{protocol}"
+            ),
+            "sasl.enabled.mechanisms": "PLAIN",
+            "listener.name.shop.plain.sasl.jaas.config": (
+                "org.apache.kafka.common.security.plain.PlainLoginModule required"
+                f' user_shop="{password}";'
+            ),
+        }
+        if certificates:
+            texts = [(certificates / name).read_text() for name in ("server.key", "server.pem")]
+            (store := certificates / "store.pem").write_text("".join(texts))
+            settings |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(store)}
+        self.server = KafkaServer(settings)

@@ -64,11 +64,12 @@ class Endpoint:
     Args:
         name: a host name, such as "database.test".
         target: the port of the server.
+        port: of the name; 0 for any free one.
     """
 
-    def __init__(self, name: str, target: int) -> None:
+    def __init__(self, name: str, target: int, port: int = 0) -> None:
         self.name = name
-        self.port = free_port()
+        self.port = port or free_port()
         self._target = target
         self._proxies = AsyncExitStack()
         self.proxy: Proxy

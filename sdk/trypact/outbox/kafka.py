@@ -39,6 +39,8 @@ _RETRY_S = 1.0
 # The longest wait for the last commit of a subscription, which continues on its thread.
 _CLOSE_S = 5.0
 _TLS_FILES = ("ssl.ca.location", "ssl.certificate.location", "ssl.keystore.location")
+# The parts of librdkafka's errors that differ for one cause: connection names and durations.
+_VARYING = re.compile(r"^GroupCoordinator\S*: |^\w+://|/(bootstrap|\d+)(?=: )| \(after \d.*")
 # The message or its topic causes these errors. After any other, Kafka may have stored the message.
 _MISSING_TOPIC = {KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC}  # noqa: SLF001
 _REJECTED = {
@@ -51,7 +53,6 @@ _REJECTED = {
 
 # By default, librdkafka waits a minute for a broker that hangs, and 10 s between connections.
 _DEFAULTS = {
-    "logger": logging.getLogger("confluent_kafka"),
     "reconnect.backoff.max.ms": 1_000,
     "socket.connection.setup.timeout.ms": 5_000,
     "socket.timeout.ms": 5_000,
@@ -143,7 +144,7 @@ class _Clients(Generic[ClientT]):
         """Return a client, which connects in the background. Raises InvalidRequest."""
         files = self._file_versions()
         try:
-            client = self._kind({**self._settings, "error_cb": self.report})
+            client = self._kind({"logger": self, **self._settings, "error_cb": self.report})
         except KafkaException as error:
             raise InvalidRequest(f"settings: {error.args[0].str()}") from None
         self._is_broken, self._loaded_files = False, files
@@ -161,9 +162,17 @@ class _Clients(Generic[ClientT]):
         if error.code() != KafkaError._ALL_BROKERS_DOWN:  # noqa: SLF001
             self.warn(error.str())
 
+    def log(self, level: int, template: str, facility: str, *texts: str) -> None:
+        """Receive librdkafka's log, which has several lines a second during an outage."""
+        if facility == "REQTMOUT":
+            self.warn("a broker does not answer")
+        # `report` receives the causes of failed connections.
+        elif facility != "FAIL":
+            logging.getLogger("confluent_kafka").log(level, template, facility, *texts)
+
     def warn(self, cause: str) -> None:
-        """Log a cause once a minute, without librdkafka's durations, which differ each time."""
-        self._outage_log.warn(self._subject, re.sub(r" \((after|average rtt) \d.*", "", cause))
+        """Log a cause once a minute."""
+        self._outage_log.warn(self._subject, _VARYING.sub("", cause))
 
     def _file_versions(self) -> list[int]:
         versions = []

@@ -18,7 +18,7 @@ from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 
 from tests.connections.failover import Failover, failover
-from tests.connections.installations import PASSWORD, Nats, Rabbit, RedisInstallation
+from tests.connections.installations import PASSWORD, Kafka, Nats, Rabbit, RedisInstallation
 from tests.connections.table import Connection, Fault, Row
 
 TOPIC = "order.paid"
@@ -30,9 +30,10 @@ CAUSES = {
     Fault.NEW_ADDRESS: _LOST,
     Fault.LONG_OUTAGE: _LOST,
     Fault.CERTIFICATES: "certificate verify failed",
-    Fault.OTHER_INSTALLATION: "invalid username-password|Authorization Violation|ACCESS_REFUSED",
+    Fault.OTHER_INSTALLATION: "invalid username-password|Authorization Violation|ACCESS_REFUSED"
+    "|Invalid username or password",
 }
-NO_REPLICA = "The broker has no read-only nodes: each node passes messages on to the leader."
+NO_REPLICA = "The broker has no read-only nodes: each message goes to the leader."
 
 
 class Streams:
@@ -108,6 +109,31 @@ class Queues:
 
     def subscription(self) -> Any:
         return outbox.RabbitSubscription(self._queue)
+
+
+class Partitions:
+    kind, program = Kafka, "kafka"
+
+    async def direct_publisher(self, server: Any) -> Any:
+        server.server.create_topics(TOPIC, partitions=2)
+        return outbox.KafkaPublisher(server.server.settings)
+
+    async def connect(self, servers: Failover) -> None:
+        self._settings = {
+            "bootstrap.servers": servers.endpoint.address,
+            "security.protocol": "sasl_ssl" if servers.trusted else "sasl_plaintext",
+            "sasl.mechanism": "PLAIN",
+            "sasl.username": "shop",
+            "sasl.password": PASSWORD,
+        }
+        if servers.trusted:
+            self._settings["ssl.ca.location"] = str(servers.trusted)
+
+    def publisher(self) -> Any:
+        return outbox.KafkaPublisher(self._settings)
+
+    def subscription(self) -> Any:
+        return outbox.KafkaSubscription(self._settings, TOPIC, "shop")
 
 
 class BrokerWork(Connection):
@@ -203,4 +229,6 @@ ROWS = [
     row("JetStream subscription", subscription_row, JetStream()),
     row("RabbitMQ publisher", publisher_row, Queues()),
     row("RabbitMQ subscription", subscription_row, Queues()),
+    row("Kafka publisher", publisher_row, Partitions()),
+    row("Kafka subscription", subscription_row, Partitions()),
 ]
