@@ -25,7 +25,7 @@ SHOP = tomllib.loads((ROOT / "participants/pyproject.toml").read_text())["projec
 MAY_IMPORT = {
     "trypact": ["trypact[django,kafka,msgspec,nats,otel,psycopg,rabbitmq,redis,rocketmq,testing]"],
     "trypact_coordinator": ["trypact[server]"],
-    "trypact_shop": ["trypact-shop", "trypact[nats,rabbitmq]"],
+    "trypact_shop": ["trypact-shop", "trypact[kafka,nats,rabbitmq,rocketmq]"],
 }
 
 

@@ -98,8 +98,8 @@ _PER_PROCESS = {
     "--events",
     envvar=EVENTS_VARIABLE,
     default="",
-    help="URL of a message broker for the events of orders: redis://..., nats://... or amqp://..."
-    " By default the Redis server of `checkout`.",
+    help="URL of a message broker for the events of orders: redis://..., nats://..., amqp://...,"
+    " kafka://... or rocketmq://... By default the Redis server of `checkout`.",
 )
 @databases_option
 def up(

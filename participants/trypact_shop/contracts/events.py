@@ -4,6 +4,17 @@ from dataclasses import dataclass
 
 from trypact_shop.contracts import topics
 
+TOPICS = (
+    "order.created",
+    "order.paid",
+    "order.failed",
+    "order.repriced",
+    "order.cancelled",
+    "order.shipped",
+    "order.received",
+    "order.completed",
+    "order.refunded",
+)
 # The topics of each consumer group of the shop.
 GROUPS = {"member": (topics.ORDER_PAID, topics.ORDER_REFUNDED)}
 

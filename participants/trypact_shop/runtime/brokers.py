@@ -1,7 +1,7 @@
-"""Publishes and consumes the events of orders through Redis Streams, NATS JetStream or RabbitMQ.
+"""Publishes and consumes the events of orders through a message broker.
 
-The functions import the broker's library themselves, because `trypact-shop` does not depend on the
-libraries for NATS and RabbitMQ.
+The broker is Redis Streams, NATS JetStream, RabbitMQ, Kafka or RocketMQ. The functions import its
+library themselves, because `trypact-shop` depends only on that of Redis.
 """
 
 import asyncio
@@ -12,14 +12,16 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from sqlalchemy import Engine
+from trypact.errors import InvalidRequest
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.inbox.consumer import Handler
 from trypact.outbox import Outbox, Publisher, Relay, RelayConfig
 
 from trypact_shop.contracts.errors import Invalid
-from trypact_shop.contracts.events import GROUPS
+from trypact_shop.contracts.events import GROUPS, TOPICS
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +39,7 @@ _DUPLICATE_WINDOW_S = 86_400.0
 EXCHANGE = "shop-orders"
 UNROUTED = "shop-orders-unrouted"
 _PREFETCH_COUNT = 10
+_KAFKA_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -115,7 +118,10 @@ def open_broker(url: str) -> AbstractAsyncContextManager[Broker]:
     connect, library, extra = _BROKERS[scheme]
     if find_spec(library) is None:
         raise Invalid("events", f"{scheme} needs `pip install trypact[{extra}]`", _ALLOWED)
-    return connect(url)
+    try:
+        return connect(url)
+    except (InvalidRequest, ValueError) as error:
+        raise Invalid("events", str(error), _ALLOWED) from error
 
 
 def _redis(url: str) -> AbstractAsyncContextManager[Broker]:
@@ -123,10 +129,7 @@ def _redis(url: str) -> AbstractAsyncContextManager[Broker]:
 
     from trypact_shop.runtime.redis_storage import async_client
 
-    try:
-        client = async_client(url)
-    except ValueError as error:
-        raise Invalid("events", str(error), _ALLOWED) from error
+    client = async_client(url)
 
     @asynccontextmanager
     async def opened() -> AsyncIterator[Broker]:
@@ -180,6 +183,71 @@ async def _rabbitmq(url: str) -> AsyncIterator[Broker]:
         yield Broker(RabbitPublisher(exchange), lambda topic, group: subscriptions[topic, group])
 
 
+def group_of(topic: str, group: str) -> str:
+    """Return the name of a group in Kafka and RocketMQ, where each topic needs its own."""
+    return f"{group}-{topic.replace('.', '-')}"
+
+
+def _kafka(url: str) -> AbstractAsyncContextManager[Broker]:
+    """Connect, and create missing topics. The URL's parameters are settings of librdkafka."""
+    from confluent_kafka.admin import AdminClient
+    from confluent_kafka.cimpl import NewTopic
+    from trypact.outbox import KafkaPublisher, KafkaSubscription
+
+    parts = urlsplit(url)
+    settings = {"bootstrap.servers": parts.netloc, **dict(parse_qsl(parts.query))}
+    publisher = KafkaPublisher(settings, timeout=_KAFKA_TIMEOUT_S)
+
+    def create_topics() -> None:
+        admin = AdminClient(dict(settings), logger=logging.getLogger("confluent_kafka"))
+        try:
+            existing = admin.list_topics(timeout=_KAFKA_TIMEOUT_S).topics
+            if missing := [NewTopic(topic) for topic in TOPICS if topic not in existing]:
+                results = admin.create_topics(missing, request_timeout=_KAFKA_TIMEOUT_S)
+                for result in results.values():
+                    # If another service was faster, this raises, and the next attempt succeeds.
+                    result.result()
+        finally:
+            # Logs the cause of a failure.
+            admin.poll(0)
+
+    def subscribe(topic: str, group: str) -> KafkaSubscription:
+        return KafkaSubscription(settings, topic, group_of(topic, group))
+
+    @asynccontextmanager
+    async def opened() -> AsyncIterator[Broker]:
+        await asyncio.to_thread(create_topics)
+        yield Broker(publisher, subscribe)
+
+    return opened()
+
+
+def _rocketmq(url: str) -> AbstractAsyncContextManager[Broker]:
+    """Connect. An operator creates the topics and groups, because the proxy has no call for it."""
+    from trypact.outbox import RocketMqConnection, RocketMqPublisher, RocketMqSubscription
+
+    parts = urlsplit(url)
+    options = dict(parse_qsl(parts.query))
+    if unknown := options.keys() - {"ca", "namespace"}:
+        raise Invalid("events", f"has the parameter {min(unknown)!r}", "ca and namespace")
+    connection = RocketMqConnection(
+        parts.netloc.rpartition("@")[2],
+        access_key=unquote(parts.username or ""),
+        secret_key=unquote(parts.password or ""),
+        **options,
+    )
+
+    def subscribe(topic: str, group: str) -> RocketMqSubscription:
+        return RocketMqSubscription(connection, topic, group_of(topic, group))
+
+    @asynccontextmanager
+    async def opened() -> AsyncIterator[Broker]:
+        async with connection:
+            yield Broker(RocketMqPublisher(connection), subscribe)
+
+    return opened()
+
+
 # By the scheme of a URL: the function that opens it, its library, and the extra that installs that.
 _BROKERS: dict[str, tuple[Callable[[str], AbstractAsyncContextManager[Broker]], str, str]] = {
     "embedded": (_redis, "redis", "redis"),
@@ -188,5 +256,7 @@ _BROKERS: dict[str, tuple[Callable[[str], AbstractAsyncContextManager[Broker]], 
     "nats": (_nats, "nats", "nats"),
     "amqp": (_rabbitmq, "aio_pika", "rabbitmq"),
     "amqps": (_rabbitmq, "aio_pika", "rabbitmq"),
+    "kafka": (_kafka, "confluent_kafka", "kafka"),
+    "rocketmq": (_rocketmq, "rocketmq", "rocketmq"),
 }
-_ALLOWED = "redis://HOST:PORT, nats://HOST:PORT or amqp://HOST:PORT"
+_ALLOWED = "SCHEME://HOST:PORT with the scheme redis, nats, amqp, kafka or rocketmq"

@@ -1,6 +1,7 @@
 """The events of orders for other systems: written with each change, published once and in order."""
 
 import asyncio
+import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from trypact.outbox import (
     RelayConfig,
 )
 from trypact_shop.contracts.errors import Invalid
-from trypact_shop.contracts.events import Event
+from trypact_shop.contracts.events import GROUPS, TOPICS, Event
 from trypact_shop.demo import money_back
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.flows.flow import Refused
@@ -29,7 +30,7 @@ from trypact_shop.member.tables import inbox, metadata
 from trypact_shop.order import events
 from trypact_shop.order.submit import record_refusal
 from trypact_shop.order.tables import order_event
-from trypact_shop.runtime.brokers import UNROUTED, consuming, open_broker, publishing
+from trypact_shop.runtime.brokers import UNROUTED, consuming, group_of, open_broker, publishing
 from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 from trypact_shop.runtime.redis_storage import RedisStorage
@@ -45,7 +46,7 @@ from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
-TIMEOUT_S = 20
+TIMEOUT_S = 60
 # The life of the order that `sell` changes, with the amount of each event.
 LIFE = [
     ("order.created", 0, 1100),
@@ -80,6 +81,11 @@ def test_order_writes_an_event_for_each_change_of_its_status(harness_of: Harness
     sell(harness)
     assert written(harness) == LIFE
     assert {row["message_key"] for row in harness.rows()["order_event"]} == {"7"}
+
+
+def test_topics_of_events_are_listed_for_brokers_that_must_create_them() -> None:
+    source = Path(events.__file__).read_text()
+    assert set(re.findall(r'"(order\.[a-z]+)"', source)) == set(TOPICS)
 
 
 def test_order_writes_no_event_when_a_transaction_is_cancelled(harness_of: HarnessOf) -> None:
@@ -237,7 +243,7 @@ async def test_rabbitmq_keeps_events_without_a_subscriber(rabbitmq_server: Rabbi
     assert delivery.message == created
 
 
-@pytest.fixture(params=["redis", "jetstream", "rabbitmq"])
+@pytest.fixture(params=["redis", "jetstream", "rabbitmq", "kafka", "rocketmq"])
 def broker_url(request: pytest.FixtureRequest) -> Iterator[str]:
     """The URL of each kind of broker."""
     if request.param == "jetstream":
@@ -245,6 +251,11 @@ def broker_url(request: pytest.FixtureRequest) -> Iterator[str]:
         server = NatsServer()
         yield server.url
         server.remove()
+    elif request.param == "rocketmq":
+        rocketmq = request.getfixturevalue("rocketmq_server")
+        rocketmq.create_topics(*TOPICS)
+        rocketmq.create_groups(*(group_of(topic, "member") for topic in GROUPS["member"]))
+        yield rocketmq.url
     else:
         yield request.getfixturevalue(f"{request.param}_server").url
 
@@ -265,7 +276,9 @@ def event(topic: str, order_id: int, cents: int) -> Message:
 async def publish(url: str, *messages: Message) -> None:
     async with open_broker(url) as broker, asyncio.timeout(TIMEOUT_S):
         for message in messages:
-            assert await broker.publisher.publish([message]) == [Delivered()]
+            # Kafka announces a new topic after a moment.
+            while await broker.publisher.publish([message]) != [Delivered()]:
+                await asyncio.wait([asyncio.Future()], timeout=0.05)
 
 
 async def wait_for_spending(members: Engine, orders: int, cents: int) -> None:
@@ -324,10 +337,17 @@ def test_page_shows_the_spending_of_orders_that_were_paid_while_it_had_no_consum
             wait_for(sums, lambda: sums in user.open("/orders"), TIMEOUT)
 
 
-@pytest.mark.parametrize("url", ["redis", "kafka://127.0.0.1:9092", "redis://127.0.0.1:x"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis",
+        "pulsar://127.0.0.1:6650",
+        "redis://127.0.0.1:x",
+        "kafka://127.0.0.1:1?acks=0",
+        "rocketmq://127.0.0.1",
+    ],
+)
 async def test_invalid_broker_url_is_rejected(url: str) -> None:
-    with pytest.raises(
-        Invalid, match="allowed: redis://HOST:PORT, nats://HOST:PORT or amqp://HOST:PORT"
-    ):
+    with pytest.raises(Invalid, match="allowed: SCHEME://HOST:PORT with the scheme redis, nats"):
         async with open_broker(url):
             pass
