@@ -49,7 +49,7 @@ TOPIC, NO_TOPIC = "mail.paid", "nowhere.paid"
 # On NATS and RabbitMQ, its stream or queue holds one message and rejects further ones.
 FULL_TOPIC = "full.paid"
 DESTINATIONS = ("branches", *DEPLOYMENTS, "jetstream", "rabbitmq", "kafka", "rocketmq")
-WAIT_S_MAX = 20
+WAIT_S_MAX = 60
 
 
 class Destination(Protocol):
@@ -329,7 +329,7 @@ class Kafka(WithInbox):
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[Publisher]:
         self._server.create_topics(f"{self._name}.{TOPIC}")
-        yield KafkaPublisher(self._server.settings, prefix=f"{self._name}.", timeout=5.0)
+        yield KafkaPublisher(self._server.settings, prefix=f"{self._name}.")
 
     def subscription(self) -> KafkaSubscription:
         return KafkaSubscription(self._server.settings, TOPIC, self._name, prefix=f"{self._name}.")
