@@ -137,6 +137,8 @@ class _Clients(Generic[ClientT]):
         self._settings = settings
         self._subject = subject
         self._outage_log = OutageLog(logger)
+        # Set when the user has stopped using the clients, whose errors then no longer matter.
+        self.closed = threading.Event()
         self._is_broken = False
         self._loaded_files: list[int] = []
 
@@ -172,7 +174,8 @@ class _Clients(Generic[ClientT]):
 
     def warn(self, cause: str) -> None:
         """Log a cause once a minute."""
-        self._outage_log.warn(self._subject, _VARYING.sub("", cause))
+        if not self.closed.is_set():
+            self._outage_log.warn(self._subject, _VARYING.sub("", cause))
 
     def _file_versions(self) -> list[int]:
         versions = []
@@ -188,7 +191,7 @@ class _Writer:
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._clients = _Clients(Producer, settings, "publishing to Kafka is delayed")
         self.producer = self._clients.create()
-        self.closed = threading.Event()
+        self.closed = self._clients.closed
         threading.Thread(target=self._run, name="trypact-kafka", daemon=True).start()
 
     def _run(self) -> None:
@@ -357,7 +360,7 @@ class _Reader:
         # A partition -> the first offset that no earlier consumer can have received.
         self._new_from: dict[int | None, int] = {}
         self._requests: queue.SimpleQueue[Future[KafkaDelivery] | None] = queue.SimpleQueue()
-        self._closing = threading.Event()
+        self._closing = clients.closed
         self._closed = _running_future()
         threading.Thread(target=self._run, name="trypact-kafka", daemon=True).start()
 
