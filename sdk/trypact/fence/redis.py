@@ -259,7 +259,7 @@ class _Pipeline(Pipeline):
 
     def __init__(self, place: _Server | _Cluster, read_commands: set[str]) -> None:
         self._primary = primary = place.primary()
-        self._keeps_connection = False
+        self._keeps_connection = self._is_watching = self._has_lost_watch = False
         super().__init__(primary.connection_pool, primary.response_callbacks, True, None)
         self.place = place
         self._read_commands = read_commands
@@ -268,6 +268,21 @@ class _Pipeline(Pipeline):
         self.rows: dict[Key, FenceRow | None] = {}
         # The error of a rejected command, which a handler may have caught.
         self.rejected: ParticipantError | None = None
+
+    @property
+    def watching(self) -> bool:
+        """Whether keys are watched; redis-py sets it."""
+        return self._is_watching
+
+    @watching.setter
+    def watching(self, value: bool) -> None:
+        self._has_lost_watch |= self._is_watching and not value
+        self._is_watching = value
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the fence row is still watched. A new WATCH of the handler does not cover it."""
+        return self._is_watching and not self._has_lost_watch
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         """Run or queue a command; raise ParticipantError for a key in another slot."""
@@ -329,6 +344,7 @@ class _Pipeline(Pipeline):
 
     def _reject_reconnect(self, connection: object) -> NoReturn:
         """Keep redis-py from silently replacing a closed connection, which WATCH and WAIT need."""
+        self._has_lost_watch = True
         raise exceptions.WatchError("the connection was closed during the transaction")
 
     def _send(self, command: Sequence[Any]) -> Any:
@@ -499,7 +515,7 @@ class _Transaction:
 
     def undo(self) -> bool:
         self.handle.command_stack = []
-        return bool(self.handle.watching)
+        return self.handle.is_intact
 
     def commit(self) -> None:
         pipeline, subject = self.handle, self._subject
@@ -530,7 +546,7 @@ class _Transaction:
     def _require_intact(self) -> None:
         if self.handle.rejected is not None:
             raise self.handle.rejected
-        if not self.handle.watching:
+        if not self.handle.is_intact:
             raise ParticipantError(f"{self._subject} {ENDED_TRANSACTION}")
 
 

@@ -1,5 +1,6 @@
 """`RedisFence`: optimistic locking and durability."""
 
+import contextlib
 import logging
 import threading
 from collections.abc import Iterator
@@ -70,6 +71,26 @@ def test_redis_fence_commits_one_duplicate_when_watching_connection_is_closed(
 
     assert first.result(10) == second
     assert shop.stock == (8, 2, 0)
+
+
+@pytest.mark.parametrize("loss", ["disconnect", "reset"])
+def test_redis_fence_rejects_a_try_that_watches_again_after_losing_the_watch_of_its_row(
+    shop: Shop, gate: Gate, loss: str
+) -> None:
+    def watching_again(pipeline: Any) -> bytes:
+        getattr(pipeline.connection if loss == "disconnect" else pipeline, loss)()
+        with contextlib.suppress(redis.WatchError):
+            pipeline.watch(REDIS_STOCK)
+        return shop.move_try(pipeline)
+
+    tried = shop.start("try", gate.hold(watching_again))
+    assert gate.inside.wait(10)
+    assert shop.run("cancel") == Ok()
+    gate.open()
+
+    with pytest.raises(ParticipantError):
+        tried.result(10)
+    assert (shop.status, shop.stock) == ("CANCELLED", (10, 0, 0))
 
 
 def test_redis_fence_accepts_either_concurrent_confirm_or_cancel(shop: Shop, gate: Gate) -> None:
