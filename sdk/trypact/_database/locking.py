@@ -9,9 +9,12 @@ from typing import Any
 from sqlalchemy import Connection, Delete, RootTransaction
 from sqlalchemy.ext.compiler import compiles
 
+from trypact._database.errors import error_code
+
 # Applies to one transaction. A setting of the session would reach the application's transactions,
 # through its pool or through a pooler.
 SET_READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+_TRANSACTION_IN_PROGRESS = 1568
 
 
 def begin_read_committed(connection: Connection) -> RootTransaction:
@@ -19,12 +22,34 @@ def begin_read_committed(connection: Connection) -> RootTransaction:
     if connection.dialect.name != "sqlite":
         # Before the engine's listeners of "begin", because a query would fix the level.
         try:
-            cursor = connection.connection.cursor()
-            cursor.execute(SET_READ_COMMITTED)
-            cursor.close()
+            _set_read_committed(connection.connection, connection.dialect.name)
         except BaseException as error:
             connection._handle_dbapi_exception(error, SET_READ_COMMITTED, None, None, None)  # noqa: SLF001
     return connection.begin()
+
+
+def _set_read_committed(pooled: Any, dialect: str) -> None:
+    """Set the level, although a listener of the pool may have begun a transaction."""
+    if dialect == "postgresql" and is_in_transaction(pooled.driver_connection):
+        # Ending it would undo settings such as SET LOCAL ROLE, so it keeps its level.
+        return
+    cursor = pooled.cursor()
+    try:
+        cursor.execute(SET_READ_COMMITTED)
+    except Exception as error:
+        if error_code(error) != _TRANSACTION_IN_PROGRESS:
+            raise
+        pooled.commit()
+        cursor.execute(SET_READ_COMMITTED)
+    cursor.close()
+
+
+def is_in_transaction(driver: Any) -> bool:
+    """Whether a connection of asyncpg or psycopg has an open transaction."""
+    if hasattr(driver, "is_in_transaction"):
+        return bool(driver.is_in_transaction())
+    # The status of libpq is 0 outside of a transaction.
+    return bool(getattr(getattr(driver, "info", None), "transaction_status", 0))
 
 
 def by_primary_key(statement: Delete) -> Delete:

@@ -18,7 +18,7 @@ from trypact._database.errors import (
     classify,
     not_a_connection,
 )
-from trypact._database.locking import begin_read_committed
+from trypact._database.locking import begin_read_committed, is_in_transaction
 from trypact._database.schema import create_table, lacking
 from trypact._database.transactions import is_autocommit, schemas_of
 from trypact._local_transactions.guard import (
@@ -86,7 +86,7 @@ class SqlAlchemyDatabase(SqlDatabase):
     def autocommit(self) -> Iterator[SqlTransaction]:
         with self._connect(self._table) as connection:
             driver: Any = connection.connection.driver_connection
-            if _is_in_transaction(driver):
+            if is_in_transaction(driver):
                 # Leaving it would roll back a setting such as the search_path.
                 raise ParticipantError("a listener of the pool has begun a transaction")
             if not is_sync_psycopg(self.dialect):
@@ -186,13 +186,6 @@ class SqlAlchemyTransaction(SqlTransaction):
         else:
             # After a rejected commit, SQLAlchemy would return the connection without a rollback.
             self.handle.invalidate()
-
-
-def _is_in_transaction(driver: Any) -> bool:
-    """Whether a connection of asyncpg or psycopg has an open transaction."""
-    if hasattr(driver, "is_in_transaction"):
-        return bool(driver.is_in_transaction())
-    return bool(driver.info.transaction_status != IDLE)
 
 
 def _classify(error: Exception) -> ErrorClass:

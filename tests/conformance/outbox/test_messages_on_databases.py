@@ -10,7 +10,7 @@ import pytest
 import trypact
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
-from sqlalchemy import MetaData, create_engine, text
+from sqlalchemy import MetaData, create_engine, event, text
 from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
@@ -109,6 +109,19 @@ def test_outbox_rejects_an_autocommit_engine(shop: Shop, where: str) -> None:
         shop.outbox.add(own, Message("order.paid"))
     by_itself.dispose()
     assert shop.messages == 0
+
+
+@pytest.mark.parametrize("shop", ["postgresql", "mariadb", "mysql"], indirect=True)
+async def test_relay_publishes_when_a_listener_of_the_pool_runs_a_query(shop: Shop) -> None:
+    shop.order("order.paid")
+    engine = create_engine(shop.engine.url, isolation_level="REPEATABLE READ")
+
+    @event.listens_for(engine, "checkout")
+    def query(connection: Any, *_: object) -> None:
+        connection.cursor().execute("SELECT count(*) FROM orders")
+
+    assert await shop.relay(engine).drain() == 1
+    engine.dispose()
 
 
 async def test_relay_is_notified_by_a_commit_through_its_outbox(
