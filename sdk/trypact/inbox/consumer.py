@@ -163,19 +163,17 @@ class Consumer:
         source = validate_text("name", getattr(deliveries, "name", ""), SOURCE_BYTES_MAX)
         # The handler never runs concurrently with itself.
         turn = asyncio.Lock()
-        retrying = asyncio.create_task(self._retry_stored(source, turn))
+        loops = self._receive(deliveries, source, turn), self._retry_stored(source, turn)
+        tasks = [asyncio.create_task(each) for each in loops]
         try:
-            async for delivery in deliveries:
-                try:
-                    async with turn:
-                        await self._handle_despite_outages(delivery, source)
-                except Exception as error:
-                    # The broker delivers it again, and the inbox detects the duplicate.
-                    message_id = delivery.message.id
-                    logger.warning("acknowledging message %s failed: %s", message_id, error)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            # Lets the running handler end.
             await turn.acquire()
         finally:
-            retrying.cancel()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        done.pop().result()
 
     async def handle(self, delivery: Delivery) -> bool:
         """Handle a delivery, and return whether it is done. Raises the errors of `ack`.
@@ -189,6 +187,17 @@ class Consumer:
             while (due := await self._claim("")) and await self._handle(*due, is_repeated=True):
                 pass
         return bool(is_done)
+
+    async def _receive(
+        self, deliveries: AsyncIterable[Delivery], source: str, turn: asyncio.Lock
+    ) -> None:
+        async for delivery in deliveries:
+            try:
+                async with turn:
+                    await self._handle_despite_outages(delivery, source)
+            except Exception as error:
+                # The broker delivers it again, and the inbox detects the duplicate.
+                logger.warning("acknowledging message %s failed: %s", delivery.message.id, error)
 
     async def _retry_stored(self, source: str, turn: asyncio.Lock) -> None:
         while True:
@@ -227,6 +236,7 @@ class Consumer:
     async def _handle(self, delivery: Delivery, source: str, *, is_repeated: bool) -> bool | None:
         """Return whether a delivery is done; None if the database is unavailable."""
         message, state, is_key_stored = delivery.message, State.PROCESSING, False
+        failure: BaseException | None = None
         if not source and message.topic not in self._topics:
             self._topics.append(message.topic)
         try:
@@ -235,21 +245,17 @@ class Consumer:
                 begin = partial(self._begin, message, source, may_be_duplicate)
                 state, is_key_stored = await self._database.run(begin)
             if state is State.PROCESSING:
-                await self._process(message)
+                failure = await self._process(message)
                 state = State.DONE
         except Exception as error:
             if is_outage(error):
                 self._outage_log.warn("inbox database error", driver_message(error))
                 return None
-            logger.warning(
-                "message %s (%s) failed: %s", message.id, message.topic, error, exc_info=True
-            )
-            reason = f"{type(error).__name__}: {error}"
-            recorded = await self._try(partial(self._fail, message, source, reason))
-            if recorded is None or (recorded is State.FAILED and not source):
-                # The broker delivers the message again, or its claim expires.
+            failure = error
+        if failure is not None:
+            state = await self._record_failure(message, source, failure)
+            if state is State.FAILED and not source:
                 return False
-            state = recorded
         if state is State.DEAD:
             logger.error(
                 "message %s (%s) is dead after too many failures, or because it is older than "
@@ -282,11 +288,20 @@ class Consumer:
             stored.store(connection, message, source, blocked_by)
         return state, head is not None
 
-    def _fail(self, message: Message, source: str, reason: str, connection: Connection) -> State:
-        state = self._inbox.fail(connection, message, reason)
-        if state is State.DEAD or (state is State.FAILED and source):
-            self._inbox.stored.store(connection, message, source or message.topic)
-        return state
+    async def _record_failure(self, message: Message, source: str, error: BaseException) -> State:
+        def record(connection: Connection) -> State:
+            state = self._inbox.fail(connection, message, f"{type(error).__name__}: {error}")
+            if state is State.DEAD or (state is State.FAILED and source):
+                self._inbox.stored.store(connection, message, source or message.topic)
+            return state
+
+        logger.warning(
+            "message %s (%s) failed: %s", message.id, message.topic, error, exc_info=error
+        )
+        # Until the message is stored, later messages of its key would pass it.
+        while (state := await self._try(record)) is None and source:  # noqa: ASYNC110
+            await asyncio.sleep(OUTAGE_DELAY_S)
+        return state or State.FAILED
 
     async def _try(self, work: Callable[[Connection], ResultT]) -> ResultT | None:
         """Run a transaction whose failure only delays a message; return None if it fails."""
@@ -313,23 +328,36 @@ class Consumer:
             logger.warning("purging the inbox failed: %s: %s", type(error).__name__, error)
         self._purge_lag = now - self._purged_at
 
-    async def _process(self, message: Message) -> None:
+    async def _process(self, message: Message) -> BaseException | None:
+        """Run the handler and commit. Return an error that only looks like an outage or a stop."""
         subject = f"the handler of {message.topic}"
         handler: Callable[[Any], Any] = partial(self._handler, message)
         if isinstance(self._engine, Engine):
-            await asyncio.to_thread(self._take_and_commit, message, handler, subject)
-            return
+            return await asyncio.to_thread(self._take_and_commit, message, handler, subject)
         from trypact._local_transactions.asynchronous import in_greenlet
 
         handler = in_greenlet(self._engine, handler, subject)
-        await greenlet_spawn(self._take_and_commit, message, handler, subject)
+        try:
+            return await greenlet_spawn(self._take_and_commit, message, handler, subject)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            # The handler has awaited something that was cancelled.
+            return error
 
     def _take_and_commit(
         self, message: Message, handler: Callable[[Connection], object], subject: str
-    ) -> None:
+    ) -> Exception | None:
         with self._guarded.begin() as transaction:
             with cancel_as_outage():
                 is_new = self._inbox.take(transaction.handle, message)
-            if is_new:
-                transaction.run(handler, subject)
+            try:
+                if is_new:
+                    transaction.run(handler, subject)
+            except Exception as error:
+                if transaction.handle.invalidated or not is_outage(error):
+                    raise
+                # The outage is of another database, which other messages may not need.
+                return error
             transaction.commit()
+        return None

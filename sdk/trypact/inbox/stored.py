@@ -38,7 +38,7 @@ class StoredMessages:
         )
         self._claim = self._update.where(columns.due_at <= bindparam("now"))
         self._head = (
-            select(columns.message_id, columns.written_at)
+            select(columns.message_id, columns.written_at, columns.due_at)
             .where(
                 of_group,
                 columns.message_key == bindparam("key"),
@@ -69,7 +69,7 @@ class StoredMessages:
         self._dead = select(func.count()).where(of_group, columns.state == State.DEAD.value)
 
     def head(self, connection: Connection, source: str, key: str) -> Any:
-        """Return `message_id` and `written_at` of the first message of a key that is not dead."""
+        """Return the row of the first message of a key that is not dead, without its payload."""
         if not key:
             return None
         return connection.execute(self._head, {"source": source, "key": key}).first()
@@ -117,7 +117,8 @@ class StoredMessages:
         Call it after the commit that has blocked or closed a message of the key. Of two concurrent
         commits, the later one then sees both.
         """
-        if head := self.head(connection, source, key):
+        # On MySQL, even an update that changes nothing would wait for the handler of the head.
+        if (head := self.head(connection, source, key)) and head.due_at is None:
             connection.execute(self._make_due, {"key_id": head.message_id, "due_at": self._now()})
 
     def unblock_all(self, connection: Connection) -> None:

@@ -182,7 +182,7 @@ class JetStreamSubscription:
             the durable consumer is created.
 
     Attributes:
-        name: the topic.
+        name: the topic with its prefix.
 
     >>> from trypact.outbox import connect_nats
     >>> async with await connect_nats("nats://127.0.0.1:4222") as connection:
@@ -206,7 +206,7 @@ class JetStreamSubscription:
         idle: float = 60.0,
     ) -> None:
         require_number("idle", idle, 0.001, _DAY_S, "seconds")
-        self.name = topic
+        self.name = prefix + topic
         self._jetstream = jetstream
         self._prefix = prefix
         self._config = ConsumerConfig(

@@ -23,6 +23,9 @@ ID_BYTES_MAX = 64
 # The topic of messages from `transaction_message`. It is no action, and only a `BranchPublisher`
 # accepts it.
 TRANSACTION_TOPIC = "trypact:transaction"
+# Control characters, line separators and surrogates. `str.isprintable` depends on the version of
+# Python, so a consumer could reject a key that its publisher has accepted.
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 
 
 class State(StrEnum):
@@ -149,7 +152,7 @@ def validate_text(field: str, value: Any, bytes_max: int, *, required: bool = Fa
         raise InvalidRequest(f"{field}: is a {type(value).__name__}; allowed: a string")
     if required and not value:
         raise InvalidRequest(f"{field}: is empty; allowed: 1 to {bytes_max} bytes")
-    if not value.isprintable():
+    if _UNPRINTABLE.search(value):
         raise InvalidRequest(f"{field}: is {value!r}; allowed: printable characters only")
     if value != value.strip():
         # MySQL ignores trailing spaces in comparisons, and NATS strips them.

@@ -240,7 +240,7 @@ class RedisSubscription:
         batch_size: entries to fetch at a time, at most 1 000.
 
     Attributes:
-        name: the topic.
+        name: the topic, after the prefix unless that is the default.
 
         >>> from redis.asyncio import Redis
         >>> async with Redis.from_url("redis://127.0.0.1:6379") as redis:
@@ -268,7 +268,7 @@ class RedisSubscription:
             raise InvalidRequest("redis: decodes responses; allowed: decode_responses=False")
         require_number("idle", idle, 0, DAY_S, "seconds")
         require_number("batch_size", batch_size, 1, 1_000)
-        self.name = topic
+        self.name = prefix.removeprefix("trypact:") + topic
         self._stream = stream_of(topic, prefix)
         self._group = group
         self._consumer = consumer
@@ -286,10 +286,9 @@ class RedisSubscription:
         while True:
             try:
                 await self._create_group()
-                if has_logged_in:
-                    async for delivery in self._read_own_pending():
-                        yield delivery
                 has_logged_in = True
+                async for delivery in self._read_own_pending():
+                    yield delivery
                 while True:
                     async for delivery in self._read_round():
                         yield delivery
@@ -331,7 +330,7 @@ class RedisSubscription:
                 return
 
     async def _read_own_pending(self) -> AsyncIterator[RedisDelivery]:
-        """Yield this consumer's unacknowledged entries, which a lost reply may have contained."""
+        """Yield this consumer's unacknowledged entries, from before a restart or a lost reply."""
         after = _FIRST
         while entries := await self._read(after):
             # An entry that was trimmed from the stream has no fields.

@@ -27,6 +27,7 @@ from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.transactions import LocalDatabase
 from trypact._validation import require_number
+from trypact.errors import TrypactError
 from trypact.ids import new_xid
 from trypact.outbox.message import Message, State
 from trypact.outbox.outbox import PAGE_MAX, Outbox
@@ -381,8 +382,18 @@ class Relay:
         # even if clocks differ.
         until = now + round(self._config.publish_timeout * 2_000_000)
         connection.execute(sql.claim, {"seqs": seqs, "now": now, "by": claim, "until": until})
-        rows = connection.execute(sql.claimed, {"seqs": seqs, "by": claim})
-        return [_claimed_message(row) for row in rows]
+        claimed = []
+        for row in connection.execute(sql.claimed, {"seqs": seqs, "by": claim}).all():
+            try:
+                claimed.append(ClaimedMessage(row.seq, _message(row), row.attempts, row.failures))
+            except TrypactError as error:
+                # The row was not written by `Outbox`, and must not fail the claim of other rows.
+                logger.error("message %s is dead, because its row is invalid: %s", row.id, error)
+                dead = {"state": State.FAILED.value, "last_error": shorten(str(error))}
+                counts = {"attempts": row.attempts, "failures": row.failures + 1}
+                at = {"at_seq": row.seq, "by": claim, "now": now, "due_at": None}
+                connection.execute(sql.write_result, dead | counts | at)
+        return claimed
 
     def _keep_heads(self, connection: Connection, due: list[Any], now: int) -> list[int]:
         """Return the `seq` of the messages that their keys allow, and block the others."""
@@ -494,8 +505,8 @@ class Relay:
         self._purged_at = time.monotonic()
 
 
-def _claimed_message(row: Any) -> ClaimedMessage:
-    message = Message(
+def _message(row: Any) -> Message:
+    return Message(
         row.topic,
         bytes(row.payload),
         key=row.message_key,
@@ -504,7 +515,6 @@ def _claimed_message(row: Any) -> ClaimedMessage:
         id=row.id,
         created_at=row.created_at,
     )
-    return ClaimedMessage(row.seq, message, row.attempts, row.failures)
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:

@@ -209,3 +209,15 @@ async def test_relay_limits_the_batches_in_flight(
         await warned.wait()
 
     assert publisher.attempts == 3
+
+
+async def test_invalid_row_and_unstorable_reason_fail_only_their_messages(shop: Shop) -> None:
+    shop.add(Message("invalid"), Message("rejected"), Message("good", key="\U0001fa77"))
+    execute(shop, "UPDATE trypact_outbox SET tag = ' x' WHERE topic = 'invalid'")
+    shop.publisher.result = lambda one: Failed("\0") if one.topic == "rejected" else Delivered()
+
+    await shop.relay().drain()
+
+    states = [shop.state(topic).name for topic in ("invalid", "rejected", "good")]
+    assert states == ["FAILED", "FAILED", "DELIVERED"]
+    assert "tag: is ' x'" in shop.row("invalid").last_error

@@ -6,7 +6,9 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection
+from sqlalchemy import Connection, event
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from trypact.inbox import Consumer, Inbox, State, consumer
 from trypact.outbox import Message
 
@@ -24,6 +26,7 @@ class Service:
         with shop.engine.begin() as connection:
             self.inbox.create_tables(connection)
         self.broken: set[str] = set()
+        self.error: BaseException = RuntimeError("no carrier")
         self.handled: list[Message] = []
         self._queue: asyncio.Queue[Delivery | None] = asyncio.Queue()
 
@@ -36,12 +39,18 @@ class Service:
     def _handle(self, message: Message, connection: Connection) -> None:
         ship(message, connection)
         if message.id in self.broken:
-            raise RuntimeError("no carrier")
+            raise self.error
         self.handled.append(message)
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        task = asyncio.create_task(Consumer(self.shop.engine, self.inbox, self._handle).run(self))
+    async def running(self, engine: AsyncEngine | None = None) -> AsyncIterator[None]:
+        async def handle(message: Message, connection: AsyncConnection) -> None:
+            await connection.run_sync(lambda below: self._handle(message, below))
+
+        handler = handle if engine else self._handle
+        task = asyncio.create_task(
+            Consumer(engine or self.shop.engine, self.inbox, handler).run(self)
+        )
         try:
             yield
         finally:
@@ -199,3 +208,47 @@ async def test_concurrent_consumers_retry_each_stored_message_once_and_in_order(
 
     assert {key: [one for one in first.ids if one[0] == key] for key in ids} == ids
     assert shop.orders == 18
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ValueError("unknown sku \0\ud800"),
+        asyncio.CancelledError(),
+        OperationalError("SELECT 1", {}, OSError("another database"), connection_invalidated=True),
+    ],
+    ids=["unstorable text", "cancelled future", "outage of another database"],
+)
+async def test_any_error_of_a_handler_fails_only_its_message(
+    shop: Shop, async_engine: AsyncEngine, error: BaseException
+) -> None:
+    service = Service(shop)
+    service.broken, service.error = {"a1"}, error
+    async with service.running(async_engine):
+        await service.receive(*of_key(shop, "a", "a1", "a2"), *of_key(shop, "b", "b1"))
+        shop.pass_time(1)
+        await service.until("a1", State.FAILED, 2)
+        service.broken = set()
+        shop.pass_time(2)
+        await service.until("a2", State.DONE)
+
+    assert (service.ids, shop.orders) == (["b1", "a1", "a2"], 3)
+
+
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
+async def test_consumer_keeps_a_failed_message_until_it_can_store_it(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumer, "OUTAGE_DELAY_S", 0.01)
+    service, failures = Service(shop), [OSError("the disk is full")] * 2
+    service.broken = {"a1"}
+
+    @event.listens_for(shop.engine, "before_cursor_execute", named=True)
+    def fail_twice(statement: str, **_: object) -> None:
+        if failures and "payload=?" in statement:
+            raise failures.pop()
+
+    async with service.running():
+        await service.receive(*of_key(shop, "a", "a1", "a2"))
+
+    assert (failures, service.ids, service.rows()["a2"].state) == ([], [], State.BLOCKED)

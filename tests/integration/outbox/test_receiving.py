@@ -92,6 +92,18 @@ async def test_redis_subscription_claims_unacknowledged_entries(client: Redis, p
     assert (await first_of(second_consumer)).message.read() == 2
 
 
+async def test_redis_subscription_begins_with_its_own_unacknowledged_entries(
+    client: Redis, prefix: str
+) -> None:
+    await RedisPublisher(client, prefix=prefix).publish([Message(TOPIC, n) for n in range(2)])
+    subscription = RedisSubscription(client, TOPIC, "g", "c", prefix=prefix, batch_size=1)
+
+    before, after_restart = await first_of(subscription), await first_of(subscription)
+
+    assert (after_restart.message, after_restart.redelivered) == (before.message, True)
+    assert subscription.name == prefix + TOPIC
+
+
 async def test_redis_subscription_wakes_for_a_new_entry(client: Redis, prefix: str) -> None:
     subscription = RedisSubscription(client, TOPIC, "members", "members-1", prefix=prefix)
     waiting = asyncio.create_task(first_of(subscription))
