@@ -253,6 +253,8 @@ async def test_publisher_and_subscription_find_a_topic_that_is_created_later(
     assert subscription.name == "later"
 
 
+# The limit includes the starts of two brokers.
+@pytest.mark.timeout(300)
 async def test_publisher_waits_only_for_its_own_messages(topic: Topic) -> None:
     topic.server.create_leaderless_topic(f"{topic.prefix}stuck")
     stuck = [

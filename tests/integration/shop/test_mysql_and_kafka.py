@@ -64,6 +64,8 @@ def is_consumed(kafka: KafkaServer, topic: str) -> bool:
         return committed.offset == consumer.get_watermark_offsets(committed, WAIT_S_MAX)[1]
 
 
+# The limit includes the starts of MySQL, Kafka and all services.
+@pytest.mark.timeout(300)
 def test_order_goes_from_the_cart_to_its_refund_and_each_event_is_consumed_once(
     shop: ShopCluster, kafka_server: KafkaServer
 ) -> None:
