@@ -58,6 +58,8 @@ _DEFAULTS = {
     "socket.timeout.ms": 5_000,
 }
 _PRODUCER_DEFAULTS = {
+    # As in Java. A broker rejects a whole batch for its size, so a large message must travel alone.
+    "batch.size": 16_384,
     # A key gets the same partition as from Java's client.
     "partitioner": "murmur2_random",
     # Otherwise a missing topic is reported as a timeout for 30 s.
@@ -505,7 +507,7 @@ class KafkaSubscription:
         idle: seconds after which an unacknowledged message is delivered again.
 
     Attributes:
-        name: the topic.
+        name: the topic with its prefix.
 
     Raises InvalidRequest for an invalid setting, and for one that could lose messages, such as
     `auto.offset.reset=latest`.
@@ -532,8 +534,8 @@ class KafkaSubscription:
         _check_settings(settings, _CONSUMER_RULES)
         if not group:
             raise InvalidRequest("group: is empty; allowed: the name of a consumer group")
-        self.name = topic
-        self._topic = _kafka_topic(topic, prefix)
+        self.name = _kafka_topic(topic, prefix)
+        self._topic = topic
         self._idle = idle
         defaults = _DEFAULTS | _CONSUMER_DEFAULTS
         if settings.get("group.protocol") != "consumer":
@@ -545,8 +547,8 @@ class KafkaSubscription:
 
     async def __aiter__(self) -> AsyncIterator[KafkaDelivery]:
         """Join the group and yield deliveries. At the end, commit and leave the group."""
-        clients = _Clients(Consumer, self._settings, f"reading {self._topic} from Kafka is delayed")
-        reader = _Reader(clients, self._topic, self.name, self._idle)
+        clients = _Clients(Consumer, self._settings, f"reading {self.name} from Kafka is delayed")
+        reader = _Reader(clients, self.name, self._topic, self._idle)
         try:
             while True:
                 yield await reader.next()

@@ -537,7 +537,7 @@ class RocketMqSubscription:
         idle: seconds after which an unacknowledged message is delivered again, at least 10.
 
     Attributes:
-        name: the topic.
+        name: the topic with its prefix.
 
     Raises InvalidRequest for a topic or a group that RocketMQ cannot name.
 
@@ -564,7 +564,8 @@ class RocketMqSubscription:
             raise InvalidRequest(
                 f"group: is {group!r}; allowed: 1 to 120 ASCII letters, digits, '%', '_' or '-'"
             )
-        self.name = topic
+        self.name = prefix + topic
+        self._unprefixed = topic
         self._connection = connection
         self._topic = rocketmq_topic(topic, prefix)
         self._group = group
@@ -573,7 +574,7 @@ class RocketMqSubscription:
     async def __aiter__(self) -> AsyncIterator[RocketMqDelivery]:
         """Yield deliveries until the iteration is ended."""
         client = _Client(self._connection)
-        reader = _Reader(client, self.name, self._topic, self._group, self._idle)
+        reader = _Reader(client, self._unprefixed, self._topic, self._group, self._idle)
         reading = asyncio.create_task(reader.run())
         try:
             while True:

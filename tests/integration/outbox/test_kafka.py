@@ -250,7 +250,7 @@ async def test_publisher_and_subscription_find_a_topic_that_is_created_later(
             while await topic.publisher.publish([message]) != [Delivered()]:
                 await asyncio.wait([waiting], timeout=0.05)
         assert (await waiting).message == message
-    assert subscription.name == "later"
+    assert subscription.name == topic.prefix + "later"
 
 
 # The limit includes the starts of two brokers.

@@ -211,7 +211,7 @@ def test_clients_reject_invalid_arguments() -> None:
         RocketMqSubscription(connection, TOPIC, "mail.paid")
     with pytest.raises(InvalidRequest, match="idle: is 9; allowed: 10 to"):
         RocketMqSubscription(connection, TOPIC, "mail", idle=9)
-    assert RocketMqSubscription(connection, TOPIC, "mail", prefix="shop.").name == TOPIC
+    assert RocketMqSubscription(connection, TOPIC, "mail", prefix="shop.").name == f"shop.{TOPIC}"
 
 
 @pytest.mark.processes
