@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 import grpc
 
-from trypact_shop.contracts import balance, member, supplier
+from trypact_shop.contracts import member, supplier
 from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.v1 import (
     balance_pb2,
@@ -59,7 +59,8 @@ VOUCHER = Business(3, "Voucher", delivery=Delivery.VOUCHER)
 DOWNLOAD = Business(4, "Download", delivery=Delivery.CODE)
 BOOKING = Business(5, "Booking", delivery=Delivery.BOOKING, extra_name="Day and time")
 MOBILE_DATA = replace(PHONE_CREDIT, type=501, name="Mobile data")
-COIN_TOP_UP = Business(502, "Coins", deliver=balance.BUY_COINS.name, is_final=True)
+# Not the shop's own coins, which could pay for themselves while their seller earns money.
+GAME_COINS = replace(PHONE_CREDIT, type=502, name="Game coins")
 INSURANCE = Business(1000, "Insurance", delivery=Delivery.CODE, extra_name="Insured person")
 FLIGHT = Business(1001, "Flight", delivery=Delivery.BOOKING, extra_name="Passenger")
 ORDER_TYPES = (
@@ -69,7 +70,7 @@ ORDER_TYPES = (
     BOOKING,
     PHONE_CREDIT,
     MOBILE_DATA,
-    COIN_TOP_UP,
+    GAME_COINS,
     INSURANCE,
     FLIGHT,
 )
@@ -185,7 +186,7 @@ GOODS = (
         )
         for sku_id, business, image, text, cents in (
             (1012, MOBILE_DATA, "phone", "10 GB", 3_000),
-            (1013, COIN_TOP_UP, "card", "1,000 coins", 1_000),
+            (1013, GAME_COINS, "card", "1,000 coins", 1_000),
             (1014, INSURANCE, "book", "A week of travel; the code is the policy", 2_500),
             (1015, FLIGHT, "voucher", "To the tea gardens of Yunnan", 48_000),
         )

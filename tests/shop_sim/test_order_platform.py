@@ -111,8 +111,6 @@ async def test_sample_types_are_sold_and_settled(market: Market) -> None:
 
     statuses = [purchase.answers[0].status for purchase in market.purchases]
     assert statuses == [RECEIVED, RECEIVED, RECEIVED, order_pb2.ORDER_STATUS_PAID]
-    coins = select(account.c.coins_available).where(account.c.user_id == 1)
-    assert rows(market, "balance", coins) == [seed.COINS + 2_000]
     await asyncio.sleep(40)
     # The flight waits for its seller.
     assert await market.settle() == ["COMPLETED", "COMPLETED", "COMPLETED", "PAID"]

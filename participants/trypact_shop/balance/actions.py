@@ -9,11 +9,8 @@ from sqlalchemy import Column, Connection, Select, Update, bindparam, func, sele
 from trypact import Call, Participant, Refuse, batch_handler
 from trypact.fence import Fence
 
-from trypact_shop.balance.queries import deposit
 from trypact_shop.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
 from trypact_shop.contracts.balance import (
-    BUY_COINS,
-    COINS_PER_PIECE,
     FREEZE,
     FREEZE_COINS,
     REFUND,
@@ -21,7 +18,6 @@ from trypact_shop.contracts.balance import (
     FreezeRequest,
     RefundRequest,
 )
-from trypact_shop.contracts.business import GoodsRequest
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import must_change
@@ -66,20 +62,7 @@ def participant(fence: Fence) -> Participant:
     balance.tcc(FREEZE_COINS, batch=True)(FreezeCoins)
     balance.tcc(REFUND)(Refund)
     balance.tcc(REFUND_COINS)(RefundCoins)
-    balance.saga(BUY_COINS)(BuyCoins)
     return balance
-
-
-class BuyCoins:
-    """Adds the coins of an order. It is the pivot, because the buyer can spend them at once."""
-
-    def try_(self, call: Call[GoodsRequest], connection: Connection) -> None:
-        """Add the coins."""
-        pieces = sum(line.quantity for line in call.request.lines)
-        deposit(connection, call.request.buyer_user_id, 0, pieces * COINS_PER_PIECE)
-
-    def cancel(self, call: Call[GoodsRequest], connection: Connection) -> None:
-        """Change nothing: a pivot that has succeeded is never cancelled."""
 
 
 class Freeze:

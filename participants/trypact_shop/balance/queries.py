@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from sqlalchemy import Connection, Engine, Row, func, select, update
+from sqlalchemy import Engine, Row, func, select, update
 
 from trypact_shop.balance.tables import LogType, account, applied_request, money_log
 from trypact_shop.contracts import validation as checks
@@ -28,9 +28,21 @@ class BalanceService(balance_pb2_grpc.BalanceServiceServicer):
         checks.identity("user_id", request.user_id)
         checks.cents("money_cents", request.money_cents, least=0)
         checks.whole("coins", request.coins, 0, checks.CENTS_MAX)
+        money, coins = request.money_cents, request.coins
         with self._engine.begin() as connection:
-            if claim_request(connection, applied_request, request):
-                deposit(connection, request.user_id, request.money_cents, request.coins)
+            if not claim_request(connection, applied_request, request):
+                return balance_pb2.DepositResponse()
+            insert_all(connection, account, [{"user_id": request.user_id}], skip_existing=True)
+            connection.execute(
+                update(account)
+                .where(account.c.user_id == request.user_id)
+                .values(
+                    money_available_cents=account.c.money_available_cents + money,
+                    money_deposited_cents=account.c.money_deposited_cents + money,
+                    coins_available=account.c.coins_available + coins,
+                    coins_deposited=account.c.coins_deposited + coins,
+                )
+            )
         return balance_pb2.DepositResponse()
 
     @threaded
@@ -72,19 +84,4 @@ def _account(row: Row[Any]) -> balance_pb2.Account:
         coins_frozen=row.coins_frozen,
         coins_spent=row.coins_spent,
         coins_deposited=row.coins_deposited,
-    )
-
-
-def deposit(connection: Connection, user_id: int, money_cents: int, coins: int) -> None:
-    """Add money and coins to an account, which is opened if necessary."""
-    insert_all(connection, account, [{"user_id": user_id}], skip_existing=True)
-    connection.execute(
-        update(account)
-        .where(account.c.user_id == user_id)
-        .values(
-            money_available_cents=account.c.money_available_cents + money_cents,
-            money_deposited_cents=account.c.money_deposited_cents + money_cents,
-            coins_available=account.c.coins_available + coins,
-            coins_deposited=account.c.coins_deposited + coins,
-        )
     )

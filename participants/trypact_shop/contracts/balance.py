@@ -5,10 +5,6 @@ from dataclasses import dataclass
 from trypact import Action
 
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.business import GoodsRequest
-
-# The coins that one piece of their goods buys.
-COINS_PER_PIECE = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +38,3 @@ FREEZE = Action("balance.freeze", request=FreezeRequest)
 FREEZE_COINS = Action("balance.freeze_coins", request=FreezeRequest)
 REFUND = Action("balance.refund", request=RefundRequest)
 REFUND_COINS = Action("balance.refund_coins", request=RefundRequest)
-
-# For saga steps.
-BUY_COINS = Action("balance.buy_coins", request=GoodsRequest)

@@ -24,7 +24,7 @@ def participant(fence: Fence) -> Participant:
 
 
 class Recharge:
-    """Tops up credit or mobile data of the phone number in `extra`, as the pivot of its order."""
+    """Tops up credit, data or game coins for the phone number in `extra`, as its order's pivot."""
 
     def try_(self, call: Call[GoodsRequest], connection: Connection) -> None:
         """Top up the credit; refuse an unknown number."""
