@@ -1,4 +1,4 @@
-"""The end of `trypact shop up` of the connection in `storefront/control.py`."""
+"""Stops and starts the services of `trypact shop up` at the request of the storefront."""
 
 import json
 import socket
@@ -30,8 +30,10 @@ def _serve(
         for line in requests:
             action, _, name = line.strip().partition(" ")
             if name in SERVICES and action == "stop":
+                children[name].is_stopped_by_user = True
                 children[name].kill()
             elif name in SERVICES and action == "start" and children[name].returncode is not None:
+                children[name].is_stopped_by_user = False
                 try:
                     children[name].launch(environment)
                 except OSError as error:

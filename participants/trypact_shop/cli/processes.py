@@ -227,6 +227,8 @@ def _exit_message(child: "Child", name: str, environment: dict[str, str]) -> str
     """Describe how a process ended, and the command that restarts it."""
     from trypact_shop.runtime.endpoints import ENDPOINTS
 
+    if child.is_stopped_by_user:
+        return f"{name} was stopped in the storefront; start it there again"
     usual = {environment_variable(other): at for other, at in ENDPOINTS.items()}
     usual |= {
         PAYMENT_HTTP_VARIABLE: PAYMENT_HTTP,

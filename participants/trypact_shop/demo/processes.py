@@ -65,6 +65,7 @@ class Child:
         self.command = [*command, *(["--listen", listen] if listen else [])]
         self.log = logs / f"{name}.log"
         self.endpoint = ""
+        self.is_stopped_by_user = False
         self._process: subprocess.Popen[str] | None = None
         self._reader: threading.Thread | None = None
         self._ready = threading.Event()
