@@ -2,21 +2,18 @@
 
 from dataclasses import dataclass
 
-from trypact_shop.contracts import topics
-
-TOPICS = (
-    "order.created",
-    "order.paid",
-    "order.failed",
-    "order.repriced",
-    "order.cancelled",
-    "order.shipped",
-    "order.received",
-    "order.completed",
-    "order.refunded",
-)
+CREATED = "order.created"
+PAID = "order.paid"
+FAILED = "order.failed"
+REPRICED = "order.repriced"
+CANCELLED = "order.cancelled"
+SHIPPED = "order.shipped"
+RECEIVED = "order.received"
+COMPLETED = "order.completed"
+REFUNDED = "order.refunded"
+TOPICS = (CREATED, PAID, FAILED, REPRICED, CANCELLED, SHIPPED, RECEIVED, COMPLETED, REFUNDED)
 # The topics of each consumer group of the shop.
-GROUPS = {"member": (topics.ORDER_PAID, topics.ORDER_REFUNDED)}
+GROUPS = {"member": (PAID, REFUNDED)}
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,20 +13,20 @@ from typing import Any
 from sqlalchemy import Connection
 from trypact.outbox import Message
 
+from trypact_shop.contracts import events
 from trypact_shop.contracts.events import Event
 from trypact_shop.order.tables import Status, Visible, order_event
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 
 logger = logging.getLogger(__name__)
 
-FAILED = "order.failed"
 # The topics for new statuses of a payment order (level 1) and of a shop's order (level 2).
 _TOPICS = {
-    (1, Status.CREATED): "order.created",
-    (1, Status.CANCELLED): "order.cancelled",
-    (2, Status.SHIPPED): "order.shipped",
-    (2, Status.RECEIVED): "order.received",
-    (2, Status.COMPLETED): "order.completed",
+    (1, Status.CREATED): events.CREATED,
+    (1, Status.CANCELLED): events.CANCELLED,
+    (2, Status.SHIPPED): events.SHIPPED,
+    (2, Status.RECEIVED): events.RECEIVED,
+    (2, Status.COMPLETED): events.COMPLETED,
 }
 _UNPAID = (None, Status.CREATED)
 # The payment can also deliver the goods; see `deliveries.py`.
@@ -53,17 +53,17 @@ def of_change(old: Any, new: Any) -> Iterator[Message]:
         yield message(topic, _event(new, sum(_amounts(new))))
     refunded_cents = new.refunded_cents - old.refunded_cents
     if new.level == 1 and refunded_cents:
-        yield message("order.refunded", _event(new, refunded_cents))
+        yield message(events.REFUNDED, _event(new, refunded_cents))
 
 
 def _topic(old: Any, new: Any) -> str | None:
     before, after = _status(old), _status(new)
     if new.level == 1 and before in _UNPAID and after in _PAID:
-        return "order.paid"
+        return events.PAID
     if before != after:
         return None if after is None else _TOPICS.get((new.level, after))
     is_repriced = after == Status.CREATED and _amounts(old) != _amounts(new)
-    return "order.repriced" if is_repriced else None
+    return events.REPRICED if is_repriced else None
 
 
 def _amounts(order: Any) -> tuple[int, int]:

@@ -74,9 +74,8 @@ class ReturnService(return_pb2_grpc.ReturnServiceServicer):
 
     def _get(self, return_id: int) -> return_pb2.Return:
         with self._reading.connect() as connection:
-            return queries.return_messages(connection, [queries.return_of(connection, return_id)])[
-                0
-            ]
+            row = queries.return_of(connection, return_id)
+            return queries.return_messages(connection, [row])[0]
 
 
 def _known(values: type[_Value], field: str, number: int) -> _Value:

@@ -20,7 +20,7 @@ from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.business import STOCK, Business, Delivery
 from trypact_shop.contracts.errors import Conflict, PreconditionFailed
-from trypact_shop.contracts.events import Event
+from trypact_shop.contracts.events import FAILED, Event
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import (
     ClientType,
@@ -304,7 +304,7 @@ def record_refusal(engine: Engine, order_id: int, refused: Refused) -> None:
             buyer = connection.scalars(select(order_submission.c.buyer_user_id).where(submitted))
             reason = f"{refused.participant}: {refused.reason}"
             failed = Event(order_id, buyer.one(), 0, 0, reason)
-            events.write(connection, [events.message(events.FAILED, failed)])
+            events.write(connection, [events.message(FAILED, failed)])
 
 
 # ---------------------------------------------------------------- the global transaction

@@ -1,7 +1,6 @@
 """The events of orders for other systems: written with each change, published once and in order."""
 
 import asyncio
-import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -81,11 +80,6 @@ def test_order_writes_an_event_for_each_change_of_its_status(harness_of: Harness
     sell(harness)
     assert written(harness) == LIFE
     assert {row["message_key"] for row in harness.rows()["order_event"]} == {"7"}
-
-
-def test_topics_of_events_are_listed_for_brokers_that_must_create_them() -> None:
-    source = Path(events.__file__).read_text()
-    assert set(re.findall(r'"(order\.[a-z]+)"', source)) == set(TOPICS)
 
 
 def test_order_writes_no_event_when_a_transaction_is_cancelled(harness_of: HarnessOf) -> None:
@@ -278,7 +272,7 @@ async def publish(url: str, *messages: Message) -> None:
         for message in messages:
             # Kafka announces a new topic after a moment.
             while await broker.publisher.publish([message]) != [Delivered()]:
-                await asyncio.wait([asyncio.Future()], timeout=0.05)
+                pass
 
 
 async def wait_for_spending(members: Engine, orders: int, cents: int) -> None:
@@ -304,6 +298,9 @@ async def test_member_service_adds_each_event_of_a_backlog_once(
     instances = [consuming(broker_url, members, inbox, spending.add_event) for _ in range(2)]
     async with instances[0], instances[1]:
         await wait_for_spending(members, 2, 701)
+        # A duplicate that is counted late would show in the next sums.
+        await publish(broker_url, event("order.paid", 3, 10))
+        await wait_for_spending(members, 3, 711)
 
 
 @pytest.mark.processes
