@@ -493,14 +493,21 @@ class _Reader:
             logger.error("the record %s is not a message, and is skipped: %s", place, error)
             await ack()
             return
+        if message is None:
+            # Not acknowledged, because the broker may have an intact copy.
+            logger.error("the message %s has a wrong checksum", system.message_id)
+            return
         delivery = RocketMqDelivery(message, redelivered=system.delivery_attempt > 1, on_ack=ack)
         is_handled = asyncio.Event()
         self.deliveries.put_nowait((delivery, is_handled))
         await is_handled.wait()
 
-    def _decode(self, received: Any) -> Message:
-        properties = dict(received.user_properties)
-        payload = b"" if _IS_EMPTY in properties else apache.Message().fromProtobuf(received).body
+    def _decode(self, received: Any) -> Message | None:
+        """Return the message of a record; None if its body is corrupted."""
+        properties, record = dict(received.user_properties), apache.Message().fromProtobuf(received)
+        if record.corrupted:
+            return None
+        payload = b"" if _IS_EMPTY in properties else record.body
         names = {name: properties.get(property_, "") for name, property_ in _PROPERTIES.items()}
         created_at = properties.get(_CREATED_AT, "")
         return received_message(self._name, payload, created_at=created_at, **names)
