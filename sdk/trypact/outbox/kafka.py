@@ -534,8 +534,8 @@ class KafkaSubscription:
         _check_settings(settings, _CONSUMER_RULES)
         if not group:
             raise InvalidRequest("group: is empty; allowed: the name of a consumer group")
-        self.name = _kafka_topic(topic, prefix)
-        self._topic = topic
+        self.name = self._topic = _kafka_topic(topic, prefix)
+        self._unprefixed = topic
         self._idle = idle
         defaults = _DEFAULTS | _CONSUMER_DEFAULTS
         if settings.get("group.protocol") != "consumer":
@@ -547,8 +547,8 @@ class KafkaSubscription:
 
     async def __aiter__(self) -> AsyncIterator[KafkaDelivery]:
         """Join the group and yield deliveries. At the end, commit and leave the group."""
-        clients = _Clients(Consumer, self._settings, f"reading {self.name} from Kafka is delayed")
-        reader = _Reader(clients, self.name, self._topic, self._idle)
+        clients = _Clients(Consumer, self._settings, f"reading {self._topic} from Kafka is delayed")
+        reader = _Reader(clients, self._topic, self._unprefixed, self._idle)
         try:
             while True:
                 yield await reader.next()

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -60,7 +61,10 @@ class Services:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         consumer = Consumer(self.parcels, self._inbox, self._ship)
-        consuming = asyncio.create_task(consumer.run(self._broker.subscription()))
+        subscription: Any = self._broker.subscription()
+        # The name only identifies stored messages, so it must not change what is received.
+        subscription.name = "parcels"
+        consuming = asyncio.create_task(consumer.run(subscription))
         config = RelayConfig(batch_size=10, retry_initial=HOUR_S, retry_max=HOUR_S)
         try:
             async with Relay(self._orders, self._outbox, self._broker.publisher, config=config):

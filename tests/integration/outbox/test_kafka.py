@@ -24,6 +24,7 @@ from trypact.outbox import (
     Message,
     Unknown,
 )
+from trypact_shop.demo.cluster import wait_for
 
 from tests.servers.kafka import KafkaServer
 from tests.servers.process import free_address
@@ -91,9 +92,8 @@ async def acknowledged(deliveries: AsyncIterator[KafkaDelivery]) -> int:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_S_MAX):
-        while not await asyncio.to_thread(condition):
-            await asyncio.wait([asyncio.Future()], timeout=0.05)
+    """Poll a state that has no event, such as the offsets in the broker."""
+    await asyncio.to_thread(wait_for, "the condition", condition, WAIT_S_MAX)
 
 
 async def test_unacknowledged_message_comes_again_and_delays_only_its_partition(
@@ -203,6 +203,9 @@ async def test_rebalances_keep_unacknowledged_messages(topic: Topic, group: dict
     await until(lambda: topic.offsets() == {0: 2, 1: 2})
     first.cancel()
     assert set(seen) == {1, 2, 11, 12}
+    for partition in ({1, 2}, {11, 12}):
+        in_order = [number for number in seen if number in partition]
+        assert in_order == sorted(in_order)
 
 
 async def test_each_effect_happens_once_when_a_handler_outlasts_the_poll_interval(

@@ -25,6 +25,7 @@ from trypact.outbox import (
 )
 from trypact.outbox.rocketmq import rocketmq_topic
 
+from tests.integration.outbox.test_kafka import until
 from tests.servers.process import free_address
 from tests.servers.proxy import Proxy
 from tests.servers.rocketmq import RocketMqServer
@@ -81,10 +82,24 @@ async def acknowledged(deliveries: AsyncIterator[RocketMqDelivery]) -> Message:
     return delivery.message
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_S_MAX):
-        while not condition():
-            await asyncio.wait([asyncio.Future()], timeout=0.05)
+async def test_two_consumers_receive_the_messages_of_each_queue_in_order(topic: Topic) -> None:
+    seen: list[int] = []
+
+    async def consume() -> None:
+        async with topic.deliveries() as deliveries:
+            async for delivery in deliveries:
+                seen.append(delivery.message.read(int))
+                await delivery.ack()
+
+    await topic.publish(0, *range(30))
+    await topic.publish(1, *range(30, 60))
+    consumers = [asyncio.create_task(consume()) for _ in range(2)]
+    await until(lambda: len(seen) >= 60)
+    for consumer in consumers:
+        consumer.cancel()
+    await asyncio.wait(consumers)
+
+    assert sorted(seen, key=lambda number: number >= 30) == list(range(60))
 
 
 async def test_unacknowledged_message_comes_again_and_delays_only_its_queue(topic: Topic) -> None:
