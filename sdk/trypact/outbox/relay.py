@@ -364,6 +364,10 @@ class Relay:
             reason = f"the publisher returned {len(results)} results for {len(messages)} messages"
         except TimeoutError:
             reason = f"the publisher did not answer within {self._config.publish_timeout} s"
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            reason = "the publisher has awaited something that was cancelled"
         except Exception as error:
             reason = f"{type(error).__name__}: {error}"
         return [Unknown(reason)] * len(messages)

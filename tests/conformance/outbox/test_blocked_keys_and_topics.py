@@ -130,13 +130,15 @@ class Faulty(RecordingPublisher):
                     await self.repaired.wait()
                 case "raises":
                     raise ConnectionError("the queue is full")
+                case "leaks a cancellation":
+                    raise asyncio.CancelledError
                 case _:
                     result = Failed if self.fault == "rejects" else Unknown
                     return [result("the queue is full")] * len(messages)
         return await super().publish(messages)
 
 
-FAULTS = ["hangs", "raises", "rejects", "is unknown"]
+FAULTS = ["hangs", "raises", "leaks a cancellation", "rejects", "is unknown"]
 # Longer than any test, so that a message that waits for a timeout or a back-off fails its test.
 FOR_EVER = {"publish_timeout": 3600.0, "retry_initial": 3600.0, "retry_max": 3600.0}
 

@@ -151,14 +151,16 @@ class OneBatch:
         # A claim of a killed relay expires after twice the timeout.
         pace = RelayConfig(publish_timeout=0.2, poll_interval=0.01)
         self._relay = Relay(engine, order_event, self, config=pace)
+        self._running = asyncio.create_task(self._relay.run())
         async with asyncio.timeout(TIMEOUT_S):
-            await self._relay.run()
+            await self._running
 
     async def publish(self, messages: Sequence[Message], /) -> Sequence[PublishResult]:
         results = await self._publisher.publish(messages)
         if self._is_killed:
-            raise asyncio.CancelledError
-        self._relay.stop()
+            self._running.cancel()
+        else:
+            self._relay.stop()
         return results
 
 
