@@ -51,7 +51,9 @@ fi
 
 pip() { "$venv/bin/python" -m pip --disable-pip-version-check --no-input "$@"; }
 info "installing the pinned packages of requirements/$group.txt"
-pip install --quiet --no-compile --require-hashes --only-binary :all: -r "requirements/$group.txt"
+# The file lists every dependency, so pip need not resolve them again.
+pip install --quiet --no-compile --no-deps --require-hashes --only-binary :all: \
+    -r "requirements/$group.txt"
 # pip would compile on one core. Like pip, ignore files that are not valid for this Python.
 "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" || true
 info "installing trypact and trypact-shop (editable)"
