@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import StrEnum
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -21,7 +22,9 @@ _DRIVERS = {
 
 
 # The exit codes are those of all `trypact` commands.
-class _NotFound(click.ClickException):
+class NotFound(click.ClickException):
+    """The selected messages do not exist."""
+
     exit_code = 4
 
 
@@ -84,6 +87,10 @@ def run_in_transaction(database: str, table: str, work: Callable[[Connection], R
         engine = create_engine(url, hide_parameters=True)
     except (ArgumentError, NoSuchModuleError, ImportError) as error:
         raise click.UsageError(f"--database: {error}") from error
+    is_file = url.get_backend_name() == "sqlite" and url.database not in (None, "", ":memory:")
+    if is_file and "uri" not in url.query and not Path(str(url.database)).exists():
+        # SQLite would create it.
+        raise click.UsageError(f"--database: the file {url.database} does not exist")
     try:
         with engine.connect() as connection, begin_read_committed(connection):
             return work(connection)
@@ -116,13 +123,13 @@ def print_result(count: int, ids: Collection[str], done: str, not_done: str) -> 
     Args:
         count: of changed messages.
         ids: of the selected messages; empty for `--all`.
-        done: what happened to them: "are skipped".
+        done: what happened to them: "skipped".
         not_done: why the others were not changed: "are delivered".
     """
-    click.echo(f"{count} messages {done}", err=True)
+    click.echo(f"{count} {'message' if count == 1 else 'messages'} {done}", err=True)
     named = len(set(ids))
     if count < named:
-        error = _PartlyDone if count else _NotFound
+        error = _PartlyDone if count else NotFound
         raise error(f"{named - count} of {named} {not_done}")
 
 
@@ -133,6 +140,11 @@ def ago(microseconds: int) -> str:
         if seconds >= 2 * size:
             return f"{seconds // size}{unit}"
     return f"{seconds}s"
+
+
+def until(due_at: int, now: int) -> str:
+    """Format the time of a retry."""
+    return "now" if due_at <= now else f"in {ago(due_at - now)}"
 
 
 def one_line(text: str) -> str:

@@ -11,6 +11,7 @@ with requires_extra("trypact inbox"):
     from sqlalchemy import Connection, MetaData
 
     from trypact._database.message_cli import (
+        NotFound,
         ago,
         id_arguments,
         one_line,
@@ -20,6 +21,7 @@ with requires_extra("trypact inbox"):
         show,
         state_options,
         table_options,
+        until,
     )
     from trypact.clock import now_us
     from trypact.errors import InvalidRequest
@@ -28,7 +30,7 @@ with requires_extra("trypact inbox"):
 
 ResultT = TypeVar("ResultT")
 
-_HEAD = ("ID", "TOPIC", "STATE", "ATTEMPTS", "AGE", "LAST ERROR")
+_HEAD = ("ID", "TOPIC", "KEY", "STATE", "ATTEMPTS", "AGE", "RETRY", "LAST ERROR")
 
 
 @click.group()
@@ -64,10 +66,10 @@ def list_(database: str, table: str, group: str, states: tuple[str, ...], limit:
 @_inbox_options
 @id_arguments("All dead messages.")
 def retry(database: str, table: str, group: str, ids: tuple[str, ...], everything: bool) -> None:
-    """Make a running consumer handle the dead messages IDS again, from the inbox."""
+    """Make a running consumer handle the dead or failed messages IDS now, from the inbox."""
     selected = selected_ids(ids, everything, "dead")
     count = _run(database, table, group, lambda box, one: box.retry(one, selected))
-    print_result(count, ids, "will be retried", "do not exist or are not dead")
+    print_result(count, ids, "will be retried", "do not exist, or are neither dead nor failed")
 
 
 @inbox.command()
@@ -76,7 +78,7 @@ def retry(database: str, table: str, group: str, ids: tuple[str, ...], everythin
 def skip(database: str, table: str, group: str, ids: tuple[str, ...]) -> None:
     """Mark the messages IDS as done without effects, and delete their payloads."""
     count = _run(database, table, group, lambda box, one: box.skip(one, ids))
-    print_result(count, ids, "are skipped", "do not exist or are done")
+    print_result(count, ids, "skipped", "do not exist or are done")
 
 
 def _run(
@@ -86,9 +88,17 @@ def _run(
         box = Inbox(group, table=inbox_table(MetaData(), table))
     except InvalidRequest as error:
         raise click.UsageError(f"--{error}") from error
-    return run_in_transaction(database, f"inbox {table}", lambda connection: work(box, connection))
+
+    def run(connection: Connection) -> ResultT:
+        if groups := box.other_groups(connection):
+            raise NotFound(f"the group {group!r} has no messages; these have: {', '.join(groups)}")
+        return work(box, connection)
+
+    return run_in_transaction(database, f"inbox {table}", run)
 
 
 def _line(entry: Entry, now: int) -> tuple[str, ...]:
     numbers = (str(entry.attempts), ago(now - entry.created_at))
-    return (entry.id, entry.topic, str(entry.state), *numbers, one_line(entry.last_error))
+    retry = "" if entry.due_at is None else until(entry.due_at, now)
+    last_error = one_line(entry.last_error)
+    return (entry.id, entry.topic, entry.key or "", str(entry.state), *numbers, retry, last_error)

@@ -257,11 +257,13 @@ class Consumer:
             if state is State.FAILED and not source:
                 return False
         if state is State.DEAD:
+            is_expired = self._inbox.is_expired(message)
+            cause = "it is older than the retention" if is_expired else "it has failed too often"
             logger.error(
-                "message %s (%s) is dead after too many failures, or because it is older than "
-                "the retention of the inbox; retry or skip it",
+                "message %s (%s) is dead, because %s; retry or skip it",
                 message.id,
                 message.topic,
+                cause,
             )
         if is_key_stored:
             await self._try(lambda one: self._inbox.stored.unblock(one, source, message.key))
@@ -289,14 +291,16 @@ class Consumer:
         return state, head is not None
 
     async def _record_failure(self, message: Message, source: str, error: BaseException) -> State:
+        reason = f"{type(error).__name__}: {error}"
+
         def record(connection: Connection) -> State:
-            state = self._inbox.fail(connection, message, f"{type(error).__name__}: {error}")
+            state = self._inbox.fail(connection, message, reason)
             if state is State.DEAD or (state is State.FAILED and source):
                 self._inbox.stored.store(connection, message, source or message.topic)
             return state
 
         logger.warning(
-            "message %s (%s) failed: %s", message.id, message.topic, error, exc_info=error
+            "message %s (%s) failed: %s", message.id, message.topic, reason, exc_info=error
         )
         # Until the message is stored, later messages of its key would pass it.
         while (state := await self._try(record)) is None and source:  # noqa: ASYNC110

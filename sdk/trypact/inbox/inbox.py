@@ -10,7 +10,7 @@ therefore be a duplicate, so it becomes DEAD instead of being handled.
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, MetaData, Table
+from sqlalchemy import Connection, MetaData, Table, select
 
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.schema import create_table
@@ -69,6 +69,9 @@ class Entry(NamedTuple):
     last_error: str
     # Time of the first delivery, in microseconds since 1970-01-01T00:00Z.
     created_at: int
+    # Of a message that is stored in the inbox: its key, and when a consumer retries it.
+    key: str | None
+    due_at: int | None
 
 
 class _RecordedState(NamedTuple):
@@ -179,6 +182,13 @@ class Inbox:
         found = connection.execute(self._sql.count, {"key_group": self.group})
         return [Count(State(state), messages, oldest) for state, messages, oldest in found]
 
+    def other_groups(self, connection: Connection) -> list[str]:
+        """Return the groups of the table if this one has no row, which suggests a wrong name."""
+        name = self.table.c.group_name
+        if connection.scalar(select(name).where(name == self.group).limit(1)):
+            return []
+        return list(connection.scalars(select(name).distinct().order_by(name)))
+
     def entries(
         self,
         connection: Connection,
@@ -201,7 +211,7 @@ class Inbox:
 
         Args:
             connection: a connection with an open transaction.
-            ids: the ids of the messages to reset. By default, all dead messages are reset.
+            ids: the ids of dead or failed messages. By default, all dead messages are reset.
         """
         values: dict[str, Any] = {"key_group": self.group, "now": self._now()}
         if ids is None:

@@ -171,17 +171,20 @@ class Statements:
                 columns.attempts,
                 columns.last_error,
                 columns.created_at,
+                columns.message_key,
+                columns.due_at,
             )
             .where(of_group, columns.state.in_(bindparam("states", expanding=True)))
             .order_by(columns.created_at, columns.message_id)
             .limit(bindparam("limit", type_=Integer))
         )
-        self.retry_all = (
+        retry = (
             update(table)
-            .where(of_group, dead)
+            .where(of_group)
             .values(state=State.FAILED.value, attempts=0, due_at=0, updated_at=bindparam("now"))
         )
-        self.retry = self.retry_all.where(at_ids)
+        self.retry_all = retry.where(dead)
+        self.retry = retry.where(dead | (columns.state == State.FAILED.value), at_ids)
         self.skip = (
             update(table)
             .where(of_group, columns.state != State.DONE.value, at_ids)

@@ -20,6 +20,7 @@ with requires_extra("trypact outbox"):
         show,
         state_options,
         table_options,
+        until,
     )
     from trypact.outbox.message import OPEN_STATES, State
     from trypact.outbox.outbox import PAGE_MAX, Count, Entry, Outbox
@@ -67,7 +68,7 @@ def resend(database: str, table: str, ids: tuple[str, ...], everything: bool) ->
 def skip(database: str, table: str, ids: tuple[str, ...]) -> None:
     """Close the messages IDS: they are not published again, and do not block their keys."""
     count = _run(database, table, lambda box, connection: box.skip(connection, ids))
-    print_result(count, ids, "are skipped", "do not exist or are delivered")
+    print_result(count, ids, "skipped", "do not exist or are delivered")
 
 
 def _run(database: str, table: str, work: Callable[[Outbox, Connection], ResultT]) -> ResultT:
@@ -83,7 +84,7 @@ def _line(entry: Entry, now: int) -> tuple[str, ...]:
     if entry.due_at is None:
         retry = {State.FAILED: "dead", State.NEW: "blocked"}.get(entry.state, "")
     else:
-        retry = "now" if entry.due_at <= now else f"in {ago(entry.due_at - now)}"
+        retry = until(entry.due_at, now)
     numbers = (str(entry.attempts), ago(now - entry.created_at))
     last_error = one_line(entry.last_error)
     return (entry.id, entry.topic, entry.key, str(entry.state), *numbers, retry, last_error)

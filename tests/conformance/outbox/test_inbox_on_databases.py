@@ -134,7 +134,7 @@ async def test_message_is_dead_after_attempts_max_until_retry(
         assert few.purge(connection, 0) == 0
         (dead,) = few.entries(connection)
         expected = ("m1", "order.paid", State.DEAD, 3, "RuntimeError: no carrier", shop.clock_us)
-        assert dead == expected
+        assert dead == (*expected, "", None)
         assert few.entries(connection, [State.DONE, State.FAILED]) == []
         assert Inbox("billing").entries(connection) == []
         assert Inbox("billing").retry(connection) == 0

@@ -53,7 +53,7 @@ def test_inbox_list_shows_counts_and_last_errors(engine: Engine) -> None:
     ]
     error = ["no", "carrier", "at", "all"]
     assert [line.split() for line in shown[6:]] == [
-        ["ID", "TOPIC", "STATE", "ATTEMPTS", "AGE", "LAST", "ERROR"],
+        ["ID", "TOPIC", "KEY", "STATE", "ATTEMPTS", "AGE", "RETRY", "LAST", "ERROR"],
         ["failed", "order.paid", "FAILED", "1", "0s", *error],
         ["dead", "order.paid", "DEAD", "2", "0s", *error],
         ["dead-2", "order.paid", "DEAD", "2", "0s", *error],
@@ -64,14 +64,18 @@ def test_inbox_list_shows_counts_and_last_errors(engine: Engine) -> None:
     assert [line.split()[0] for line in only.splitlines()[7:]] == ["done", "dead"]
 
 
-def test_inbox_list_prints_a_note_to_stderr_when_empty(engine: Engine) -> None:
-    shown = run(engine, "list", group="unknown")
-    assert (shown.exit_code, shown.stdout, shown.stderr) == (0, "", "There are no messages.\n")
+@pytest.mark.parametrize("command", [("list",), ("retry", "--all"), ("skip", "dead")])
+def test_inbox_command_names_the_groups_when_its_group_has_no_messages(
+    engine: Engine, command: tuple[str, ...]
+) -> None:
+    shown = run(engine, *command, group="shiping")
+    assert shown.exit_code == NOT_FOUND
+    assert "the group 'shiping' has no messages; these have: shipping" in shown.stderr
 
 
 def test_inbox_retry_resets_dead_messages(engine: Engine) -> None:
     done = run(engine, "retry", "dead")
-    expected = "1 messages will be retried\n"
+    expected = "1 message will be retried\n"
     assert (done.exit_code, done.output) == (0, expected)
     assert states(engine) == {
         "failed": "FAILED",
@@ -80,18 +84,18 @@ def test_inbox_retry_resets_dead_messages(engine: Engine) -> None:
         "crashed": "PROCESSING",
     }
 
-    refused = run(engine, "retry", "dead", "unknown")
+    refused = run(engine, "retry", "done", "unknown")
     assert refused.exit_code == NOT_FOUND
-    assert "2 of 2 do not exist or are not dead" in refused.output
+    assert "2 of 2 do not exist, or are neither dead nor failed" in refused.output
 
-    assert run(engine, "retry", "--all", group="unknown").output.startswith("0 messages")
-    assert run(engine, "retry", "--all").output.startswith("1 messages")
+    assert run(engine, "retry", "failed").exit_code == 0
+    assert run(engine, "retry", "--all").output.startswith("1 message")
     assert states(engine)["dead-2"] == "FAILED"
 
 
 def test_inbox_skip_closes_messages_in_any_open_state(engine: Engine) -> None:
     done = run(engine, "skip", "failed", "dead", "crashed")
-    assert (done.exit_code, done.output) == (0, "3 messages are skipped\n")
+    assert (done.exit_code, done.output) == (0, "3 messages skipped\n")
 
     partly = run(engine, "skip", "dead", "dead-2", "unknown")
     assert partly.exit_code == PARTLY_DONE
@@ -105,6 +109,7 @@ def test_inbox_skip_closes_messages_in_any_open_state(engine: Engine) -> None:
         (("list", "--database", "sqlite://"), "Missing option '--group'"),
         (("list", "--group", "a"), "Missing option '--database'"),
         (("list", "--group", "a", "--database", "sqlite://"), "no such table: trypact_inbox"),
+        (("list", "--group", "a", "--database", "sqlite:///typo.db"), "typo.db does not exist"),
         (("list", "--group", "a" * 65, "--database", "sqlite://"), "--group: "),
         (("retry", "--group", "a", "--database", "sqlite://"), "the ids of dead messages, or"),
         (("retry", "--group", "a", "--database", "sqlite://", "--all", "x"), "or --all"),

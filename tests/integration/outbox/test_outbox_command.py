@@ -56,7 +56,7 @@ async def test_outbox_list_shows_counts_and_last_errors(database: str) -> None:
 async def test_outbox_resend_resets_failed_messages(database: str) -> None:
     _, bad, new = await fill(database)
     done = run("resend", "--database", database, bad)
-    assert (done.exit_code, done.output) == (0, "1 messages will be sent again\n")
+    assert (done.exit_code, done.output) == (0, "1 message will be sent again\n")
     assert "dead" not in run("list", "--database", database).output
 
     refused = run("resend", "--database", database, new)
@@ -68,7 +68,7 @@ async def test_outbox_resend_resets_failed_messages(database: str) -> None:
 async def test_outbox_skip_closes_a_message_until_resend(database: str) -> None:
     good, bad, _ = await fill(database)
     done = run("skip", "--database", database, bad)
-    assert (done.exit_code, done.output) == (0, "1 messages are skipped\n")
+    assert (done.exit_code, done.output) == (0, "1 message skipped\n")
     assert bad not in run("list", "--database", database).output
     assert bad in run("list", "--database", database, "--state", "SKIPPED").output
 
@@ -85,7 +85,7 @@ async def test_outbox_skip_exits_6_when_some_ids_are_unknown(
     _, bad, _ = await fill(database)
     partly = run("skip", "--database", database, bad, bad, "unknown")
     assert partly.exit_code == PARTLY_DONE
-    assert "1 messages are skipped" in partly.output
+    assert "1 message skipped" in partly.output
     assert "1 of 2 do not exist or are delivered" in partly.output
     assert bad in run("list", "--database", database, "--state", "SKIPPED").output
 
