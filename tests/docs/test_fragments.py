@@ -661,21 +661,21 @@ async def test_outbox_page_table_fragment_creates_table(engine: Engine) -> None:
 
 async def first_of(*subscribed: Any) -> AsyncIterator[outbox.RedisDelivery]:
     """A subscription that ends after the first message."""
-    async for delivery in outbox.RedisSubscription(*subscribed):
+    async for delivery in NAMES["RedisSubscription"](*subscribed):
         yield delivery
         return
 
 
 async def test_outbox_page_inbox_fragment_applies_effects(
-    engine: Engine, redis_server: RedisServer
+    engine: Engine, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (consuming,) = fragments("docs/how-to/outbox.md", "Consume with an inbox")
     with engine.begin() as connection:
-        inbox.Inbox("warehouse").create_tables(connection)
         connection.execute(sa.text("CREATE TABLE parcels (id INTEGER)"))
+    monkeypatch.setattr(outbox, "RedisSubscription", first_of)
     async with AsyncRedis.from_url(redis_server.url) as redis:
         await outbox.RedisPublisher(redis).publish([outbox.Message("order.paid", {"order": 17})])
-        names = {**NAMES, "engine": engine, "redis": redis, "RedisSubscription": first_of}
+        names = {**NAMES, "engine": engine, "redis": redis}
         names["insert_parcel"] = sa.text("INSERT INTO parcels VALUES (:order)")
         await run(consuming, names)
 

@@ -18,6 +18,7 @@ from tests.servers.redis import RedisServer
 PORT_SHOWN = "8000"
 REDIS_SHOWN = "redis://127.0.0.1:6379"
 NATS_SHOWN = "nats://127.0.0.1:4222"
+KAFKA_SHOWN = "127.0.0.1:9092"
 RABBITMQ_SHOWN = "amqp://127.0.0.1:5672"
 POSTGRES_SHOWN = "postgresql://postgres@127.0.0.1:5432/shop"
 MARIADB_SHOWN = "mysql+pymysql://root@127.0.0.1:3306/shop"
@@ -89,6 +90,7 @@ def coordinator(tmp_path_factory: pytest.TempPathFactory, processes: None) -> It
 
 @pytest.fixture
 def terminal(
+    request: pytest.FixtureRequest,
     tmp_path: Path,
     coordinator: str,
     redis_server: RedisServer,
@@ -108,6 +110,10 @@ def terminal(
         POSTGRES_SHOWN: postgres_url,
         MARIADB_SHOWN: mariadb_url.replace("mysql:", "mysql+pymysql:"),
     }
+    if request.node.get_closest_marker("kafka"):
+        kafka = request.getfixturevalue("kafka_server")
+        kafka.create_topics("order.placed")
+        servers[KAFKA_SHOWN] = kafka.address
     opened = Terminal(folder, coordinator, servers)
     yield opened
     opened.close()

@@ -27,7 +27,13 @@ from trypact.fence import sqlite_engine
 
 from tests.conformance.fence.django_stock import add_database
 from tests.docs.sdk_reference import documented_modules, exported
-from tests.examples.conftest import NATS_SHOWN, POSTGRES_SHOWN, RABBITMQ_SHOWN, REDIS_SHOWN
+from tests.examples.conftest import (
+    KAFKA_SHOWN,
+    NATS_SHOWN,
+    POSTGRES_SHOWN,
+    RABBITMQ_SHOWN,
+    REDIS_SHOWN,
+)
 from tests.examples.services import participants, serving
 from tests.servers.kafka import KafkaServer
 from tests.servers.nats import NatsServer
@@ -39,7 +45,7 @@ from tests.tiers import MARKERS
 # Address in the examples -> the fixture with the real address.
 SERVERS = {
     "127.0.0.1:7000": "coordinator",
-    "127.0.0.1:9092": "kafka_url",
+    KAFKA_SHOWN: "kafka_url",
     "127.0.0.1:8081": "rocketmq_url",
     NATS_SHOWN: "nats_url",
     RABBITMQ_SHOWN: "rabbitmq_url",

@@ -8,7 +8,10 @@ from tests.examples.conftest import Terminal
 from tests.examples.sessions import EXAMPLES, Step, documented_session, programs, session
 
 
-@pytest.mark.parametrize("program", programs())
+@pytest.mark.parametrize(
+    "program",
+    [pytest.param(one, marks=[pytest.mark.kafka] * ("kafka" in one)) for one in programs()],
+)
 @pytest.mark.curl
 def test_example_prints_the_output_in_its_docstring(program: str, terminal: Terminal) -> None:
     for step in documented_session(program):
