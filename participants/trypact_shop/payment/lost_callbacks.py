@@ -75,7 +75,8 @@ class TradeQueries:
             logger.warning("trade %s is queried again later: %s", number, error)
             return
         if receipt is not None:
-            logger.info("trade %s is paid; its callback was not received", number)
+            # The callback may still be in flight, because an order's page requests a query at once.
+            logger.info("trade %s is paid; a query found this, and its callback may follow", number)
             await in_thread(self._engine, payments.receive, receipt)
 
 

@@ -78,6 +78,9 @@ class Orders:
             if_available(self._services.goods()),
             self._services.returns(user_id=visit.user.user_id),
         )
+        payments = await asyncio.gather(*map(self._services.payments_if_unpaid, orders))
+        for listed, its_payments in zip(orders, payments, strict=True):
+            _show_payment_as_pending(listed, its_payments)
         await self._services.query_trades(orders)
         steps = {order.order_id: next_steps(order, returns) for order in orders}
         return await self._site.render(

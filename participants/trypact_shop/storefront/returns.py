@@ -88,7 +88,10 @@ class Returns:
             expected_state=return_pb2.ReturnState.ValueType(visit.count("state")),
         )
         changed = await self._services.change_return(request)
-        visit.link_to_buyer(changed)
+        if changed.state == return_pb2.RETURN_STATE_IN_REVIEW:
+            visit.link_to_platform("/platform/returns")
+        else:
+            visit.link_to_buyer(changed)
         notice = f"Return {return_id} {done}.{_FOLLOWING.get(changed.state, '')}"
         return visit.redirect(self._path, notice)
 

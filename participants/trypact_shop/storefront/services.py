@@ -379,6 +379,15 @@ class Services:
             with suppress(AioRpcError):
                 await self._payment.QueryTrades(request, timeout=_OPTIONAL_TIMEOUT_S)
 
+    async def payments_if_unpaid(self, order: order_pb2.Order) -> Sequence[payment_pb2.Payment]:
+        """Return the payments of an unpaid order; none for other orders, or after an error."""
+        if order.status == order_pb2.ORDER_STATUS_CREATED:
+            request = payment_pb2.ListPaymentsRequest(order_id=order.order_id)
+            with suppress(AioRpcError):
+                listed = await self._payment.ListPayments(request, timeout=_OPTIONAL_TIMEOUT_S)
+                return listed.payments
+        return ()
+
     async def payments(self, order_id: int) -> Sequence[payment_pb2.Payment]:
         """Return the payments of an order, oldest first."""
         request = payment_pb2.ListPaymentsRequest(order_id=order_id)

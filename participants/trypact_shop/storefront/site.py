@@ -119,7 +119,12 @@ class Visit:
 
     def link_to_buyer(self, changed: order_pb2.Order | return_pb2.Return) -> None:
         """Link the next notice to the buyer's page of an order, if sample accounts are shown."""
-        self.request.session["buyer_page"] = (changed.buyer_user_id, f"/orders/{changed.order_id}")
+        path = f"/orders/{changed.order_id}"
+        self.request.session["next_page"] = (Role.BUYER, changed.buyer_user_id, path)
+
+    def link_to_platform(self, path: str) -> None:
+        """Link the next notice to a page of the platform, if sample accounts are shown."""
+        self.request.session["next_page"] = (Role.PLATFORM, 0, path)
 
     def redirect(self, path: str, notice: str = "") -> Response:
         """Lead to a page, which shows the notice."""
@@ -234,7 +239,7 @@ class Site:
             "user": visit.user,
             "service_states": await self.control.states() if self.control else {},
             "notice": request.session.pop("notice", ""),
-            "buyer_page": request.session.pop("buyer_page", None),
+            "next_page": request.session.pop("next_page", None),
             TOKEN_FIELD: _token(request),
         }
         return self._templates.TemplateResponse(request, template, context, status_code=status_code)

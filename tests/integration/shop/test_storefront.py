@@ -109,9 +109,11 @@ def test_storefront_offers_no_payment_when_one_has_arrived(
     with cluster.coordinator.suspended():
         payments.pay(cluster, opening.order_id, url, payment_pb2.PAYMENT_STATUS_RECEIVED)
         page = buyer.open(buyer.path)
+        wait_for("the list agrees", lambda: "In progress" in buyer.open("/orders"), TIMEOUT)
 
     assert "Your payment has arrived" in page
-    assert re.findall("Waiting for payment|Pay with|Cancel the order", page) == []
+    unpaid = "Waiting for payment|Pay with|Cancel the order|To pay|You pay|is settled"
+    assert re.findall(unpaid, page + buyer.page) == []
     goods.wait_for_stock((8, 0, 0))
 
 

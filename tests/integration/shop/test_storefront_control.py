@@ -77,6 +77,8 @@ def test_storefront_refuses_or_completes_orders_when_the_platform_stops_services
     buyer.post("/cart", sku_id=str(SKU_ID), add="1")
     place_order(buyer, "?balance=yes")
     assert "The order was refused: the balance service has failed" in buyer.page
+    assert re.search("Not paid</dt><dd>¥[1-9]", buyer.page)
+    assert "<dt>Balance" not in buyer.page
     assert f"console.test/transaction?xid=order-{buyer.path.rpartition('/')[2]}" in buyer.page
     wait_for("the goods are released", lambda: stock(addresses) == (0, 0), TIMEOUT)
 
@@ -88,6 +90,7 @@ def test_storefront_refuses_or_completes_orders_when_the_platform_stops_services
         opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
         gateway.pay(payment_pb2_grpc.PaymentServiceStub(channel).OpenPayment(opening).url)
     wait_for("the order waits", lambda: "is being confirmed" in buyer.open(page), TIMEOUT)
+    assert f'order%3D{order_id}">Show its transactions' in buyer.page
     for service in ("inventory", "balance", "balance"):
         platform.post(PANEL, service=service, action="start")
 

@@ -430,6 +430,12 @@ def test_browser_switches_between_the_sample_accounts_of_an_appealed_return(
     job.get_by_role("button", name="Agree").click()
     click("Continue as buyer1")
     expect(page.locator(".next")).to_contain_text("You send the goods back")
+    page.get_by_label("Parcel number").fill("SF2")
+    click("Goods sent back", "Continue as kiln")
+    job.get_by_role("button", name="Goods received").click()
+    click("Continue as platform")
+    job.get_by_role("button", name="Agree and refund").click()
+    expect(page.get_by_role("status")).to_contain_text("The refund has started")
 
 
 def test_accessibility_check_fails_for_low_contrast(open_shop: Open) -> None:
