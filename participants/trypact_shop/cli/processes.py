@@ -146,7 +146,7 @@ def up(
             raise Failure(
                 "the shop did not start",
                 str(error).splitlines()[0],
-                "The end of the log has the cause.",
+                "The end of the log has the details.",
             ) from None
         _announce(children, environment.get(CONSOLE_VARIABLE))
         try:

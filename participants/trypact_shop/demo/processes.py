@@ -5,6 +5,7 @@ The kernel kills a child when the thread that started it ends.
 """
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -29,6 +30,8 @@ from trypact_shop.runtime.endpoints import (
 from trypact_shop.runtime.exit_with_parent import exit_with_parent
 
 _READY = "listening on "
+# The line of a command's error, or the last line of a traceback.
+_ERROR = re.compile(r"\S*(error|exception): ", re.IGNORECASE)
 # Limits for a child's start and for its end after SIGTERM, in seconds.
 START_TIMEOUT_S = 60.0
 # The participants that share a process, which saves memory and time to start.
@@ -66,6 +69,7 @@ class Child:
         self.log = logs / f"{name}.log"
         self.endpoint = ""
         self.is_stopped_by_user = False
+        self._last_error = ""
         self._process: subprocess.Popen[str] | None = None
         self._reader: threading.Thread | None = None
         self._ready = threading.Event()
@@ -81,7 +85,7 @@ class Child:
         if self._reader is not None:
             self._reader.join()
         self._ready.clear()
-        self.endpoint = ""
+        self.endpoint = self._last_error = ""
         self._process = subprocess.Popen(
             exit_with_parent(self.command),
             env=_child_environment() | dict(environment or {}),
@@ -105,6 +109,8 @@ class Child:
         in_time = self._ready.wait(START_TIMEOUT_S)
         if not self.endpoint:
             why = f"it {self.describe_exit()}" if in_time else "it did not listen in time"
+            if self._last_error:
+                why += f" ({self._last_error})"
             raise ChildFailed(f"{self.name} did not start: {why}; see {self.log}\n{self.tail()}")
 
     @property
@@ -190,6 +196,8 @@ class Child:
             for line in lines:
                 log.write(line)
                 log.flush()
+                if _ERROR.match(line):
+                    self._last_error = line.strip()
                 if not self._ready.is_set() and _READY in line:
                     self.endpoint = line.rpartition(_READY)[2].strip()
                     self._ready.set()

@@ -112,9 +112,10 @@ def test_failpoint_affects_only_its_operation(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 def test_child_start_failure_includes_the_log(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", "import sys; sys.exit('no money')"]
+    command = [sys.executable, "-c", "import sys; sys.exit('Error: no money\\nhint')"]
     child = Child("poor", command, "", tmp_path)
-    with pytest.raises(ChildFailed, match=r"(?s)poor did not start: it ended with 1.*no money"):
+    message = r"poor did not start: it ended with 1 \(Error: no money\); see .*\n.*\nhint"
+    with pytest.raises(ChildFailed, match=message):
         child.start()
 
 
