@@ -12,7 +12,7 @@ from trypact_shop.demo.endings import Ending, end, outcome
 from trypact_shop.demo.orders import Answers
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 from trypact_shop.runtime.failpoint import VARIABLE as PARTICIPANT_FAILPOINT
-from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2
+from trypact_shop.v1 import inventory_pb2, member_pb2, order_pb2, payment_pb2
 
 COORDINATOR_FAILPOINT = "TRYPACT_FAILPOINT"
 # Orders of which a part or all is refunded.
@@ -189,10 +189,19 @@ class Demo:
         """Kill the member service, and let it drain a backlog with duplicates."""
         self._show.step(
             "The consumer of the order events is killed",
-            "The member service sums what each buyer has spent, so it must add each event once.",
+            "The member service sums what each buyer has spent, from events in Redis Streams."
+            " Its inbox must add each event once.",
         )
         cluster, member = self._cluster, self._cluster.participants["member"]
         broker = cluster.environment()[EVENTS_VARIABLE]
+
+        def counted() -> int:
+            wait_for("an empty backlog", lambda: not backlog.waiting(broker), _SETTLE_TIMEOUT_S)
+            return cluster.member.GetSpending(
+                member_pb2.GetSpendingRequest(), timeout=_SETTLE_TIMEOUT_S, wait_for_ready=True
+            ).paid_orders
+
+        before = counted()
         member.kill()
         pending = self._place_all(self._simple_orders("consumer-crash", BACKLOG))
         self._collect(pending)
@@ -200,14 +209,14 @@ class Demo:
         wait_for("a backlog", lambda: backlog.waiting(broker) >= paid, _CRASH_TIMEOUT_S)
         self._show.crash(f"member was killed (kill -9); {backlog.waiting(broker)} events wait")
         backlog.rewind(broker)
-        self._show.crash(
-            f"the broker also repeats all earlier events: {backlog.waiting(broker)} events wait"
-        )
+        waiting = backlog.waiting(broker)
+        self._show.crash(f"Redis also repeats all earlier events: {waiting} events wait")
         started_at = time.monotonic()
         member.start(cluster.environment())
-        wait_for("no event waits", lambda: not backlog.waiting(broker), _SETTLE_TIMEOUT_S)
+        added = counted() - before
         self._show.success(
-            f"member restarted: no event waits {time.monotonic() - started_at:.1f} s later"
+            f"member restarted: its inbox ignored {waiting - added} duplicates and added {added}"
+            f" events in {time.monotonic() - started_at:.1f} s"
         )
 
     def give_money_back(self) -> None:

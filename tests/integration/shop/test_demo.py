@@ -1,6 +1,7 @@
 """The demo as a process of its own, which must leave no process or file behind."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -46,13 +47,13 @@ def test_demo_recovers_from_four_crashes_and_all_invariants_hold(tmp_path: Path)
         "$ trypact tx explain order-",
         "the coordinator was killed (kill -9)",
         "the coordinator recovered from its journal: 4 orders were confirmed",
-        "member restarted: no event waits",
         "spent = paid - refunded",
         "pieces returned after the shipment",
         "cancelled, and paid after that",
         "hold: no order was lost, duplicated or partially applied",
     ):
         assert expected in done.stdout
+    assert re.search(r"inbox ignored [1-9]\d* duplicates and added [1-9]", done.stdout)
     assert "≠" not in done.stdout
     for participant in ("order", "inventory", "coupon", "balance"):
         assert f"      {participant} " in done.stdout, "each participant refuses an order"
