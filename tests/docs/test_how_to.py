@@ -156,7 +156,9 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     (sold,) = (block.text.splitlines() for block in page["Order types"])
     assert ["  received  " in sandbox.run(line) for line in sold] == [True, True]
 
-    suspend, explain, resume, _, accounts, kill, restart = (
+    sandbox.run_until(page["Events for other systems"][-1].text, "DONE")
+
+    suspend, explain, resume, _, accounts, kill = (
         b.text.splitlines() for b in page["Stop a participant"]
     )
     stop, cont = (["pkill", f"-{name}", "-P", str(shop.pid), "-f"] for name in ("STOP", "CONT"))
@@ -176,7 +178,7 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     message = await asyncio.to_thread(
         shop.wait_for, r"balance was killed .*; restart it with: (.*)"
     )
-    assert restart[0].partition(" --coordinator")[0].partition("python ")[2] in message[1]
+    assert "-m trypact_shop.balance --coordinator" in message[1]
     ports.close()
 
 
