@@ -220,8 +220,10 @@ async def test_concurrent_consumers_retry_each_stored_message_once_and_in_order(
     ids=["unstorable text", "cancelled future", "outage of another database"],
 )
 async def test_any_error_of_a_handler_fails_only_its_message(
-    shop: Shop, async_engine: AsyncEngine, error: BaseException
+    shop: Shop, async_engine: AsyncEngine, error: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # pytest-xdist cannot report a log that contains a surrogate.
+    caplog.set_level("ERROR", "trypact.inbox")
     service = Service(shop)
     service.broken, service.error = {"a1"}, error
     async with service.running(async_engine):

@@ -28,6 +28,7 @@ OTHERS: dict[str, Callable[[Any], Any]] = {
     "decisions": lambda client: client.decisions([XID]),
     "attempt": lambda client: client.attempt(XID),
     "report": lambda client: client.report(XID, "freeze", "try"),
+    "actions": lambda client: client.actions(),
     "ping": lambda client: client.ping(),
 }
 # `transaction` has a test of its own.
