@@ -18,7 +18,7 @@ def test_text_message_is_sent_after_an_outage_of_the_provider(cluster: ShopClust
         try:
             order = buyer.submit(buyer.request())
             assert order.status == order_pb2.ORDER_STATUS_PAID
-            wait_for("a request fails", lambda: "is unknown: the SMS" in log.read_text(), TIMEOUT)
+            wait_for("a request fails", lambda: "result: the SMS" in log.read_text(), TIMEOUT)
         finally:
             sandbox.post("/faults")
         line = f"139  Your order {order.order_id} has been placed."
