@@ -33,6 +33,7 @@ async def test_orders_are_atomic_under_faults(tmp_path: Path) -> None:
     assert not faults.orders.errors
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 async def test_shop_keeps_its_invariants_when_a_coordinator_is_killed(tmp_path: Path) -> None:
     async with running_orders(tmp_path, random.Random(1), kind=ShopOrders) as faults:

@@ -71,7 +71,9 @@ _ON_SERVERS = [pytest.mark.postgres, pytest.mark.mariadb]
 CLUSTERS = ("sqlite", pytest.param("servers", marks=[*_ON_SERVERS, pytest.mark.redis]), "mysql")
 # Runs a test with each service on each database.
 on_all_databases = pytest.mark.parametrize(
-    "cluster", [*CLUSTERS, pytest.param("swapped", marks=_ON_SERVERS)], indirect=True
+    "cluster",
+    [*CLUSTERS, pytest.param("swapped", marks=[*_ON_SERVERS, pytest.mark.soak])],
+    indirect=True,
 )
 
 

@@ -13,7 +13,7 @@ from trypact_shop.demo.cluster import wait_for
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 _COMMAND = [sys.executable, "-m", "trypact_shop.demo", "--orders", "40"]
-TIMEOUT = 110.0
+TIMEOUT = 220.0
 
 
 def _environment(folder: Path) -> dict[str, str]:

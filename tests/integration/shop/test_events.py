@@ -317,6 +317,7 @@ async def test_member_service_follows_an_embedded_broker_that_starts_later_and_r
                 await wait_for_spending(members, count, count * 100)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 @pytest.mark.parametrize("broker_url", ["jetstream", "rabbitmq"], indirect=True)
 def test_page_shows_the_spending_of_orders_that_were_paid_while_it_had_no_consumer(
