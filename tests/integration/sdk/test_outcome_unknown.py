@@ -121,9 +121,11 @@ async def test_client_methods_raise_outcome_unknown_after_any_failure(
             with pytest.raises(errors.OutcomeUnknown) as unknown:
                 await call(client, method)
             assert unknown.value.xid == XID, name
-        for method in OTHERS.values():
-            with pytest.raises(errors.TrypactError):
-                await call(client, method)
+        for name, method in OTHERS.items():
+            # The last reply is also a valid list of participants.
+            if (name, failing.reply) != ("actions", FAILURES[-1]):
+                with pytest.raises(errors.TrypactError):
+                    await call(client, method)
     await call(client, lambda client: client.close())
 
 
