@@ -45,7 +45,11 @@ class StorefrontUser:
     """Has cookies, follows links, and sends forms with their token."""
 
     def __init__(self, url: str) -> None:
-        self.http = httpx.Client(base_url=url, follow_redirects=True, trust_env=False, timeout=60)
+        # A connection that is idle for 5 s could be reused just as the server closes it.
+        limits = httpx.Limits(keepalive_expiry=1)
+        self.http = httpx.Client(
+            limits=limits, base_url=url, follow_redirects=True, trust_env=False, timeout=60
+        )
         self.page = ""
 
     def open(self, path: str) -> str:
