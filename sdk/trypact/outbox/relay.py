@@ -182,6 +182,7 @@ class Relay:
         self._polls: defaultdict[frozenset[str], _Poll] = defaultdict(_Poll)
         # Whether the last poll found mostly messages to block, so that more are likely.
         self._is_blocking = False
+        self._page_size = self._config.batch_size
         self._purge_cursor = ScanCursor()
         self._notified = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -409,6 +410,9 @@ class Relay:
         }
         has_changed = keys.block(connection, behind, now) or any(not row.due_at for row in due)
         self._is_blocking = bool(has_changed) and 2 * len(behind) > len(due)
+        # A large page blocks a backlog sooner, but would delay the messages that are claimed too.
+        is_only_blocking = self._is_blocking and len(behind) == len(due)
+        self._page_size = PAGE_MAX if is_only_blocking else self._config.batch_size
         return [row.seq for row in due if row.seq not in behind]
 
     def _unblock_keys(self, connection: Connection) -> None:
@@ -419,7 +423,7 @@ class Relay:
         if len(self._polls) > _BATCHES_MAX:
             self._polls.clear()
         sql, poll = self._outbox.statements, self._polls[excluded]
-        size, cursor = PAGE_MAX if self._is_blocking else self._config.batch_size, poll.cursor
+        size, cursor = self._page_size, poll.cursor
         due = sql.due_on_postgresql if connection.dialect.name == "postgresql" else sql.due
 
         def find(since: int, until: int, first_seq: int, limit: int) -> list[Any]:
@@ -431,9 +435,11 @@ class Relay:
             )
 
         with cursor.search(connection) as first_seq:
-            rows = find(0, 0 if first_seq else now, first_seq, size)
-            if first_seq:
-                rows += find(poll.due_since, now, 0, size - len(rows))
+            rows = find(0, 0 if first_seq or self._is_blocking else now, first_seq, size)
+            if first_seq or self._is_blocking:
+                # Retries and unblocked heads do not wait until a new backlog is blocked.
+                limit = self._config.batch_size if self._is_blocking else size - len(rows)
+                rows += find(poll.due_since if first_seq else 1, now, 0, limit)
         if rows and not rows[0].due_at:
             cursor.position = max(rows[0].seq - _OVERLAP_MESSAGES, 0)
         elif not first_seq:

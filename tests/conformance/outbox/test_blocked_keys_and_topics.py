@@ -44,6 +44,17 @@ async def test_backlog_of_a_key_is_not_due_and_delays_no_other_key(shop: Shop) -
     assert (shop.publisher.topics, due(shop)) == (["dead", "other"], 0)
 
 
+async def test_relay_publishes_a_key_while_it_blocks_its_backlog(shop: Shop) -> None:
+    shop.add(*(Message("busy", number, key="a") for number in range(100)))
+    relay = shop.relay(batch_size=10)
+
+    for _ in range(3):
+        assert await relay.publish_batch() == [Delivered()]
+
+    assert [batch[0].read() for batch in shop.publisher.batches] == [0, 1, 2]
+    assert due(shop) > 50
+
+
 async def reads(shop: Shop, work: Awaitable[Any]) -> int:
     """Return the pages (PostgreSQL) or rows (MySQL) that work on the only connection reads."""
     if shop.engine.name == "postgresql":
