@@ -54,7 +54,7 @@ def command_error(line: str) -> str:
     for word in shlex.split(line, comments=True):
         if word == "|":
             commands.append([])
-        else:
+        elif word != "$@":  # The arguments that a script has collected.
             commands[-1].append(word)
     return "; ".join(filter(None, map(_single_command_error, commands)))
 
