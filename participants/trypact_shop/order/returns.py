@@ -7,7 +7,7 @@
                                 APPEALED -- agree --> the first missing step; reject --> ENDED
 
 The receipt of the goods writes their return-stock document, which the platform reviews. If no goods
-come back, an agreement leads to REFUNDING at once. A buyer can withdraw a return until the goods
+are returned, an agreement leads to REFUNDING at once. A buyer can withdraw a return until the goods
 are sent back. These steps are local changes; money and stock move only in the global transaction
 `order.refund`. Each answer has a time limit, after which the return continues by itself.
 

@@ -99,7 +99,7 @@ class _ReturnStepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReturnStep
     RETURN_STEP_UNSPECIFIED: _ReturnStep.ValueType  # 0
     RETURN_STEP_AGREE: _ReturnStep.ValueType  # 1
     """By the seller, or by the platform in a review or after an appeal. The refund starts after the
-    review, or at once if no goods come back.
+    review, or at once if no goods are returned.
     """
     RETURN_STEP_REJECT: _ReturnStep.ValueType  # 2
     RETURN_STEP_SEND_BACK: _ReturnStep.ValueType  # 3
@@ -114,7 +114,7 @@ class ReturnStep(_ReturnStep, metaclass=_ReturnStepEnumTypeWrapper): ...
 RETURN_STEP_UNSPECIFIED: ReturnStep.ValueType  # 0
 RETURN_STEP_AGREE: ReturnStep.ValueType  # 1
 """By the seller, or by the platform in a review or after an appeal. The refund starts after the
-review, or at once if no goods come back.
+review, or at once if no goods are returned.
 """
 RETURN_STEP_REJECT: ReturnStep.ValueType  # 2
 RETURN_STEP_SEND_BACK: ReturnStep.ValueType  # 3

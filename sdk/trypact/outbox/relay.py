@@ -124,7 +124,7 @@ class _Topic:
     bad: int = 0
 
     def load(self, now: float) -> int:
-        """Count messages rather than calls, so that one bad message does not stop its topic."""
+        """Return the messages in flight or in back-off. A single one must not stop its topic."""
         return self.in_flight + (self.bad if now < self.resume_at else 0)
 
 
