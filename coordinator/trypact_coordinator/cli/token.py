@@ -121,14 +121,23 @@ def list_(output: Format, server: str, timeout: int) -> None:
     metavar="DURATION",
     help="How long the old token stays valid. [default 24h]",
 )
+@click.option(
+    "--lifetime",
+    type=duration_ms,
+    default="0s",
+    metavar="DURATION",
+    help="Of the new token. [default: it expires when the old token would have]",
+)
 @_secret_file
 @remote_options
-def rotate(name: str, overlap: int, secret_file: Path | None, server: str, timeout: int) -> None:
+def rotate(
+    name: str, overlap: int, lifetime: int, secret_file: Path | None, server: str, timeout: int
+) -> None:
     """Create a new token with the same name and scopes, and print it."""
     from trypact.v1 import access_pb2
 
     request = access_pb2.RotateTokenRequest(
-        name=name, overlap_ms=overlap, secret=_read(secret_file)
+        name=name, overlap_ms=overlap, lifetime_ms=lifetime, secret=_read(secret_file)
     )
     with connected(local_socket(server), timeout) as remote:
         error_message = f"the token of {name} was not rotated"

@@ -88,6 +88,10 @@ class Tokens:
         current = self._by_hash.get(token.hash, token)
         return not current.revoked_at and not _has_expired(current, self._clock.now())
 
+    def is_unchanged(self, token: Token) -> bool:
+        """Return whether a token is valid, and still has the same scopes."""
+        return self.is_valid(token) and self._by_hash.get(token.hash, token).scopes == token.scopes
+
     async def create(
         self,
         name: str,
@@ -117,7 +121,8 @@ class Tokens:
             if self._valid(name):
                 why = f"{name!r} has a token"
                 raise InvalidArgument("name", why, "another name, or `trypact token rotate`")
-            return await self._create(name, tuple(scopes), created_by, lifetime_ms, secret, audit)
+            expires_at = self._end_of(lifetime_ms)
+            return await self._create(name, tuple(scopes), created_by, expires_at, secret, audit)
 
     async def rotate(
         self,
@@ -126,16 +131,20 @@ class Tokens:
         created_by: str,
         secret: str = "",
         audit: AuditEntry | None = None,
+        lifetime_ms: int = 0,
     ) -> tuple[Token, str]:
         """Create a token with the name and scopes of a valid one, which expires after the overlap.
 
-        Raises UnknownToken, InvalidArgument or LimitExceeded.
+        Without a lifetime, the new token expires when the old token would have. Raises
+        UnknownToken, InvalidArgument or LimitExceeded.
         """
+        _check_duration("lifetime_ms", lifetime_ms)
         _check_duration("overlap_ms", overlap_ms)
         async with self._changing:
             await self._load()
             old = self._require(name)
-            created = await self._create(name, old[-1].scopes, created_by, 0, secret, audit)
+            scopes, expires_at = old[-1].scopes, self._end_of(lifetime_ms) or old[-1].expires_at
+            created = await self._create(name, scopes, created_by, expires_at, secret, audit)
             ends_at = self._clock.now() + overlap_ms * MILLISECOND
             for token in old:
                 expires_at = min(token.expires_at or ends_at, ends_at)
@@ -159,7 +168,7 @@ class Tokens:
         name: str,
         scopes: tuple[str, ...],
         created_by: str,
-        lifetime_ms: int,
+        expires_at: int,
         secret: str,
         audit: AuditEntry | None,
     ) -> tuple[Token, str]:
@@ -173,19 +182,21 @@ class Tokens:
                 raise InvalidArgument("secret", "is too short or was used before", allowed)
         else:
             secret = f"trypact_{id_}_{secrets.token_hex(32)}"
-        now = self._clock.now()
         token = Token(
             id=id_,
             name=name,
             scopes=scopes,
             hash=_hash(secret),
-            created_at=now,
+            created_at=self._clock.now(),
             created_by=created_by,
-            expires_at=now + lifetime_ms * MILLISECOND if lifetime_ms else 0,
+            expires_at=expires_at,
         )
         await self._save(token, audit)
         log.info("token created", id=id_, name=name, scopes=scopes, by=created_by)
         return token, secret
+
+    def _end_of(self, lifetime_ms: int) -> int:
+        return self._clock.now() + lifetime_ms * MILLISECOND if lifetime_ms else 0
 
     def _valid(self, name: str) -> list[Token]:
         return [token for token in self.overview() if token.name == name and self.is_valid(token)]

@@ -125,6 +125,11 @@ class Caller(NamedTuple):
 # not forwarded again.
 FORWARDED = "trypact-forwarded"
 
+_INVALID = (
+    "The token was revoked, has expired or is unknown. Set TRYPACT_TOKEN or TRYPACT_TOKEN_FILE to "
+    "a valid token. To create one on the coordinator's host, unset both and run `trypact token "
+    "create`."
+)
 _WITHOUT_TOKEN = Caller()
 _caller: ContextVar[Caller] = ContextVar("caller", default=_WITHOUT_TOKEN)
 
@@ -194,12 +199,10 @@ class AccessControl:
         caller.require(VIEWER)
 
     def is_valid(self, caller: Caller) -> bool:
-        """Return whether a caller that was authorized before still is."""
-        if caller.uses_socket:
-            return True
+        """Return whether a caller that was authorized before still is, with the same scopes."""
         if caller.token is None:
-            return self._is_open
-        return self._tokens.is_valid(caller.token)
+            return caller.uses_socket or self._is_open
+        return self._tokens.is_unchanged(caller.token)
 
     def _authenticate(self, header: str, certified: Any = None) -> Caller | None:
         """Return the caller with a token or a certificate; None if it needs one.
@@ -207,11 +210,14 @@ class AccessControl:
         Args:
             header: the header `authorization`, or "".
             certified: the context of a gRPC call with the caller's certificate, or None.
+
+        Raises Unauthenticated for an invalid token, even if the caller would need none.
         """
         if header.startswith(BEARER):
             token = self._tokens.authenticate(header.removeprefix(BEARER))
-            if token is not None:
-                return Caller(token)
+            if token is None:
+                raise Unauthenticated(_INVALID)
+            return Caller(token)
         if certified is not None:
             uris = certified.auth_context().get("peer_uri", ())
             token = certificate_token(uri.decode(errors="replace") for uri in uris)

@@ -66,7 +66,12 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Replace a token; the old one stays valid for a while."""
         async with self._audited(context, "rotate token", request.name) as entry:
             token, secret = await self._tokens.rotate(
-                request.name, request.overlap_ms, entry.actor, request.secret, entry
+                request.name,
+                request.overlap_ms,
+                entry.actor,
+                request.secret,
+                entry,
+                request.lifetime_ms,
             )
         return access_pb2.RotateTokenResponse(token=_token(token), secret=secret)
 

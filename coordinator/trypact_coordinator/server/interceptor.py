@@ -23,7 +23,7 @@ from trypact_coordinator.core.errors import (
 from trypact_coordinator.server.access import Caller
 from trypact_coordinator.server.errors import DETAILS_KEY, status_of, status_of_exception
 
-# The tokens of open streams are checked at this interval.
+# The tokens of open streams and of waiting calls are checked at this interval.
 RECHECK_SECONDS = 2.0
 
 # Generic for the type checker only.
@@ -33,8 +33,12 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DENIALS = (NotAllowed, Unauthenticated)
 _ACCESS_ENDED = status_pb2.Status(
     code=code_pb2.UNAVAILABLE,
-    message="The token of this stream was revoked or has expired. Open a new stream.",
+    message="The token of this call was revoked, has expired or has other scopes. Call again.",
 )
+
+
+class _AccessEnded(Exception):
+    """The caller of a call in progress has lost its rights."""
 
 
 class UndecodableRequest:
@@ -55,7 +59,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             reject the call.
         serving: returns the context manager around an admitted call of a method; it raises to
             reject or to end the call.
-        is_valid: whether a caller may continue to use a stream.
+        is_valid: whether a stream or a call in progress may continue.
         on_denied: called with the method, the call's context and the error of a call that its
             caller is not allowed to make.
         forward: see `Forwarder.forward`.
@@ -118,7 +122,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
                 ):
                     async for response in responses:
                         await context.write(response)
-            except TimeoutError:
+            except _AccessEnded:
                 await _abort(context, _ACCESS_ENDED)
             except CoordinatorError as error:
                 if isinstance(error, _DENIALS):
@@ -148,10 +152,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             return response if isinstance(response, bytes) else serialize(response)
 
         async def process(request: object, context: Any) -> object:
-            await self._admit(method, context)
+            caller = await self._admit(method, context)
             if isinstance(request, UndecodableRequest):
                 raise InvalidArgument("request", f"is not a valid message of {method}")
-            async with self._serving(method):
+            async with self._serving(method), _EndedUnless(lambda: self._is_valid(caller)):
                 try:
                     return await serve(request, context)
                 except HeldElsewhere as held:
@@ -162,6 +166,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
                 return await process(request, context)
             except grpc.aio.AbortError:
                 raise
+            except _AccessEnded:
+                status = _ACCESS_ENDED
             except Exception as error:  # converted to a status
                 if isinstance(error, _DENIALS):
                     self._on_denied(method, context, error)
@@ -179,7 +185,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
 
 
 class _EndedUnless:
-    """Ends an `async with` block with TimeoutError when a condition becomes false."""
+    """Ends an `async with` block with _AccessEnded when a condition becomes false."""
 
     def __init__(self, condition: Callable[[], bool]) -> None:
         self._condition = condition
@@ -192,8 +198,10 @@ class _EndedUnless:
 
     async def __aexit__(self, *error: Any) -> None:
         self._timer.cancel()
-        # Raises TimeoutError if `_check` has ended the block.
-        await self._timeout.__aexit__(*error)
+        try:
+            await self._timeout.__aexit__(*error)
+        except TimeoutError:
+            raise _AccessEnded from None
 
     def _check(self) -> None:
         if self._condition():

@@ -135,21 +135,25 @@ class RotateTokenRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OVERLAP_MS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    LIFETIME_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     overlap_ms: _builtins.int
     """How long the old tokens stay valid."""
     secret: _builtins.str
     """At least 32 visible ASCII characters; empty to generate one."""
+    lifetime_ms: _builtins.int
+    """Of the new token; 0 for the expiry of the old token."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         overlap_ms: _builtins.int = ...,
         secret: _builtins.str = ...,
+        lifetime_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "overlap_ms", b"overlap_ms", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lifetime_ms", b"lifetime_ms", "name", b"name", "overlap_ms", b"overlap_ms", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,9 +13,10 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.symbol_database import Default
 from trypact.v1 import access_pb2, access_pb2_grpc, admin_pb2, initiator_pb2, registry_pb2
+from trypact_coordinator.core.errors import Unauthenticated
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server import interceptor
-from trypact_coordinator.server.access import SCOPES
+from trypact_coordinator.server.access import SCOPES, AccessControl
 from trypact_coordinator.server.grpc_server import SERVICES
 
 from tests.integration.server.harness import (
@@ -266,6 +267,61 @@ async def test_stream_ends_when_its_token_is_revoked(
     # The transaction continues.
     release.set()
     await harness.participant.called("b", "Confirm")
+
+
+async def test_waiting_call_ends_when_its_token_is_revoked(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(interceptor, "RECHECK_SECONDS", 0.01)
+    token = await create_token(harness, "shop", "initiator")
+    harness.participant.on("b", "Try", pends())
+    execute = initiator_pb2.ExecuteRequest(
+        begin=initiator_pb2.Begin(xid="x", name="test"), branches=[branch()]
+    )
+    waiting = harness.transactions.Execute(execute, metadata=metadata(token), timeout=20)
+    await harness.participant.called("b", "Try")
+
+    await call_socket(harness, "RevokeToken", access_pb2.RevokeTokenRequest(name="shop"))
+
+    assert await waiting.code() is grpc.StatusCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize("are_required", [False, True])
+@pytest.mark.parametrize("end", ["revoked", "expired", "unknown"])
+async def test_invalid_token_is_rejected_where_no_token_is_needed(
+    harness: Harness, end: str, are_required: bool
+) -> None:
+    token = await create_token(harness, "ada", "admin" if are_required else "viewer")
+    if end == "revoked":
+        await call_socket(harness, "RevokeToken", access_pb2.RevokeTokenRequest(name="ada"))
+    elif end == "expired":
+        await call_socket(harness, "RotateToken", access_pb2.RotateTokenRequest(name="ada"))
+    else:
+        token += "0"
+
+    for address in (f"unix:{harness.admin_socket}", harness.server.address):
+        async with grpc.aio.insecure_channel(address) as channel:
+            stub: Any = access_pb2_grpc.AccessServiceStub(channel)
+            with refused("UNAUTHENTICATED", "UNAUTHENTICATED") as found:
+                await stub.SignIn(access_pb2.SignInRequest(), metadata=metadata(token))
+        assert "unset both" in found[0].message
+    with pytest.raises(Unauthenticated):
+        AccessControl(harness.coordinator.tokens).authorize_http(f"Bearer {token}")
+    assert await create_token(harness, "ada-2", "admin")
+
+
+async def test_rotated_token_keeps_its_expiry_unless_it_gets_a_lifetime(harness: Harness) -> None:
+    create = access_pb2.CreateTokenRequest(name="ada", scopes=["viewer"], lifetime_ms=3_600_000)
+    first = (await call_socket(harness, "CreateToken", create)).token
+    rotate = access_pb2.RotateTokenRequest(name="ada", overlap_ms=60_000)
+
+    for _ in range(2):
+        rotated = (await call_socket(harness, "RotateToken", rotate)).token
+        assert rotated.expires_at == first.expires_at
+    rotate.lifetime_ms = 7_200_000
+    extended = (await call_socket(harness, "RotateToken", rotate)).token
+
+    assert extended.expires_at.seconds >= first.expires_at.seconds + 3_600
 
 
 @pytest.mark.parametrize("first_request", [b"", b"\xff"])

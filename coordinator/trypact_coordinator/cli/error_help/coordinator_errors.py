@@ -43,9 +43,9 @@ COORDINATOR_ERRORS = {
     "UNAUTHENTICATED": ErrorHelp(
         "caller",
         "Set TRYPACT_TOKEN, or TRYPACT_TOKEN_FILE to a file with a token.",
-        "The coordinator requires a token, and the call has none, or one that was revoked or has "
-        "expired. `trypact token create` on the coordinator's host creates a new one. The request "
-        "had no effect.",
+        "The coordinator requires a token and the call has none, or its token was revoked, has "
+        "expired or is unknown. On the coordinator's host, `trypact token create` creates a new "
+        "one while both variables are unset. The request had no effect.",
         "The call has no valid token. Set TRYPACT_TOKEN or TRYPACT_TOKEN_FILE.",
         "Unauthenticated",
     ),
