@@ -70,7 +70,7 @@ class Term(msgspec.Struct, frozen=True, gc=False):
     owner: str
     # Identifies the run in the journal. Each start has a higher one.
     epoch: int
-    # A random id, assigned when the journal is created.
+    # A random id, assigned when the journal is created. It is secret; see `history_check`.
     incarnation: str
     database_time: int
     # The number of the last batch in the journal when the epoch began.

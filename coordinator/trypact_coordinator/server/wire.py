@@ -231,7 +231,7 @@ def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Insta
 
 def position_of(known: registry_pb2.JournalPosition) -> JournalPosition:
     """Convert the position of the journal that a participant reports."""
-    return JournalPosition(known.incarnation, known.term_id, known.batch)
+    return JournalPosition(known.incarnation, known.term_id, known.batch, known.mac)
 
 
 # ---------------------------------------------------------------- to the wire
@@ -240,7 +240,10 @@ def position_of(known: registry_pb2.JournalPosition) -> JournalPosition:
 def journal_position(position: JournalPosition) -> registry_pb2.JournalPosition:
     """Convert the position of the journal."""
     return registry_pb2.JournalPosition(
-        incarnation=position.incarnation, term_id=position.term_id, batch=position.batch
+        incarnation=position.incarnation,
+        term_id=position.term_id,
+        batch=position.batch,
+        mac=position.mac,
     )
 
 

@@ -113,21 +113,25 @@ class JournalPosition(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     TERM_ID_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
+    MAC_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.str
     """Identifies the journal."""
     term_id: _builtins.str
     """Identifies the coordinator process."""
     batch: _builtins.int
+    mac: _builtins.bytes
+    """Authenticates the position. The coordinator ignores a position that it cannot verify."""
     def __init__(
         self,
         *,
         incarnation: _builtins.str = ...,
         term_id: _builtins.str = ...,
         batch: _builtins.int = ...,
+        mac: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "incarnation", b"incarnation", "term_id", b"term_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "incarnation", b"incarnation", "mac", b"mac", "term_id", b"term_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

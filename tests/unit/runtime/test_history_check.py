@@ -4,7 +4,11 @@ import pytest
 from msgspec.structs import replace
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import Instance, Member, Term
-from trypact_coordinator.runtime.cluster.history_check import HistoryCheck, JournalPosition
+from trypact_coordinator.runtime.cluster.history_check import (
+    HistoryCheck,
+    JournalPosition,
+    signed_position,
+)
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 STARTED = 1_000
@@ -32,12 +36,12 @@ async def fixture() -> Fixture:
 async def test_deadlines_are_suspended_until_every_instance_has_reported(fixture: Fixture) -> None:
     fixture.check.on_report("bank", "a", JournalPosition())
     assert fixture.suspended == [STARTED]
-    fixture.check.on_report("bank", "b", JournalPosition("journal", "earlier", 100))
+    fixture.check.on_report("bank", "b", signed_position("journal", "earlier", 100))
     assert fixture.suspended == [STARTED, 0]
 
 
 async def test_later_batch_of_another_term_is_a_loss(fixture: Fixture) -> None:
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "earlier", 101))
+    fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
     fixture.check.on_report("bank", "b", JournalPosition())
     await fixture.check.on_members(())
     assert fixture.suspended == [STARTED]
@@ -50,10 +54,10 @@ async def test_later_batch_of_another_term_is_a_loss(fixture: Fixture) -> None:
 async def test_deadlines_are_suspended_until_a_later_batch_is_checked(fixture: Fixture) -> None:
     """The second report has the position that the reply to the first one contained."""
     fixture.check.on_report("bank", "b", JournalPosition())
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "earlier", 101))
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "this", 102))
+    fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
+    fixture.check.on_report("bank", "a", signed_position("journal", "this", 102))
     await fixture.check.on_members(())
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "this", 103))
+    fixture.check.on_report("bank", "a", signed_position("journal", "this", 103))
     assert fixture.suspended == [STARTED]
     await fixture.check.on_members(())
     assert "bank a has received batch 101" in fixture.check.loss
@@ -65,7 +69,7 @@ async def test_later_batch_of_a_coordinator_in_a_restored_backup_is_a_loss(
     """The backup contains its lease, which has not ended yet."""
     stored = Member(5, "earlier", "other", "other:7000", 100, 16)
     await fixture.check.on_members([stored])
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "earlier", 101))
+    fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
     for _ in range(2):
         await fixture.check.on_members([stored])
     assert "bank a has received batch 101" in fixture.check.loss
@@ -75,7 +79,7 @@ async def test_loss_is_shared_with_coordinators_without_participants(fixture: Fi
     journal = MemoryJournal(fixture.journal.store)
     await journal.open("other")
     other = Fixture(journal)
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "earlier", 101))
+    fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
     for _ in range(2):
         await fixture.check.on_members(())
     await other.check.on_members(())
@@ -84,7 +88,7 @@ async def test_loss_is_shared_with_coordinators_without_participants(fixture: Fi
 
 
 async def test_later_batch_is_reported_again_until_it_is_checked(fixture: Fixture) -> None:
-    known = JournalPosition("journal", "earlier", 101)
+    known = signed_position("journal", "earlier", 101)
     assert await fixture.check.exchange_position("bank", "a", known) == known
     await fixture.check.on_members(())
     assert await fixture.check.exchange_position("bank", "a", known) == known
@@ -94,7 +98,7 @@ async def test_later_batch_is_reported_again_until_it_is_checked(fixture: Fixtur
 
 async def test_later_batch_of_a_running_coordinator_is_no_loss(fixture: Fixture) -> None:
     fixture.check.on_report("bank", "b", JournalPosition())
-    fixture.check.on_report("bank", "a", JournalPosition("journal", "new", 101))
+    fixture.check.on_report("bank", "a", signed_position("journal", "new", 101))
     await fixture.check.on_members(())
     await fixture.check.on_members([Member(7, "new", "new", "new:7000", 102, 16)])
     assert fixture.check.loss == ""
@@ -102,12 +106,23 @@ async def test_later_batch_of_a_running_coordinator_is_no_loss(fixture: Fixture)
 
 
 @pytest.mark.parametrize(
-    "known", [JournalPosition("journal", "this", 107), JournalPosition("another", "earlier", 101)]
+    "known",
+    [
+        signed_position("journal", "this", 107),
+        signed_position("another", "earlier", 101),
+        replace(signed_position("journal", "earlier", 100), batch=101),
+        replace(signed_position("journal", "this", 107), term_id="earlier"),
+        replace(signed_position("journal", "earlier", 101), mac=b""),
+        signed_position(signed_position("journal", "this", 107).incarnation, "earlier", 101),
+    ],
+    ids=["own term", "other journal", "other batch", "other term", "no MAC", "public id as key"],
 )
-async def test_own_term_and_other_journals_are_no_loss(
+async def test_own_term_other_journals_and_forged_positions_are_no_loss(
     fixture: Fixture, known: JournalPosition
 ) -> None:
     fixture.check.on_report("bank", "a", known)
+    for _ in range(2):
+        await fixture.check.on_members(())
     assert fixture.check.loss == ""
 
 

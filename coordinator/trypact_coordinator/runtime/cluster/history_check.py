@@ -3,9 +3,13 @@
 The journal numbers its batches. The reply to each heartbeat contains the number of the last durable
 batch, and participants report the highest number they received. If that exceeds the journal's last
 batch when the coordinator started, the journal may lack decisions. See docs/decisions/0020.
+
+Each position has a MAC, so that a participant cannot invent a loss. The key is the journal's
+incarnation, which no participant receives. Every backup and copy contains it.
 """
 
 import asyncio
+import hmac
 from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
@@ -20,11 +24,20 @@ log = structlog.get_logger(__name__)
 class JournalPosition(msgspec.Struct, frozen=True, gc=False):
     """The last durable batch of a journal, as reported to or by a participant."""
 
-    # The journal's incarnation; "" if the participant has received no position.
+    # Identifies the journal's incarnation; "" if the participant has received no position.
     incarnation: str = ""
     # The random id of the coordinator process that wrote the batch.
     term_id: str = ""
     batch: int = 0
+    mac: bytes = b""
+
+
+def signed_position(incarnation: str, term_id: str, batch: int) -> JournalPosition:
+    """Return the position for participants, which does not reveal the incarnation."""
+    key = incarnation.encode()
+    public_id = hmac.digest(key, b"id", "sha256")[:8].hex()
+    mac = hmac.digest(key, f"position {batch} {term_id}".encode(), "sha256")
+    return JournalPosition(public_id, term_id, batch, mac)
 
 
 class HistoryCheck:
@@ -96,18 +109,19 @@ class HistoryCheck:
             # This coordinator may stop before it has checked the position.
             return known
         batch = await self._journal.last_batch()
-        return JournalPosition(self._term.incarnation, self._term_id, batch)
+        return signed_position(self._term.incarnation, self._term_id, batch)
 
     def on_report(self, participant: str, instance: str, known: JournalPosition) -> None:
         """Compare the position that an instance reports with the journal."""
         term = self._term
         if term is None or self.loss:
             return
-        is_earlier_term = (
-            known.incarnation == term.incarnation and known.term_id not in self._current_terms
-        )
+        is_later = known.term_id not in self._current_terms and known.batch > term.batch
         key = (participant, instance)
-        if is_earlier_term and known.batch > term.batch:
+        # A forged position counts as one of another incarnation.
+        if is_later and hmac.compare_digest(
+            known.mac, signed_position(term.incarnation, known.term_id, known.batch).mac
+        ):
             self._reported[key] = known
         # The instance may have replaced a later position by that of another coordinator.
         elif key not in self._reported and key not in self._to_check:
