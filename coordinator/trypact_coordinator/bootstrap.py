@@ -180,7 +180,9 @@ async def _installation_of(journal: Journal) -> str:
 def _coordinator(settings: Settings, journal: Journal) -> Coordinator:
     return Coordinator(
         journal=journal,
-        transport=GrpcTransport(authority=_participants_authority(settings)),
+        transport=GrpcTransport(
+            authority=_participants_authority(settings), endpoints=settings.participant_endpoints
+        ),
         ids=Uuid7(),
         clock=JournalClock(),
         policy=settings.policy,

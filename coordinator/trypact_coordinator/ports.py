@@ -641,6 +641,10 @@ class Transport(Protocol):
         """
         ...
 
+    async def check_endpoint(self, address: str) -> None:
+        """Raise InvalidArgument unless an instance may register this address."""
+        ...
+
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Call the gRPC health service at an address; return the error, or None if it serves."""
         ...

@@ -17,6 +17,7 @@ from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.durations import parse_ms, write_ms
 from trypact_coordinator.journal import url as urls
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.transport.permitted_endpoints import DEFAULT_ENDPOINTS, PermittedEndpoints
 
 ENVIRONMENT_PREFIX = "TRYPACT_"
 # Defaults of `trypact dev`.
@@ -88,6 +89,11 @@ def _url(value: object) -> str:
     return url
 
 
+def _endpoints(value: object) -> str:
+    PermittedEndpoints(text := _text(value))
+    return text
+
+
 def _level(value: object) -> str:
     if str(value).lower() not in LOG_LEVELS:
         raise ValueError(f"{value!r} is not one of {', '.join(LOG_LEVELS)}")
@@ -150,6 +156,12 @@ class Settings:
         "",
         "PEM file of the authority that signs the certificates of participants. By default, the "
         "authorities that gRPC knows.",
+    )
+    participant_endpoints: str = _setting(
+        _endpoints,
+        DEFAULT_ENDPOINTS,
+        "Endpoints at which participants may be called, separated by commas: networks, patterns "
+        "of host names, and unix:PATTERN. A link-local address needs a link-local network.",
     )
     admin_socket: str = _setting(
         _text,

@@ -164,7 +164,9 @@ def start_coordinator(
     """Start `trypact serve`; return it with its address when it is ready. Raises OutputNotFound."""
     listen = listen or free_address()
     command = [BIN / "trypact", "serve", "--listen", listen, "--journal", journal, *arguments]
-    process = ServerProcess(command, environment)
+    # Participants that are killed listen on Unix sockets, which no other process can take.
+    endpoints = {"TRYPACT_PARTICIPANT_ENDPOINTS": "0.0.0.0/0,::/0,unix:*"}
+    process = ServerProcess(command, {**endpoints, **(environment or {})})
     try:
         return process, process.wait_for(r"listening on (\S+)")[1]
     except OutputNotFound:

@@ -140,6 +140,7 @@ class Failure(IntEnum):
     UNKNOWN_AUTHORITY = 17
     WRONG_HOST_NAME = 18
     CERTIFICATE_EXPIRED = 19
+    ENDPOINT_NOT_PERMITTED = 20
 
 
 # The failures of a call without a connection, with the faults that have their remedies.
@@ -150,6 +151,7 @@ CONNECTION_FAULTS = {
     Failure.UNKNOWN_AUTHORITY: Fault.UNKNOWN_AUTHORITY,
     Failure.WRONG_HOST_NAME: Fault.WRONG_HOST_NAME,
     Failure.CERTIFICATE_EXPIRED: Fault.CERTIFICATE_EXPIRED,
+    Failure.ENDPOINT_NOT_PERMITTED: Fault.ENDPOINT_NOT_PERMITTED,
 }
 
 

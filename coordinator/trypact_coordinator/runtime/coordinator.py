@@ -659,6 +659,7 @@ class Coordinator:
         Without the call, an address that only the participant can reach would be noticed when its
         first transactions time out. Raises InvalidArgument or LimitExceeded.
         """
+        await self._transport.check_endpoint(instance.endpoint)
         holder = self.registry.holder_of_name(instance)
         instance, renamed = await with_free_name(instance, holder, self._transport)
         warning = "; ".join(filter(None, (renamed, await self.registry.register(instance))))

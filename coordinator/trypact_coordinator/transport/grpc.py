@@ -6,6 +6,7 @@ retries. Every call has a timeout and gets exactly one answer; an invalid answer
 """
 
 import asyncio
+import contextlib
 import time
 
 import grpc
@@ -13,16 +14,23 @@ import structlog
 from grpc_health.v1 import health_pb2
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.channels import AsyncChannel, Connector, Options, ping_options
-from trypact.protocol.connection_faults import PARTICIPANT
+from trypact.protocol.connection_faults import PARTICIPANT, Fault
 from trypact.protocol.metadata import TLS_PREFIX
 
+from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.ports import AnswerCallback, Endpoint
 from trypact_coordinator.transport import wire
 from trypact_coordinator.transport.call_stream import CallStream
-from trypact_coordinator.transport.unary import Unary
+from trypact_coordinator.transport.permitted_endpoints import (
+    DEFAULT_ENDPOINTS,
+    PermittedEndpoints,
+    parse_endpoint,
+)
+from trypact_coordinator.transport.resolver import NoTarget, Resolver
+from trypact_coordinator.transport.unary import call_unary
 
 # Above this number, the idle connection that was unused for longest is closed. Connections with
 # pending calls stay open; the participants' queues limit those.
@@ -42,6 +50,8 @@ PROBE_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 2.0
 # A replaced stream stays open for this time after its last timeout, for late answers.
 LATE_ANSWERS_S = 60.0
+# A registration waits so long for the addresses of a host name. Each connection checks them again.
+_CHECK_TIMEOUT_S = 1.0
 _CALL_STREAM = f"/{wire.SERVICE}/CallStream"
 # The resolution of the event loop's clock, with a margin.
 _TICK_S = 0.01
@@ -55,11 +65,16 @@ class GrpcTransport:
     Args:
         connections_max: the maximum number of idle connections.
         authority: verifies participants with TLS; None for the authorities that gRPC knows.
+        endpoints: the endpoints that may be called; see `PermittedEndpoints`.
     """
 
     def __init__(
-        self, connections_max: int = CONNECTIONS_MAX, authority: ClientTls | None = None
+        self,
+        connections_max: int = CONNECTIONS_MAX,
+        authority: ClientTls | None = None,
+        endpoints: str = DEFAULT_ENDPOINTS,
     ) -> None:
+        self._resolver = Resolver(PermittedEndpoints(endpoints))
         self._connections_max = connections_max
         verifying = authority or ClientTls("")
 
@@ -80,18 +95,36 @@ class GrpcTransport:
         else:
             self._connection(endpoint).send(call, done)
 
+    async def check_endpoint(self, address: str) -> None:
+        """Raise InvalidArgument unless an address is permitted, or has an unresolved host name."""
+        if parse_endpoint(address) is None:
+            forms = "HOST:PORT, dns:///HOST:PORT or unix:PATH, each also after `tls:`"
+            raise InvalidArgument("endpoint", f"{address!r} has an unsupported form", forms)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                    await self._resolver.target_of(address)
+        except NoTarget as error:
+            if error.fault is Fault.ENDPOINT_NOT_PERMITTED:
+                why = f"{address!r} is not permitted; {PARTICIPANT.remedy(error.fault)}"
+                raise InvalidArgument("endpoint", why) from None
+
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Call the health service at an address; return the error, or None if it serves."""
         if self._closed:
             return wire.CLOSED
+        loop = asyncio.get_running_loop()
+        times_out_at = loop.time() + timeout_ms / 1_000
         try:
+            async with asyncio.timeout_at(times_out_at):
+                target = await self._resolver.target_of(address)
             # The connection for calls may be in back-off, and would then return its last error.
-            async with AsyncChannel(self._ping_connector, address) as channel:
+            async with AsyncChannel(self._ping_connector, address, target=target) as channel:
                 check = channel.unary_unary(
                     "/grpc.health.v1.Health/Check", None, health_pb2.HealthCheckResponse.FromString
                 )
-                response = await check(b"", timeout=timeout_ms / 1_000)
-        except Exception as error:  # a gRPC status, or any error of a malformed endpoint
+                response = await check(b"", timeout=times_out_at - loop.time())
+        except Exception as error:  # a gRPC status, NoTarget, or an unreadable file of TLS
             return wire.from_exception(error)
         if response.status == health_pb2.HealthCheckResponse.SERVING:
             return None
@@ -113,8 +146,7 @@ class GrpcTransport:
         if connection is None:
             if len(self._connections) >= self._connections_max:
                 self._close_idle()
-            channel = AsyncChannel(self._connector, endpoint.address)
-            connection = ParticipantConnection(channel, endpoint)
+            connection = ParticipantConnection(self._connector, self._resolver, endpoint)
             self._connections[endpoint] = connection
         return connection
 
@@ -135,13 +167,16 @@ class GrpcTransport:
 class ParticipantConnection:
     """The channel to one endpoint."""
 
-    def __init__(self, channel: AsyncChannel, endpoint: Endpoint) -> None:
+    def __init__(self, connector: Connector, resolver: Resolver, endpoint: Endpoint) -> None:
         self._loop = asyncio.get_running_loop()
         # The time of the last call on the event loop's clock.
         self.used_at = self._loop.time()
-        self._channel = channel
+        self._connector = connector
+        self._resolver = resolver
+        self._address = endpoint.address
+        # None until the address was resolved.
+        self._channel: AsyncChannel | None = None
         self._metadata = wire.metadata_for(endpoint)
-        self._unary = Unary(self._channel, self._metadata)
         # The stream for new calls.
         self._stream: CallStream | None = None
         # All open streams, including those of replaced connections.
@@ -179,22 +214,40 @@ class ParticipantConnection:
             await asyncio.wait(tasks)
         for stream in list(self._streams):
             stream.fail_pending(wire.CLOSED)
-        await self._channel.close()
+        if self._channel is not None:
+            await self._channel.close()
+
+    async def _connect(self) -> AsyncChannel:
+        """Return the channel, with current addresses for a new connection. Raises NoTarget."""
+        if self._channel is not None and not self._channel.must_reconnect:
+            return self._channel
+        try:
+            target = await self._resolver.target_of(self._address)
+        except NoTarget as error:
+            self._connector.on_fault(self._address, error.fault, str(error))
+            raise
+        if self._channel is None:
+            self._channel = AsyncChannel(self._connector, self._address, target=target)
+        self._channel.target = target
+        return self._channel
 
     async def _probe_while_waiting(self) -> None:
         """Probe the connection while calls wait, and once after calls that have timed out."""
         try:
             while True:
                 await asyncio.sleep(PROBE_INTERVAL_S)
-                silent_s = time.monotonic() - self._channel.responded_at
-                is_waiting = len(self) or silent_s > self._loop.time() - self.used_at + _TICK_S
-                is_probed = is_waiting and silent_s >= PROBE_INTERVAL_S
-                if is_probed and not await self._channel.probe(PROBE_TIMEOUT_S):
-                    self._retire_stream()
+                if self._channel is not None:
+                    await self._probe(self._channel)
                 if not len(self):
                     return
         finally:
             self._probing = None
+
+    async def _probe(self, channel: AsyncChannel) -> None:
+        silent_s = time.monotonic() - channel.responded_at
+        is_waiting = len(self) or silent_s > self._loop.time() - self.used_at + _TICK_S
+        if is_waiting and silent_s >= PROBE_INTERVAL_S and not await channel.probe(PROBE_TIMEOUT_S):
+            self._retire_stream()
 
     def _retire_stream(self) -> None:
         """Send new calls over a new stream. A busy participant may still answer the others."""
@@ -210,8 +263,11 @@ class ParticipantConnection:
     async def _run_stream(self, stream: CallStream) -> None:
         """Run a stream until it ends, then answer or repeat its pending calls."""
         try:
-            opened = self._channel.open_stream(_CALL_STREAM, self._metadata, is_optional=True)
+            channel = await self._connect()
+            opened = channel.open_stream(_CALL_STREAM, self._metadata, is_optional=True)
             code, answer = await stream.run(opened)
+        except NoTarget as error:
+            code, answer = grpc.StatusCode.UNAVAILABLE, wire.from_exception(error)
         except Exception as error:  # a bug, which must not leave calls without an answer
             log.critical("call stream failed", exc_info=error)
             code, answer = grpc.StatusCode.UNKNOWN, wire.from_exception(error)
@@ -234,7 +290,7 @@ class ParticipantConnection:
             self._unary_calls.discard(task)
             done(call, _answer_of(task))
 
-        task = self._loop.create_task(self._unary.call(call))
+        task = self._loop.create_task(call_unary(self._connect, self._metadata, call))
         self._unary_calls.add(task)
         task.add_done_callback(finish)
 

@@ -44,6 +44,9 @@ class LoopbackTransport:
         task.add_done_callback(self._running.discard)
         task.add_done_callback(pending.on_finished)
 
+    async def check_endpoint(self, address: str) -> None:
+        """Permit every address."""
+
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Return an error unless the endpoint exists."""
         return None if address in self._endpoints else _nothing_serves(address)

@@ -1,5 +1,7 @@
 """Unary gRPC calls to participants that do not serve CallStream."""
 
+import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -20,38 +22,31 @@ _MESSAGES: dict[Operation, tuple[Any, Any]] = {
 }
 
 
-class Unary:
-    """The unary methods of one endpoint.
+async def call_unary(
+    connect: Callable[[], Awaitable[AsyncChannel]], metadata: Metadata, call: Call
+) -> Answer:
+    """Send a call and return its answer. Raises AioRpcError and TimeoutError.
 
     Args:
-        channel: the connection to the endpoint.
-        metadata: sent with each call.
+        connect: returns the channel to the endpoint.
+        metadata: sent with the call.
+        call: its timeout includes the time of `connect`.
     """
-
-    def __init__(self, channel: AsyncChannel, metadata: Metadata) -> None:
-        self._metadata = metadata
-        # `call` deserializes, because gRPC would log a traceback for each invalid response.
-        self._methods = {
-            operation: channel.unary_unary(
-                f"/{wire.SERVICE}/{operation.name.capitalize()}",
-                request_serializer=request.SerializeToString,
-                response_deserializer=None,
-            )
-            for operation, (request, _) in _MESSAGES.items()
-        }
-
-    async def call(self, call: Call) -> Answer:
-        """Send a call and return its answer. Raises AioRpcError."""
-        request_type, response_type = _MESSAGES[call.operation]
-        request = request_type()
-        wire.write_call(request.call, call)
-        if call.operation is Operation.DELIVER:
-            request.decision = call.decision.value
-        data = await self._methods[call.operation](
-            request, timeout=call.timeout_ms / 1_000, metadata=self._metadata
-        )
-        try:
-            answer = response_type.FromString(data).answer
-        except DecodeError:
-            return wire.undecodable(data, response_type.DESCRIPTOR.name)
-        return wire.decode(answer)
+    request_type, response_type = _MESSAGES[call.operation]
+    request = request_type()
+    wire.write_call(request.call, call)
+    if call.operation is Operation.DELIVER:
+        request.decision = call.decision.value
+    loop = asyncio.get_running_loop()
+    times_out_at = loop.time() + call.timeout_ms / 1_000
+    async with asyncio.timeout_at(times_out_at):
+        channel = await connect()
+    # Without a deserializer, because gRPC would log a traceback for each invalid response.
+    path = f"/{wire.SERVICE}/{call.operation.name.capitalize()}"
+    method = channel.unary_unary(path, request_type.SerializeToString, None)
+    data = await method(request, timeout=times_out_at - loop.time(), metadata=metadata)
+    try:
+        answer = response_type.FromString(data).answer
+    except DecodeError:
+        return wire.undecodable(data, response_type.DESCRIPTOR.name)
+    return wire.decode(answer)

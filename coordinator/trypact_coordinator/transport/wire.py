@@ -5,6 +5,7 @@ from typing import Any
 import grpc
 from trypact.protocol import limits
 from trypact.protocol.channels import ConnectionFailed
+from trypact.protocol.connection_faults import Fault
 from trypact.protocol.metadata import CALL_KEY, Metadata
 from trypact.protocol.text import shorten
 from trypact.v1 import participant_pb2, transaction_pb2
@@ -13,6 +14,7 @@ from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry,
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, Operation
 from trypact_coordinator.ports import Endpoint
+from trypact_coordinator.transport.resolver import NoTarget
 
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
 
@@ -119,6 +121,11 @@ def _unknown(code: str, message: str, failure: Failure) -> Unknown:
 
 def from_exception(error: BaseException) -> Unknown:
     """Return the answer for a call that failed with an exception."""
+    if isinstance(error, TimeoutError):
+        # Only the lookup of a host name has a timeout outside of gRPC.
+        error = NoTarget(Fault.NAME_NOT_RESOLVED)
+    if isinstance(error, NoTarget):
+        return _unknown("UNAVAILABLE", str(error), _FAULT_FAILURES[error.fault])
     if not isinstance(error, grpc.aio.AioRpcError):
         return _unknown(type(error).__name__, str(error), Failure.NO_ANSWER)
     code = error.code()

@@ -124,6 +124,15 @@ class ConnectionFailed(grpc.aio.AioRpcError):
         )
 
 
+class Target(NamedTuple):
+    """The destination of a connection, for a caller that resolves host names itself."""
+
+    # For gRPC: "ipv4:10.0.0.7:7000".
+    uri: str
+    # HOST:PORT, for which the server's certificate must be valid; "" for gRPC's default.
+    authority: str = ""
+
+
 @dataclass
 class _AddressState:
     """The history of one address, which outlasts its channels."""
@@ -162,10 +171,16 @@ class Connector:
         self._addresses: dict[str, _AddressState] = {}
         self._lock = threading.Lock()
 
-    def open(self, address: str, module: Any, **arguments: Any) -> "_Connection":
+    def open(
+        self, address: str, module: Any, resolved: Target | None, **arguments: Any
+    ) -> "_Connection":
         """Open a channel of the module `grpc` or `grpc.aio`. Raises OSError for invalid files."""
         tls, target = self._tls(address), address.removeprefix(TLS_PREFIX)
         options = self._options
+        if resolved is not None:
+            target = resolved.uri
+            if resolved.authority:
+                options += (("grpc.default_authority", resolved.authority),)
         # gRPC reports the error of the last address only. For localhost, that must not be the
         # refusal of ::1, because it would hide an error of TLS.
         if self.peer is COORDINATOR and not target.startswith("localhost:"):
@@ -256,12 +271,21 @@ class _Connection:
 class _ReplacedChannel:
     """Selects the connection of each call, for both kinds of channels. Thread-safe."""
 
-    def __init__(self, connector: Connector, address: str, module: Any, **arguments: Any) -> None:
+    def __init__(
+        self,
+        connector: Connector,
+        address: str,
+        module: Any,
+        target: Target | None = None,
+        **arguments: Any,
+    ) -> None:
         self.address = address
+        # Of the next connection; None lets gRPC resolve the address.
+        self.target = target
         self._connector = connector
         self._open = partial(connector.open, address, module, **arguments)
         self._lock = threading.Lock()
-        self._current = self._open()
+        self._current = self._open(resolved=self.target)
         # Replaced connections with calls in flight.
         self._replaced: set[_Connection] = set()
         self._is_closed = False
@@ -270,6 +294,12 @@ class _ReplacedChannel:
         """Use a new connection from the next call on, which may lead to another server."""
         self._current.replace_at = time.monotonic()
 
+    @property
+    def must_reconnect(self) -> bool:
+        """Whether the next call uses a new connection."""
+        replace_at = self._current.replace_at
+        return replace_at is not None and time.monotonic() >= replace_at and not self._is_closed
+
     def _discard(self, connection: _Connection) -> None:
         """Close a connection without calls. gRPC's destructor can deadlock if it has to do so."""
         raise NotImplementedError
@@ -277,9 +307,8 @@ class _ReplacedChannel:
     def _acquire(self) -> _Connection:
         with self._lock:
             old = self._current
-            replace_at = old.replace_at
-            if replace_at is not None and time.monotonic() >= replace_at and not self._is_closed:
-                self._current = self._open()
+            if self.must_reconnect:
+                self._current = self._open(resolved=self.target)
                 if old.calls_in_flight:
                     self._replaced.add(old)
                 else:
@@ -374,9 +403,13 @@ class AsyncChannel(_ReplacedChannel):
     """A channel for the running event loop. Raises OSError if the TLS files are invalid."""
 
     def __init__(
-        self, connector: Connector, address: str, interceptors: Sequence[Any] = ()
+        self,
+        connector: Connector,
+        address: str,
+        interceptors: Sequence[Any] = (),
+        target: Target | None = None,
     ) -> None:
-        super().__init__(connector, address, grpc.aio, interceptors=interceptors)
+        super().__init__(connector, address, grpc.aio, target, interceptors=interceptors)
         self._closing: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:

@@ -31,6 +31,7 @@ class Fault(Enum):
     OTHER_SERVICE = auto()
     OTHER_INSTALLATION = auto()
     CALL_KEY_REJECTED = auto()
+    ENDPOINT_NOT_PERMITTED = auto()
 
 
 class Security(Enum):
@@ -52,6 +53,7 @@ _DESCRIPTIONS = {
     Fault.CERTIFICATE_EXPIRED: "its certificate has expired or is not valid yet",
     Fault.CLIENT_CERTIFICATE_MISSING: "it closes connections without a client certificate",
     Fault.CLIENT_CERTIFICATE_REJECTED: "it closes connections with this client certificate",
+    Fault.ENDPOINT_NOT_PERMITTED: "its endpoint is not permitted",
 }
 
 
@@ -128,6 +130,10 @@ PARTICIPANT = Peer(
         Fault.OTHER_SERVICE: "check that the address leads to a participant with all four methods",
         Fault.CALL_KEY_REJECTED: (
             "check that the address does not lead to another participant or installation"
+        ),
+        Fault.ENDPOINT_NOT_PERMITTED: (
+            "register another address (`advertise`), or add this one to --participant-endpoints of "
+            "the coordinator"
         ),
     },
     {"UNIMPLEMENTED": Fault.OTHER_SERVICE, "UNAUTHENTICATED": Fault.CALL_KEY_REJECTED},

@@ -152,8 +152,8 @@ class RegisterRequest(_message.Message):
     instance: _builtins.str
     """Unique among the participant's processes, and the same after a restart."""
     endpoint: _builtins.str
-    """A gRPC target: "127.0.0.1:7010", "dns:///inventory:7010". For TLS, it has the prefix "tls:".
-    The certificate must be valid for its host.
+    """"HOST:PORT", "dns:///HOST:PORT" or "unix:PATH", which `--participant-endpoints` must permit.
+    For TLS, it has the prefix "tls:", and the certificate must be valid for its host.
     """
     process_id: _builtins.str
     """Distinguishes processes with the same instance name. It sorts by the start of the process, as a

@@ -232,6 +232,8 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     """The instance's certificate is not valid for the host of its endpoint."""
     FAILURE_CERTIFICATE_EXPIRED: _Failure.ValueType  # 19
     """The instance's certificate has expired, or is not valid yet."""
+    FAILURE_ENDPOINT_NOT_PERMITTED: _Failure.ValueType  # 20
+    """The call was not sent, because `--participant-endpoints` does not permit the endpoint."""
 
 class Failure(_Failure, metaclass=_FailureEnumTypeWrapper):
     """Why a call has no result. The coordinator retries the call whatever the cause, and derives its
@@ -277,6 +279,8 @@ FAILURE_WRONG_HOST_NAME: Failure.ValueType  # 18
 """The instance's certificate is not valid for the host of its endpoint."""
 FAILURE_CERTIFICATE_EXPIRED: Failure.ValueType  # 19
 """The instance's certificate has expired, or is not valid yet."""
+FAILURE_ENDPOINT_NOT_PERMITTED: Failure.ValueType  # 20
+"""The call was not sent, because `--participant-endpoints` does not permit the endpoint."""
 Global___Failure: _TypeAlias = Failure  # noqa: Y015
 
 @_typing.final

@@ -175,7 +175,14 @@ async def test_coordinator_hands_over_until_it_reaches_the_participant(
         for address, url in ((cut, journal.url(postgres_url)), (healthy, postgres_url)):
             folder = tmp_path / address[-5:]
             folder.mkdir()
-            options = ("--lease", "2s", "--http-listen", metrics[address])
+            options = (
+                "--lease",
+                "2s",
+                "--http-listen",
+                metrics[address],
+                "--participant-endpoints",
+                "unix:stock",
+            )
             command = [BIN / "trypact", "serve", "--listen", address, "--journal", url]
             processes.append(ServerProcess([*command, *options], folder=folder))
             stack.callback(processes[-1].kill)

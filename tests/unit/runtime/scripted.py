@@ -54,6 +54,9 @@ class HandTransport:
     def unanswered(self) -> int:
         return len(self._done)
 
+    async def check_endpoint(self, address: str) -> None:
+        """Permit every address."""
+
     async def ping(self, address: str, timeout_ms: int) -> None:
         return None
 

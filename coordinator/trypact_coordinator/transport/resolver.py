@@ -1,0 +1,104 @@
+"""Converts endpoints to gRPC targets that contain only permitted addresses.
+
+gRPC never resolves the host name of a participant, because its lookup could return other addresses
+than the lookup that was checked (DNS rebinding).
+"""
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections.abc import Sequence
+
+from trypact.protocol.channels import Target
+from trypact.protocol.connection_faults import Fault, describe
+
+from trypact_coordinator.transport.permitted_endpoints import (
+    IpAddress,
+    ParsedEndpoint,
+    PermittedEndpoints,
+    parse_endpoint,
+    unmapped,
+)
+
+# gRPC opens a connection for each address, and a participant may control the DNS record.
+ADDRESSES_MAX = 16
+
+
+class NoTarget(Exception):
+    """An endpoint has no address that may be called."""
+
+    def __init__(self, fault: Fault) -> None:
+        super().__init__(describe(fault, ""))
+        self.fault = fault
+
+
+class Resolver:
+    """Resolves and checks endpoints."""
+
+    def __init__(self, permitted: PermittedEndpoints) -> None:
+        self._permitted = permitted
+        self._lookups: dict[str, asyncio.Future[list[IpAddress]]] = {}
+
+    async def target_of(self, endpoint: str) -> Target:
+        """Return the target for a new connection. Raises NoTarget."""
+        parsed = parse_endpoint(endpoint)
+        if parsed is not None and parsed.path:
+            if self._permitted.permits_path(parsed.path):
+                return Target(f"unix:{parsed.path}")
+        elif parsed is not None and (addresses := await self._permitted_addresses(parsed)):
+            host = parsed.name or _host(addresses[0])
+            return Target(_uri(addresses[:ADDRESSES_MAX], parsed.port), f"{host}:{parsed.port}")
+        raise NoTarget(Fault.ENDPOINT_NOT_PERMITTED)
+
+    async def _permitted_addresses(self, parsed: ParsedEndpoint) -> list[IpAddress]:
+        if parsed.address is not None:
+            found = [unmapped(parsed.address)]
+        elif not self._permitted.may_resolve(parsed.name):
+            found = []
+        elif not (found := await self._look_up(parsed.name)):
+            raise NoTarget(Fault.NAME_NOT_RESOLVED)
+        return [address for address in found if self._permitted.permits(address, parsed.name)]
+
+    async def _look_up(self, name: str) -> list[IpAddress]:
+        """Return the addresses of a name; concurrent callers share one lookup.
+
+        Each lookup has a thread of its own. In the event loop's pool, the names of one participant
+        with a slow DNS server would delay those of the others, and that of the journal.
+        """
+        loop = asyncio.get_running_loop()
+
+        def finish(addresses: list[IpAddress]) -> None:
+            self._lookups.pop(name).set_result(addresses)
+
+        def run() -> None:
+            addresses = _addresses_of(name)
+            with contextlib.suppress(RuntimeError):  # the event loop was closed
+                loop.call_soon_threadsafe(finish, addresses)
+
+        if name not in self._lookups:
+            threading.Thread(target=run, name="resolver", daemon=True).start()
+            self._lookups[name] = loop.create_future()
+        return await asyncio.shield(self._lookups[name])
+
+
+def _addresses_of(name: str) -> list[IpAddress]:
+    try:
+        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        return list(dict.fromkeys(unmapped(str(address[0])) for *_, address in found))
+    except (OSError, ValueError):
+        return []
+
+
+def _host(address: IpAddress) -> str:
+    return str(address) if address.version == 4 else f"[{address}]"
+
+
+def _uri(addresses: Sequence[IpAddress], port: int) -> str:
+    if all(address.version == 4 for address in addresses):
+        return "ipv4:" + ",".join(f"{address}:{port}" for address in addresses)
+    # A target has one family. gRPC reports the error of the last address only, which must not be
+    # the refusal of ::1 if a server on 127.0.0.1 has an error of TLS.
+    hosts = [f"[{each}]" for each in addresses if each.version == 6]
+    hosts += [f"[::ffff:{each}]" for each in addresses if each.version == 4]
+    return "ipv6:" + ",".join(f"{host}:{port}" for host in hosts)
