@@ -71,6 +71,12 @@ LIMIT_DESCRIPTIONS = {
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",
     "REASON_BYTES_MAX": "The reason of a refusal, a rollback or an operator's command",
     "ACTOR_BYTES_MAX": "The name of an operator",
+    "AUDITED_CALLS_MAX": "Reads of results, or the same command on the same target, of one caller "
+    "in a minute",
+    "AUDITED_CALLS_WITHOUT_EFFECT_MAX": "Denied or refused calls, commands without an effect, or "
+    "sign-ins of one caller in a minute that get their own row in the audit log",
+    "AUDIT_ADDRESSES_MAX": "Addresses of callers without a token that get their own limits for the "
+    "audit log in a minute",
     "LABELS_MAX": "Labels of one transaction",
     "LABEL_KEY_BYTES_MAX": "The key of a label; visible ASCII",
     "LABEL_VALUE_BYTES_MAX": "The value of a label",

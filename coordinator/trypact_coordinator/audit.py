@@ -1,20 +1,40 @@
-"""The audit log: its rows, and the chain of hashes that makes changes detectable.
+"""The audit log: its rows, and the hashes that make changes detectable.
 
-Each row contains the hash of the previous one. Each epoch has a chain of its own, so coordinators
-that share a journal need no common lock. The first row of a chain continues the newest earlier
-chain, so the end of that chain cannot be deleted unnoticed either.
+Each epoch has a chain of rows of its own, so coordinators that share a journal need no common lock.
+A row contains the hash of the previous row of its chain, and those of the newest rows of other
+chains. So a hash from the coordinator's log, a *head*, protects the earlier rows of all chains.
+
+An administrator of the database can write any row. Therefore a hash begins with the position and
+the time of its row: whether a missing row has expired follows from the hash that refers to it.
 """
 
 import hashlib
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, astuple, replace
+
+from trypact_coordinator.text import one_line
 
 # Results of an entry.
 DONE = "done"
 NO_EFFECT = "no effect"
 REFUSED = "refused"
+DENIED = "denied"
+# The command of the entry that the deletion of expired rows writes.
+PRUNE = "prune"
+# The client of a caller of the Unix socket.
+SOCKET = "socket"
+# A new row refers to the other chains among this number of the newest rows.
+RECENT_ROWS = 32
+
+_HASH = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.([0-9]{1,17})\.[0-9a-f]{64}")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
 
 
 class AuditEntry(msgspec.Struct, frozen=True, gc=False):
@@ -35,8 +55,8 @@ class AuditEntry(msgspec.Struct, frozen=True, gc=False):
     detail: str = ""
     # "" without a token.
     token_id: str = ""
-    # "cli", "console", "api", "socket" for a caller of the Unix socket, or "coordinator" if another
-    # one forwarded the call.
+    # "socket" for a caller of the Unix socket, "coordinator" if another one forwarded the call, or
+    # what the caller declares: "cli", "console" or "api".
     client: str = ""
     # The network address of the caller.
     peer: str = ""
@@ -50,8 +70,9 @@ class AuditRow(msgspec.Struct, frozen=True, gc=False):
     # Counts from 1 in each chain.
     number: int
     entry: AuditEntry
-    # "" for the first row of the log.
-    previous_hash: str
+    # Separated by spaces; "" for the first row of the log.
+    previous_hashes: str
+    # See `hash_of`.
     hash: str
 
     @property
@@ -60,12 +81,14 @@ class AuditRow(msgspec.Struct, frozen=True, gc=False):
         return f"{self.chain}.{self.number}"
 
 
-class AuditPosition(msgspec.Struct, frozen=True, gc=False):
-    """The position and hash of a row, such as the last one that was deleted after its retention."""
+class AuditHash(NamedTuple):
+    """The hash of a row, with its parts."""
 
     chain: int
     number: int
-    hash: str
+    # The latest time of the row and of all rows that it refers to, directly or not.
+    time: int
+    text: str
 
 
 class AuditQuery(msgspec.Struct, frozen=True, gc=False):
@@ -79,141 +102,183 @@ class AuditQuery(msgspec.Struct, frozen=True, gc=False):
     until: int = (1 << 63) - 1
 
 
-def append_entries(
-    entries: Iterable[AuditEntry], chain: int, last: AuditPosition | None
-) -> list[AuditRow]:
-    """Return the next rows of a chain.
+def parse_hashes(texts: str) -> list[AuditHash]:
+    """Return the valid hashes among those that are separated by spaces."""
+    matches = filter(None, map(_HASH.fullmatch, texts.split(" ")))
+    return [AuditHash(int(each[1]), int(each[2]), int(each[3]), each[0]) for each in matches]
+
+
+def hash_of(chain: int, number: int, entry: AuditEntry, previous_hashes: str) -> str:
+    """Return `CHAIN.NUMBER.TIME.DIGEST`.
+
+    The digest is the SHA-256 hash of the previous hashes and the row as a JSON array.
+    """
+    time = max([entry.at, *(each.time for each in parse_hashes(previous_hashes))])
+    content = previous_hashes.encode() + msgspec.json.encode([chain, number, *astuple(entry)])
+    return f"{chain}.{number}.{time}.{hashlib.sha256(content).hexdigest()}"
+
+
+# ---------------------------------------------------------------- writing
+
+
+class AuditChain:
+    """Creates the rows of one coordinator, for one commit at a time.
+
+    It keeps its last hash in memory. If it continued the last row in the database, the next head
+    would confirm a chain whose end an administrator of the database has deleted or replaced.
 
     Args:
-        entries: the events, oldest first.
-        chain: the epoch of the coordinator.
-        last: the last row of this chain; if it has none, of the newest earlier chain.
+        on_written: called with the rows of each commit.
     """
-    number = last.number if last is not None and last.chain == chain else 0
-    previous_hash = last.hash if last is not None else ""
-    rows = []
-    for entry in entries:
-        number += 1
-        storable = _storable(entry)
-        hash_ = hash_of(chain, number, storable, previous_hash)
-        rows.append(AuditRow(chain, number, storable, previous_hash, hash_))
-        previous_hash = hash_
-    return rows
+
+    def __init__(self, on_written: Callable[[Sequence[AuditRow]], None] = lambda _: None) -> None:
+        self._on_written = on_written
+        self._last_hash = ""
+        # The rows of the last commit while its result is unknown.
+        self._unconfirmed: Sequence[AuditRow] = ()
+
+    def next_rows(
+        self, entries: Iterable[AuditEntry], chain: int, stored: Sequence[tuple[str, str]]
+    ) -> list[AuditRow]:
+        """Return the rows for a commit. Call `confirm` after the commit.
+
+        Args:
+            entries: the events, oldest first.
+            chain: the epoch of the coordinator.
+            stored: the previous hashes and the hash of the last row of this chain, and of the
+                `RECENT_ROWS` newest rows of the log.
+        """
+        hashes = {each for _, hash_ in stored for each in parse_hashes(hash_)}
+        if self._unconfirmed and any(each.text == self._unconfirmed[-1].hash for each in hashes):
+            self.confirm(self._unconfirmed)
+        last = parse_hashes(self._last_hash)
+        number = max((each.number for each in (*last, *hashes) if each.chain == chain), default=0)
+        covered = {each for previous, _ in stored for each in parse_hashes(previous)}
+        others = sorted(each for each in hashes - covered - {*last} if each.chain != chain)
+        previous_hashes = " ".join(each.text for each in (*last, *others))
+        rows = []
+        for entry in map(_printable, entries):
+            number += 1
+            hash_ = hash_of(chain, number, entry, previous_hashes)
+            rows.append(AuditRow(chain, number, entry, previous_hashes, hash_))
+            previous_hashes = hash_
+        self._unconfirmed = rows
+        return rows
+
+    def confirm(self, rows: Sequence[AuditRow]) -> None:
+        """Continue after the rows of a commit that has succeeded."""
+        if rows and rows is self._unconfirmed:
+            self._last_hash, self._unconfirmed = rows[-1].hash, ()
+            self._on_written(rows)
 
 
-def hash_of(chain: int, number: int, entry: AuditEntry, previous_hash: str) -> str:
-    """Return the SHA-256 hash of the previous hash and the row as a JSON array, in hexadecimal."""
-    content = msgspec.json.encode([chain, number, *astuple(entry)])
-    return hashlib.sha256(previous_hash.encode() + content).hexdigest()
+def _printable(entry: AuditEntry) -> AuditEntry:
+    """Replace the characters that a database rejects, or that a terminal interprets."""
+    texts = {name: one_line(value) for name, value in asdict(entry).items() if name != "at"}
+    return replace(entry, **texts)
 
 
-def _storable(entry: AuditEntry) -> AuditEntry:
-    """Replace the characters that a database rejects, so that an entry is never rejected."""
-    texts = {name: value for name, value in asdict(entry).items() if name != "at"}
-    return replace(
-        entry,
-        **{
-            name: text.replace("\0", "\N{REPLACEMENT CHARACTER}").encode(errors="replace").decode()
-            for name, text in texts.items()
-        },
-    )
+# ---------------------------------------------------------------- pruning
+
+
+def plan_pruning(
+    page: Sequence[AuditRow], before: int, limit: int, now: int
+) -> tuple[list[AuditRow], AuditEntry | None]:
+    """Return the rows to delete, and the entry for their deletion; None without such rows.
+
+    The target of the entry is the latest time in the hashes of these rows.
+
+    Args:
+        page: the oldest rows.
+        before: the rows from before this time have expired.
+        limit: the size of a full page.
+        now: the time of the entry.
+    """
+    expired = [row for row in page if _time_of(row) < before]
+    # Otherwise each entry of a pruning would cause another one, for ever.
+    if not expired or (len(page) < limit and all(row.entry.command == PRUNE for row in expired)):
+        return [], None
+    until = _EPOCH + max(0, *map(_time_of, expired)) * _MICROSECOND
+    last = {row.chain: row.name for row in sorted(expired, key=lambda row: (row.chain, row.number))}
+    detail = f"deleted up to row {', '.join(last.values())}"
+    return expired, AuditEntry(now, "coordinator", PRUNE, until.isoformat(), detail=detail)
+
+
+def pruned_until(row: AuditRow) -> int:
+    """Return the time up to which a row records the deletion of rows; -1 for any other row."""
+    if row.entry.command == PRUNE:
+        with suppress(ValueError, TypeError):
+            return (datetime.fromisoformat(row.entry.target) - _EPOCH) // _MICROSECOND
+    return -1
+
+
+def _time_of(row: AuditRow) -> int:
+    return max([row.entry.at, *(each.time for each in parse_hashes(row.hash))])
 
 
 # ---------------------------------------------------------------- verification
 
 
 class AuditProblem(msgspec.Struct, frozen=True, order=True, gc=False):
-    """A row that was changed, moved or deleted."""
+    """A row that was changed, moved, inserted or deleted."""
 
     chain: int
     number: int
     why: str
 
 
-class AuditVerifier:
-    """Checks the chains of hashes.
+def is_intact(row: AuditRow) -> bool:
+    """Return whether the hash of a row matches its content."""
+    return row.hash == hash_of(row.chain, row.number, row.entry, row.previous_hashes)
 
-    Call `add` with all rows, from the last to the first: by chain, then by number. So a row that
-    continues an earlier chain comes before the row that it continues. Then call `finish`.
+
+def previous_in_chain(row: AuditRow) -> str:
+    """Return the hash of the row that its coordinator wrote before this one; "" without one."""
+    position = (row.chain, row.number - 1)
+    return next((e.text for e in parse_hashes(row.previous_hashes) if e[:2] == position), "")
+
+
+class AuditVerifier:
+    """Checks rows, and collects the hashes that still need a row.
+
+    Call `add` with all rows. It needs little memory if they come newest first, because a row then
+    follows soon after the rows that refer to it.
 
     Args:
-        head: the hash of a row that must exist, such as one from the coordinator's log; or "".
+        heads: the hashes of rows that must exist, from the coordinators' logs.
     """
 
-    def __init__(self, head: str = "") -> None:
+    def __init__(self, heads: Iterable[AuditHash] = ()) -> None:
         self.rows = 0
         # The newest row.
         self.last: AuditRow | None = None
-        self._head = head
-        self._following: AuditRow | None = None
-        self._following_is_bad = False
-        # The first row that exists of each chain.
-        self._starts: list[AuditRow] = []
-        # The last hash of an earlier chain -> the row that continues it.
-        self._continued: dict[str, AuditRow] = {}
-        self._problems: list[AuditProblem] = []
+        # The hashes whose row has not been added since a head or a row referred to them.
+        self.unresolved = set(heads)
+        # The heads whose rows were deleted after their retention.
+        self.pruned_heads: list[str] = []
+        self._problems: dict[tuple[int, int], str] = {}
+
+    @property
+    def problems(self) -> list[AuditProblem]:
+        """The problems, by chain and number."""
+        return sorted(AuditProblem(*position, why) for position, why in self._problems.items())
 
     def add(self, row: AuditRow) -> None:
-        """Check a row, and whether the row after it continues it."""
+        """Check a row of the log."""
         self.rows += 1
         self.last = self.last or row
-        following, is_bad = self._following, False
-        if following is None or following.chain != row.chain:
-            self._end_chain()
-        elif following.number != row.number + 1:
-            self._report(row.chain, row.number + 1, "is missing")
-        elif following.previous_hash != row.hash and not self._following_is_bad:
-            is_bad = True
-            self._report(
-                row.chain, row.number, "was replaced: the next row has another previous hash"
-            )
-        if hash_of(row.chain, row.number, row.entry, row.previous_hash) != row.hash:
-            is_bad = True
-            self._report(row.chain, row.number, "was changed: its hash does not match")
-        self._continued.pop(row.hash, None)
-        if row.hash == self._head:
-            self._head = ""
-        self._following, self._following_is_bad = row, is_bad
+        self.resolve(row)
+        if is_intact(row):
+            self.unresolved.update(parse_hashes(row.previous_hashes))
+            if row.number > 1 and not previous_in_chain(row):
+                self.report(row.chain, row.number - 1, "was inserted: the next row skips it")
 
-    def finish(self, deleted: Sequence[AuditPosition]) -> AuditProblem | None:
-        """Return the first problem, or None.
+    def resolve(self, row: AuditRow) -> None:
+        """Accept a row for its hash, and report it if its content has another hash."""
+        self.unresolved.difference_update(parse_hashes(row.hash))
+        if not is_intact(row):
+            self.report(row.chain, row.number, "was changed: its hash does not match")
 
-        Args:
-            deleted: the last row of each chain that was deleted after its retention, read after
-                all other rows.
-        """
-        self._end_chain()
-        last_deleted = {position.chain: position for position in deleted}
-        for row in self._starts:
-            before = last_deleted.get(row.chain)
-            if row.number > 1 and not _continues(row, before):
-                self._report(row.chain, row.number - 1, "is missing")
-        for row in self._continued.values():
-            if not any(chain < row.chain for chain in last_deleted):
-                self._report(row.chain, row.number, "continues an earlier row that is missing")
-        if self._problems:
-            return min(self._problems)
-        if self._head and self._head not in {position.hash for position in deleted}:
-            last = self.last
-            why = f"is missing: no row has the hash {self._head}"
-            return (
-                AuditProblem(last.chain, last.number + 1, why) if last else AuditProblem(1, 1, why)
-            )
-        return None
-
-    def _end_chain(self) -> None:
-        start, self._following = self._following, None
-        if start is not None:
-            self._starts.append(start)
-            if start.number == 1 and start.previous_hash:
-                self._continued[start.previous_hash] = start
-
-    def _report(self, chain: int, number: int, why: str) -> None:
-        self._problems.append(AuditProblem(chain, number, why))
-
-
-def _continues(row: AuditRow, deleted: AuditPosition | None) -> bool:
-    """Whether all rows of the chain before this one were deleted after their retention."""
-    if deleted is None or deleted.number < row.number - 1:
-        return False
-    return deleted.number >= row.number or deleted.hash == row.previous_hash
+    def report(self, chain: int, number: int, why: str) -> None:
+        """Add a problem, unless the row has one already."""
+        self._problems.setdefault((chain, number), why)

@@ -27,6 +27,7 @@ from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.memory import MemoryJournal
+from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import Installation, Journal
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -188,6 +189,7 @@ def _coordinator(settings: Settings, journal: Journal) -> Coordinator:
         policy=settings.policy,
         settings=settings.runtime,
         failpoints=Failpoints.from_environment(),
+        machine_time=wall_clock_us,
     )
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditQuery, AuditRow
+from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call, Record
 from trypact_coordinator.core.transaction import Decision, Kind, State, Transaction
@@ -359,12 +359,11 @@ class AuditStorage(Protocol):
         """Return a page of all rows, last chain and number first, after a (chain, number)."""
         ...
 
-    async def last_deleted(self) -> Sequence[AuditPosition]:
-        """Return the last row of each chain that was deleted after its retention."""
-        ...
+    async def prune(self, before: int, limit: int, now: int) -> Pruned:
+        """Delete the oldest `limit` rows from before a time, and earlier ones of their chains.
 
-    async def prune(self, before: int, limit: int) -> Pruned:
-        """Delete the oldest `limit` rows from before a time, and earlier ones of their chains."""
+        The same commit appends an entry with the time `now`; see `plan_pruning`.
+        """
         ...
 
 

@@ -8,11 +8,12 @@ from typing import Any
 
 import grpc.aio
 from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2, initiator_pb2_grpc
-from trypact_coordinator.audit import AuditQuery, AuditVerifier
+from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.core.transaction import EntryKind
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.ports import Query
 
+from tests.conformance.journal.test_audit import verified
 from tests.crash.conftest import Coordinators
 
 XIDS = [f"order-{number}" for number in range(20)]
@@ -52,9 +53,6 @@ async def test_crash_keeps_each_command_with_its_audit_entry_or_neither(
     await journal.open("test")
     rows = await journal.audit.find(AuditQuery(), (END, 0, 0), 10_000)
     audited = Counter(row.entry.target for row in rows)
-    verifier = AuditVerifier()
-    for row in await journal.audit.rows_before((END, 0), 10_000):
-        verifier.add(row)
     # `load` would need the lease of the crashed coordinator.
     transactions = (await journal.find(Query(), "", 100)).transactions
     assert {transaction.xid for transaction in transactions} == set(XIDS)
@@ -63,5 +61,5 @@ async def test_crash_keeps_each_command_with_its_audit_entry_or_neither(
         events = [entry.kind for entry in transaction.timeline]
         assert audited[xid] == events.count(EntryKind.PAUSED) + events.count(EntryKind.RESUMED)
         assert audited[xid] - answered[xid] in (0, 1)
-    assert verifier.finish(await journal.audit.last_deleted()) is None
+    assert await verified(journal) == len(rows)
     await journal.close()

@@ -10,6 +10,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import ALL_ROWS, Pruned, PruneScope
+from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.pruner import Pruner
 from trypact_coordinator.runtime.settings import RuntimeSettings
@@ -54,7 +55,8 @@ class SlowJournal(MemoryJournal):
 
 @contextlib.asynccontextmanager
 async def pruning(journal: SlowJournal, part: int = 0, parts: int = 1) -> AsyncIterator[Pruner]:
-    pruner = Pruner(journal, Clock(), SETTINGS, lambda: (part, parts))
+    audit = AuditLog(journal.audit, Clock(), SETTINGS.audit_retention_ms)
+    pruner = Pruner(journal, audit, Clock(), SETTINGS, lambda: (part, parts))
     pruner.start()
     task = asyncio.create_task(repeat(pruner.prune, 0.25, print))
     yield pruner
@@ -140,10 +142,10 @@ def test_pruner_deletes_the_audit_log_in_pages_and_reports_its_lag() -> None:
             await journal.audit.write(AuditEntry(first_at + number * SECOND, "ann", "retry"))
         async with pruning(journal) as pruner:
             await asyncio.sleep(3.9)
-            assert len(journal.store.audit) == 60
+            assert sum(row.entry.command == "retry" for row in journal.store.audit) == 60
             assert pruner.lag_us()["audit"] > 900 * SECOND
             await asyncio.sleep(7)
-            assert not journal.store.audit
+            assert {row.entry.command for row in journal.store.audit} == {"prune"}
             assert pruner.lag_us()["audit"] < SECOND
 
     run_virtual(run())

@@ -1,4 +1,4 @@
-"""The chain of hashes of the audit log names the first row that was tampered with."""
+"""The rows of the audit log and their hashes."""
 
 import hashlib
 import json
@@ -8,41 +8,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
-from trypact_coordinator.audit import (
-    AuditEntry,
-    AuditPosition,
-    AuditProblem,
-    AuditRow,
-    AuditVerifier,
-    append_entries,
-    hash_of,
-)
+from trypact_coordinator.audit import AuditChain, AuditEntry, AuditRow, hash_of
+from trypact_coordinator.journal.memory import MemoryJournal
+from trypact_coordinator.runtime.audit_log import AuditLog
+from trypact_coordinator.runtime.clock import JournalClock
 
 
 def entry(number: int = 1) -> AuditEntry:
     return AuditEntry(at=number, actor="ada", command="pause", target=f"order-{number}")
 
 
-def chain(epoch: int, rows: int, last: AuditPosition | None = None) -> list[AuditRow]:
-    return append_entries([entry(number) for number in range(1, rows + 1)], epoch, last)
-
-
-def position(row: AuditRow) -> AuditPosition:
-    return AuditPosition(row.chain, row.number, row.hash)
+def stored(*rows: AuditRow) -> list[tuple[str, str]]:
+    return [(row.previous_hashes, row.hash) for row in rows]
 
 
 def log() -> list[AuditRow]:
-    """Return the log of three terms. The third one began before the last rows of the second."""
-    first = chain(1, 5)
-    second = chain(4, 5, position(first[-1]))
-    return [*first, *second, *chain(5, 3, position(second[2]))]
+    """Return the rows of two terms."""
+    first = AuditChain().next_rows(map(entry, range(1, 6)), 1, [])
+    return first + AuditChain().next_rows(map(entry, range(6, 9)), 4, stored(*first))
 
 
-def verify(rows: list[AuditRow], head: str = "", *deleted: AuditPosition) -> AuditProblem | None:
-    verifier = AuditVerifier(head)
-    for row in sorted(rows, key=lambda row: (row.chain, row.number), reverse=True):
-        verifier.add(row)
-    return verifier.finish(deleted)
+async def problems(rows: list[AuditRow]) -> list[str]:
+    journal = MemoryJournal()
+    await journal.open("me")
+    journal.store.audit = rows
+    verifier = await AuditLog(journal.audit, JournalClock(), 1).verify()
+    return [f"{each.chain}.{each.number} {each.why}" for each in verifier.problems]
 
 
 def changed(rows: list[AuditRow]) -> None:
@@ -52,7 +43,7 @@ def changed(rows: list[AuditRow]) -> None:
 def changed_with_its_hash(rows: list[AuditRow]) -> None:
     changed(rows)
     row = rows[2]
-    rows[2] = replace(row, hash=hash_of(row.chain, row.number, row.entry, row.previous_hash))
+    rows[2] = replace(row, hash=hash_of(row.chain, row.number, row.entry, row.previous_hashes))
 
 
 def dropped(rows: list[AuditRow]) -> None:
@@ -69,67 +60,62 @@ def first_dropped(rows: list[AuditRow]) -> None:
     del rows[:2]
 
 
-@pytest.mark.parametrize(
-    ("tamper", "first", "why"),
-    [
-        (changed, (1, 3), "was changed"),
-        (changed_with_its_hash, (1, 3), "was replaced"),
-        (dropped, (1, 3), "is missing"),
-        (swapped, (1, 3), "was"),
-        (first_dropped, (1, 2), "is missing"),
-    ],
-)
-def test_audit_verifier_names_the_first_bad_row(
-    tamper: Callable[[list[AuditRow]], None], first: tuple[int, int], why: str
-) -> None:
-    rows = log()
-    assert verify(rows) is None
-    tamper(rows)
-
-    problem = verify(rows)
-
-    assert problem is not None
-    assert (problem.chain, problem.number) == first
-    assert why in problem.why
-
-
-def test_audit_verifier_detects_a_cut_end_of_an_earlier_term() -> None:
-    rows = log()
+def end_of_term_dropped(rows: list[AuditRow]) -> None:
     del rows[4]
 
-    problem = verify(rows)
 
-    assert problem == AuditProblem(4, 1, "continues an earlier row that is missing")
-
-
-def test_audit_verifier_detects_a_cut_end_of_the_log_with_a_logged_hash() -> None:
+@pytest.mark.parametrize(
+    ("tamper", "first"),
+    [
+        (changed, "1.3 was changed"),
+        (changed_with_its_hash, "1.3 was replaced"),
+        (dropped, "1.3 is missing"),
+        (swapped, "1.3 was changed"),
+        (first_dropped, "1.2 is missing"),
+        (end_of_term_dropped, "1.5 is missing"),
+    ],
+)
+async def test_audit_verifier_names_the_first_bad_row(
+    tamper: Callable[[list[AuditRow]], None], first: str
+) -> None:
     rows = log()
-    last = rows.pop()
+    assert await problems(rows) == []
+    tamper(rows)
 
-    assert verify(rows) is None
-    problem = verify(rows, last.hash)
-
-    assert problem == AuditProblem(5, 3, f"is missing: no row has the hash {last.hash}")
-    assert verify(log(), last.hash) is None
-    assert verify([], last.hash) is not None
+    assert (await problems(rows))[0].startswith(first)
 
 
-def test_audit_verifier_accepts_rows_deleted_after_their_retention() -> None:
-    rows = log()
+@pytest.mark.parametrize("is_stored", [True, False])
+async def test_audit_chain_continues_when_the_result_of_a_commit_is_unknown(
+    is_stored: bool,
+) -> None:
+    logged: list[AuditRow] = []
+    chain = AuditChain(logged.extend)
+    unknown = chain.next_rows([entry(1)], 1, [])
+    rows = unknown if is_stored else []
 
-    assert verify(rows[2:], rows[1].hash, position(rows[1])) is None
-    # The fifth term continues a row that was deleted.
-    assert verify(rows[9:], "", position(rows[4]), position(rows[8])) is None
-    problem = verify(rows[3:], "", position(rows[1]))
-    assert problem is not None
-    assert (problem.chain, problem.number) == (1, 3)
+    added = chain.next_rows([entry(2)], 1, stored(*rows))
+    chain.confirm(added)
+
+    assert logged == rows + added
+    assert await problems(logged) == []
 
 
-@given(st.text(), st.text())
-def test_audit_hash_is_computed_as_documented(actor: str, reason: str) -> None:
+async def test_audit_chain_skips_a_row_that_it_has_not_written() -> None:
+    forged = AuditChain().next_rows([entry(1)], 1, [])
+
+    rows = AuditChain().next_rows([entry(2)], 1, [*stored(*forged), ("?", "not a hash")])
+
+    assert await problems(forged + rows) == ["1.1 was inserted: the next row skips it"]
+
+
+@given(st.text(), st.text(st.characters(exclude_categories=())))
+def test_audit_row_is_printable_and_hashed_as_documented(actor: str, reason: str) -> None:
     """Another program can verify the log with a JSON encoder and SHA-256."""
-    (row,) = append_entries([AuditEntry(1, actor, "skip", reason=reason)], 7, None)
+    entries = [entry(9), AuditEntry(1, actor, "skip", reason=reason)]
+    _, row = AuditChain().next_rows(entries, 7, [])
     content = [row.chain, row.number, *astuple(row.entry)]
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
 
-    assert row.hash == hashlib.sha256((row.previous_hash + text).encode()).hexdigest()
+    assert row.hash == "7.2.9." + hashlib.sha256((row.previous_hashes + text).encode()).hexdigest()
+    assert (row.entry.actor + row.entry.reason).isprintable()

@@ -89,13 +89,14 @@ def list_(
 @audit.command()
 @click.option(
     "--head",
-    default="",
+    "heads",
+    multiple=True,
     metavar="HASH",
-    help="Hash of a row that must exist, from the coordinator's log. It detects that the newest "
-    "rows were deleted, or that the whole log was written again.",
+    help="Hash of a row that must exist, from the log of a coordinator. Give the last hash of each "
+    "chain. Without it, changes by an administrator of the database can go unnoticed.",
 )
 @remote_options
-def verify(head: str, server: str, timeout: int) -> None:
+def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
     """Check that no row was changed, moved or deleted. Exits with 1 otherwise."""
     from trypact.v1 import access_pb2
 
@@ -104,17 +105,21 @@ def verify(head: str, server: str, timeout: int) -> None:
     with connected(local_socket(server), timeout) as remote:
         response = remote.call(
             access_stub(remote).VerifyAudit,
-            access_pb2.VerifyAuditRequest(head=head),
+            access_pb2.VerifyAuditRequest(heads=heads),
             "the audit log could not be verified",
         )
-    if response.HasField("problem"):
-        problem = response.problem
+    if response.problems:
+        found = [f"row {views.audit_row_name(each)} {each.why}" for each in response.problems]
+        if further := response.problems_total - len(found):
+            found.append(f"{further} further rows have problems")
         raise CommandError(
             "the audit log was changed",
-            f"row {views.audit_row_name(problem)} {problem.why}",
+            "; ".join(found),
             "Compare the log with a backup of the journal, and with the lines `audit` in the log "
-            "of the coordinator.",
+            "of each coordinator.",
         )
+    for head in response.pruned_heads:
+        click.echo(f"The head {head} proves nothing, because its retention has ended.", err=True)
     if response.HasField("last"):
         last = response.last
         click.echo(f"{response.rows} rows verified, up to row {views.audit_row_name(last)}")

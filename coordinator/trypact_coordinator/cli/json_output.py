@@ -204,6 +204,6 @@ def audit_view(row: access_pb2.AuditRow) -> dict[str, Any]:
         "token_id": row.token_id,
         "client": row.client,
         "peer": row.peer,
-        "previous_hash": row.previous_hash,
+        "previous_hashes": row.previous_hashes,
         "hash": row.hash,
     }

@@ -88,6 +88,7 @@ class AdminApi:
         self._registry: Any = RegistryServiceStub(channel)
         self._access: Any = AccessServiceStub(channel)
         self._activity = _Shared(_ACTIVITY_MAX_AGE_S)
+        self._without_token = _Shared(_ACTIVITY_MAX_AGE_S)
         self._verified_audit = _Shared(_VERIFIED_AUDIT_MAX_AGE_S)
         self.is_live_update = False
         # The responses for live updates, by request.
@@ -178,6 +179,10 @@ class AdminApi:
             self._access.SignIn, access_pb2.SignInRequest()
         )
         return response
+
+    async def check_without_token(self) -> None:
+        """Fail with UNAUTHENTICATED if tokens are required. The audit log has no row for it."""
+        await self._without_token.get(self.sign_in)
 
     async def audit(self, search: access_pb2.ListAuditRequest) -> access_pb2.ListAuditResponse:
         """Return a page of the audit log."""

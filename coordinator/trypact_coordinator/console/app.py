@@ -43,18 +43,23 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
     sessions = Sessions(api, public_url)
     site = Site(api, Renderer(form_token, user), form_token, sessions, user)
 
-    def route(path: str, page: Page, method: str = "GET") -> Route:
+    def route(path: str, page: Page, method: str = "GET", scope: str = "viewer") -> Route:
         async def endpoint(request: Request) -> Response:
             session = request.state.session = sessions.find(request)
             # Only the script of an open page sends this header.
             is_live_update = "if-none-match" in request.headers
             api = session.api.for_live_update() if is_live_update else session.api
             try:
+                if scope:
+                    await session.require(scope)
                 return await page(replace(site, api=api), request)
             except AdminApiError as error:
-                if error.status == "UNAUTHENTICATED":
-                    return _redirect_to_sign_in(request)
-                return _error_page(site, request, error)
+                if error.status != "UNAUTHENTICATED":
+                    return _error_page(site, request, error)
+                response = _redirect_to_sign_in(request)
+                if session.name:
+                    sessions.end(request, response)
+                return response
 
         return Route(path, endpoint, methods=[method])
 
@@ -70,14 +75,15 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/", overview),
             route("/transactions", transactions),
             route("/transaction", transaction),
+            route("/transaction", transaction, "POST"),
             route("/command/{name}", show_command),
             route("/command/{name}", run_command, "POST"),
             route("/participants", participants),
-            route("/audit", audit),
-            route("/audit.csv", download_audit),
-            route("/sign-in", show_sign_in),
-            route("/sign-in", sign_in, "POST"),
-            route("/sign-out", sign_out, "POST"),
+            route("/audit", audit, scope="admin"),
+            route("/audit.csv", download_audit, scope="admin"),
+            route("/sign-in", show_sign_in, scope=""),
+            route("/sign-in", sign_in, "POST", scope=""),
+            route("/sign-out", sign_out, "POST", scope=""),
             Route("/theme", _set_theme),
             Route("/healthz", _show_health),
             Mount("/static", StaticFiles(directory=FOLDER / "static")),

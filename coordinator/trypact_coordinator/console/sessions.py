@@ -1,7 +1,7 @@
 """Sessions of browsers that signed in with a token of the coordinator.
 
 A browser gets a random session id instead of the token, because it sends its cookies to all ports
-of a host. The console checks no scopes: each call to the coordinator contains the token.
+of a host. The coordinator checks the scopes: each call to it contains the token.
 """
 
 import re
@@ -42,6 +42,20 @@ class Session:
     scopes: tuple[str, ...] = ("admin",)
     ends_at: float = inf
     idle_ends_at: float = inf
+
+    async def require(self, scope: str) -> None:
+        """Raise AdminApiError if the coordinator would deny the calls of a page.
+
+        A denied call has a row in the audit log, which a link from another site must not cause.
+
+        Args:
+            scope: "admin", or "viewer", which every token needs to sign in.
+        """
+        if not self.name:
+            await self.api.check_without_token()
+        elif scope == "admin" and self.scopes and scope not in self.scopes:
+            why = f"the token of {self.name!r} lacks the scope {scope}"
+            raise AdminApiError("PERMISSION_DENIED", why)
 
 
 class Sessions:

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import asdict, astuple
 
-from trypact_coordinator.audit import AuditPosition
 from trypact_coordinator.core.errors import InvalidArgument, JournalUnavailable
 from trypact_coordinator.journal import url as urls
 from trypact_coordinator.journal.maintenance import opened, read, verify
@@ -113,8 +112,6 @@ async def _copy_rows(source: str, old: Session, new: Session) -> None:
     while rows := await old.fetch("audit_rows_before", _page_before(position)):
         await new.write("add_audit_row", [audit_parameters(audit_row(row)) for row in rows])
         position = rows[-1][:2]
-    deleted = [asdict(AuditPosition(*row)) for row in await old.fetch("audit_deleted", {})]
-    await new.write("mark_audit_deleted", deleted)
 
 
 def _page_before(position: tuple[int, int]) -> dict[str, int]:

@@ -13,11 +13,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from trypact_coordinator.audit import (
+    RECENT_ROWS,
+    AuditChain,
     AuditEntry,
-    AuditPosition,
     AuditQuery,
     AuditRow,
-    append_entries,
+    plan_pruning,
 )
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import State, Transaction
@@ -86,7 +87,6 @@ class MemoryStore:
         # By the key of their instance.
         self.heartbeats: dict[str, Heartbeat] = {}
         self.audit: list[AuditRow] = []
-        self.deleted_audit: dict[int, AuditPosition] = {}
         # The coordinators that have a lease, by epoch.
         self.members: dict[int, Member] = {}
         # Shard -> the epoch of its holder.
@@ -114,15 +114,6 @@ class MemoryStore:
     def put(self, new: StoredObject) -> None:
         """Insert an object, or replace the object with its key."""
         self.objects[type(new)][new.key] = new
-
-    def add_audit(self, chain: int, entry: AuditEntry | None) -> None:
-        """Append an entry, if there is one, to the chain of a coordinator."""
-        if entry is None:
-            return
-        positions = [AuditPosition(row.chain, row.number, row.hash) for row in self.audit]
-        positions += self.deleted_audit.values()
-        last = max((p for p in positions if p.chain <= chain), key=_place, default=None)
-        self.audit += append_entries([entry], chain, last)
 
     def crash(self) -> None:
         """End all leases, as some seconds after all coordinators have failed. The data stays."""
@@ -210,7 +201,7 @@ class MemoryJournal:
         if not _storable(row):
             return WriteStatus.REJECTED
         self.store.transactions[tx.xid] = (tx, write.write_id)
-        self.store.add_audit(self.epoch, write.record.audit)
+        self.audit.add(write.record.audit)
         if row.is_first:
             self.store.shard_of[tx.xid] = self.new_shards[write.write_id % _NEW_SHARDS]
         return WriteStatus.APPLIED
@@ -424,12 +415,12 @@ class MemoryObjects:
 
     async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:
         self._journal.require_lease()
-        self._store.add_audit(self._journal.epoch, audit)
+        self._journal.audit.add(audit)
         self._store.put(new)
 
     async def delete(self, old: StoredObject, audit: AuditEntry | None = None) -> None:
         self._journal.require_lease()
-        self._store.add_audit(self._journal.epoch, audit)
+        self._journal.audit.add(audit)
         self._store.objects[type(old)].pop(old.key, None)
 
     async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
@@ -449,10 +440,20 @@ class MemoryAudit:
     def __init__(self, journal: MemoryJournal) -> None:
         self._journal = journal
         self._store = journal.store
+        self._chain = AuditChain()
+
+    def add(self, entry: AuditEntry | None) -> None:
+        """Append an entry, if there is one, as a part of another write."""
+        if entry is not None:
+            recent = sorted(self._store.audit, key=_age)[-RECENT_ROWS:]
+            stored = [(row.previous_hashes, row.hash) for row in recent]
+            rows = self._chain.next_rows([entry], self._journal.epoch, stored)
+            self._store.audit += rows
+            self._chain.confirm(rows)
 
     async def write(self, entry: AuditEntry) -> None:
         self._journal.require_lease()
-        self._store.add_audit(self._journal.epoch, entry)
+        self.add(entry)
 
     async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
@@ -462,12 +463,12 @@ class MemoryAudit:
             row
             for row in self._store.audit
             if query.since <= row.entry.at < query.until
-            and (row.entry.at, row.chain, row.number) < before
+            and _age(row) < before
             and query.actor in ("", row.entry.actor)
             and query.command in ("", row.entry.command)
             and query.target in ("", row.entry.target)
         ]
-        found.sort(key=lambda row: (row.entry.at, row.chain, row.number), reverse=True)
+        found.sort(key=_age, reverse=True)
         return found[:limit]
 
     async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
@@ -475,26 +476,26 @@ class MemoryAudit:
         found = [row for row in self._store.audit if _place(row) < position]
         return sorted(found, key=_place, reverse=True)[:limit]
 
-    async def last_deleted(self) -> Sequence[AuditPosition]:
-        self._journal.require_open()
-        return sorted(self._store.deleted_audit.values(), key=_place)
-
-    async def prune(self, before: int, limit: int) -> Pruned:
+    async def prune(self, before: int, limit: int, now: int) -> Pruned:
         self._journal.require_lease()
         store = self._store
-        old = sorted((r for r in store.audit if r.entry.at < before), key=lambda r: r.entry.at)
-        for row in sorted(old[:limit], key=_place):
-            store.deleted_audit[row.chain] = AuditPosition(row.chain, row.number, row.hash)
-        last = {chain: position.number for chain, position in store.deleted_audit.items()}
+        page = sorted((row for row in store.audit if row.entry.at < before), key=_age)[:limit]
+        expired, entry = plan_pruning(page, before, limit, now)
+        last = dict(sorted(map(_place, expired)))
         store.audit = [row for row in store.audit if row.number > last.get(row.chain, 0)]
-        return pruned_page([row.entry.at for row in old[:limit]])
+        self.add(entry)
+        return pruned_page([row.entry.at for row in expired])
 
 
 def _is_in_scope(time: int, scope: PruneScope) -> bool:
     return time >= scope.since and time // PRUNE_SLICE_US % scope.parts == scope.part
 
 
-def _place(row: AuditRow | AuditPosition) -> tuple[int, int]:
+def _age(row: AuditRow) -> tuple[int, int, int]:
+    return row.entry.at, row.chain, row.number
+
+
+def _place(row: AuditRow) -> tuple[int, int]:
     return row.chain, row.number
 
 

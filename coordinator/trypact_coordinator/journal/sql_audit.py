@@ -1,13 +1,12 @@
 """The audit log in a database: the AuditStorage, and functions for writing its rows."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from operator import itemgetter
 from typing import Any
 
 import structlog
 from msgspec.structs import asdict
 
-from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditQuery, AuditRow
+from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow, plan_pruning
 from trypact_coordinator.journal.named_queries import NamedQueries
 from trypact_coordinator.journal.outcome import pruned_page
 from trypact_coordinator.journal.row import Row
@@ -17,7 +16,7 @@ log = structlog.get_logger(__name__)
 
 
 class SqlAudit:
-    """An AuditStorage in the tables `audit` and `audit_deleted`."""
+    """An AuditStorage in the table `audit`."""
 
     def __init__(self, database: NamedQueries) -> None:
         self._database = database
@@ -25,13 +24,24 @@ class SqlAudit:
     async def write(self, entry: AuditEntry) -> None:
         await self._database.commit([], entry)
 
-    async def prune(self, before: int, limit: int) -> Pruned:
-        old = await self._database.fetch("audit_before", {"before": before, "limit": limit})
-        last = {row[1]: AuditPosition(*row[1:]) for row in sorted(old, key=itemgetter(1, 2))}
-        queries = ("mark_audit_deleted", "delete_audit")
-        if statements := [(query, asdict(row)) for row in last.values() for query in queries]:
-            await self._database.commit(statements)
-        return pruned_page([row[0] for row in old])
+    async def prune(self, before: int, limit: int, now: int) -> Pruned:
+        found = await self._database.fetch("audit_before", {"before": before, "limit": limit})
+        expired, entry = plan_pruning([audit_row(row) for row in found], before, limit, now)
+        if entry is not None:
+            last = {row.chain: row.number for row in sorted(expired, key=lambda row: row.number)}
+            deletions = [
+                ("delete_audit", {"chain": chain, "number": number, "before": before})
+                for chain, number in last.items()
+            ]
+            allow = ("begin_audit_pruning", {"before": before})
+            await self._database.commit([allow, *deletions, ("end_audit_pruning", {})], entry)
+        elif len(found) == limit:
+            log.warning(
+                "expired rows of the audit log are kept",
+                why="they follow a row with a later time, which has not expired",
+                hash=found[0][-1],
+            )
+        return pruned_page([row.entry.at for row in expired])
 
     async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
@@ -47,20 +57,17 @@ class SqlAudit:
         rows = await self._database.fetch("audit_rows_before", parameters)
         return [audit_row(row) for row in rows]
 
-    async def last_deleted(self) -> Sequence[AuditPosition]:
-        return [AuditPosition(*row) for row in await self._database.fetch("audit_deleted", {})]
-
 
 def audit_row(columns: Sequence[Any]) -> AuditRow:
     """Return a row of the table `audit`."""
-    chain, number, *entry, previous_hash, hash_ = columns
-    return AuditRow(chain, number, AuditEntry(*entry), previous_hash, hash_)
+    chain, number, *entry, previous_hashes, hash_ = columns
+    return AuditRow(chain, number, AuditEntry(*entry), previous_hashes, hash_)
 
 
 def audit_parameters(row: AuditRow) -> dict[str, Any]:
     """Return the parameters of the query `add_audit_row`."""
     position = {"chain": row.chain, "number": row.number}
-    hashes = {"previous_hash": row.previous_hash, "hash": row.hash}
+    hashes = {"previous_hashes": row.previous_hashes, "hash": row.hash}
     return {**position, **asdict(row.entry), **hashes}
 
 

@@ -13,14 +13,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.audit import AuditChain, AuditEntry
 from trypact_coordinator.core.transaction import State, Transaction
 from trypact_coordinator.journal.codec import decode
 from trypact_coordinator.journal.named_queries import Statement
 from trypact_coordinator.journal.outcome import PAGE_BYTES_MAX, pruned_page
 from trypact_coordinator.journal.postgres.array_literals import number_array
 from trypact_coordinator.journal.row import decision_status, decode_or_log
-from trypact_coordinator.journal.sql_audit import SqlAudit
+from trypact_coordinator.journal.sql_audit import SqlAudit, log_audit
 from trypact_coordinator.journal.sql_objects import SqlObjects
 from trypact_coordinator.journal.transaction_query import Dialect, IndexHint, to_sql, write_cursor
 from trypact_coordinator.ports import (
@@ -75,6 +75,7 @@ class SqlJournal(ABC):
         self._dialect = dialect
         # The shards whose transactions this coordinator drives, where a journal has several.
         self._held_shards: list[int] = []
+        self._audit_chain = AuditChain(log_audit)
         self.audit = SqlAudit(self)
         self.objects = SqlObjects(self)
 

@@ -20,7 +20,7 @@ from trypact.protocol.limits import (
     RESULT_BYTES_MAX,
 )
 
-from trypact_coordinator.audit import NO_EFFECT, AuditEntry
+from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     CoordinatorError,
@@ -143,6 +143,7 @@ class Coordinator:
         policy: the core's durations and budgets.
         settings: the runtime's limits and intervals.
         failpoints: places at which crash tests kill the process.
+        machine_time: the machine's clock; see `AuditLog`.
 
     Attributes:
         starter: starts transactions.
@@ -161,6 +162,7 @@ class Coordinator:
         policy: Policy,
         settings: RuntimeSettings,
         failpoints: Failpoints | None = None,
+        machine_time: Callable[[], int] | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.ids = ids
@@ -188,7 +190,7 @@ class Coordinator:
             self._registry_exchange.request,
         )
         self.tokens = Tokens(journal.objects, clock)
-        self.audit = AuditLog(journal.audit)
+        self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
@@ -199,7 +201,7 @@ class Coordinator:
         self._driver = self._create_driver(settings, failpoints or Failpoints())
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
         self.membership = self._create_membership()
-        self.pruner = Pruner(journal, clock, settings, self.membership.position)
+        self.pruner = Pruner(journal, self.audit, clock, settings, self.membership.position)
         self._sweeper = self._create_sweeper(settings)
         self.readiness = self._create_readiness()
         # When registrations were last exchanged, and the longest usual time between exchanges.
@@ -209,6 +211,11 @@ class Coordinator:
         self._exchanging: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self.starter = self._create_starter()
+
+    @property
+    def secret(self) -> str:
+        """A random text that only the coordinators of the journal have; "" before the start."""
+        return self.term.incarnation if self.term else ""
 
     def _create_dispatcher(self, settings: RuntimeSettings) -> Dispatcher:
         return Dispatcher(
@@ -613,19 +620,16 @@ class Coordinator:
 
     async def run_operator_command(self, xid: str, command: OperatorCommand) -> Transaction:
         """Execute an operator's command; its reason is added to the timeline."""
-        async with self.audit.refusals(command.audit):
-            check_xid(xid)
-            if not command.reason.strip():
-                raise InvalidArgument("reason", "is missing", "why you do this, for the timeline")
-            check_size("reason", command.reason, REASON_BYTES_MAX)
-            check_size("actor", command.actor, ACTOR_BYTES_MAX)
-            try:
+        with contextlib.suppress(NothingToChange):
+            async with self.audit.command(command.audit):
+                check_xid(xid)
+                if not command.reason.strip():
+                    remedy = "why you do this, for the timeline"
+                    raise InvalidArgument("reason", "is missing", remedy)
+                check_size("reason", command.reason, REASON_BYTES_MAX)
+                check_size("actor", command.actor, ACTOR_BYTES_MAX)
                 return await self._driver.request(xid, command)
-            except NothingToChange:
-                # There is no record that would contain the entry.
-                if command.audit is not None:
-                    await self.audit.write(replace(command.audit, result=NO_EFFECT))
-                return await self.get(xid)
+        return await self.get(xid)
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
         """Search the journal; transactions in memory are returned in their current state."""
@@ -690,7 +694,7 @@ class Coordinator:
             page = await self._journal.find(Query(participant=name, open=True), "", 1)
             return bool(page.transactions)
 
-        async with self.audit.refusals(audit):
+        async with self.audit.command(audit):
             await self.registry.remove(name, has_open_transactions, audit)
         self._dispatcher.remove(name)
 

@@ -14,6 +14,7 @@ import msgspec
 
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.ports import Clock, Journal, Pruned, PruneScope
+from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 # The part of the time for pruning, unless that is too little to keep up.
@@ -45,6 +46,7 @@ class Pruner:
 
     Args:
         journal: is pruned.
+        audit: the audit log of the journal.
         clock: the journal's time.
         settings: the retentions, an interval and the page size.
         position: returns the index of this coordinator among the running ones, and their number.
@@ -53,11 +55,12 @@ class Pruner:
     def __init__(
         self,
         journal: Journal,
+        audit: AuditLog,
         clock: Clock,
         settings: RuntimeSettings,
         position: Callable[[], tuple[int, int]],
     ) -> None:
-        self._journal = journal
+        self._audit = audit
         self._clock = clock
         self._settings = settings
         self._position = position
@@ -96,10 +99,9 @@ class Pruner:
         self._is_active = await self._delete_pages(restarts=restarts)
 
     async def _prune_audit(self, before: int, limit: int, scope: PruneScope) -> Pruned:
-        # Its chains are deleted in order, so it is not divided. Each chain of a page costs two
-        # statements, so its pages do not grow.
-        limit = self._settings.sweep_page_size
-        return Pruned() if scope.part else await self._journal.audit.prune(before, limit)
+        # Its chains are deleted in order, so it is not divided. Each chain of a page costs a
+        # statement, so its pages do not grow.
+        return Pruned() if scope.part else await self._audit.prune(self._settings.sweep_page_size)
 
     async def _delete_pages(self, *, restarts: bool) -> bool:
         """Delete the rows whose retention has ended; return whether there were any.

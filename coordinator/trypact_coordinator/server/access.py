@@ -121,8 +121,8 @@ class Caller(NamedTuple):
         self.require(f"{PARTICIPANT}:{name}")
 
 
-# Marks a request that another coordinator forwards; the value is the address of its sender. It is
-# not forwarded again.
+# Marks a request that another coordinator forwards; the value is the signed address of its
+# sender. It is not forwarded again.
 FORWARDED = "trypact-forwarded"
 
 _INVALID = (
@@ -132,6 +132,11 @@ _INVALID = (
 )
 _WITHOUT_TOKEN = Caller()
 _caller: ContextVar[Caller] = ContextVar("caller", default=_WITHOUT_TOKEN)
+
+
+def has_token(context: Any) -> bool:
+    """Return whether a gRPC call has a token, valid or not."""
+    return AUTHORIZATION in dict(context.invocation_metadata() or ())
 
 
 def current_caller() -> Caller:
@@ -168,14 +173,17 @@ class AccessControl:
         if scopes is None:
             raise NotAllowed(f"{method} has no access rule")
         header = ""
-        has_certificate = self._has_certificates
+        is_forwarded = False
         for key, value in context.invocation_metadata() or ():
             if key == AUTHORIZATION:
                 header = value
             elif key == FORWARDED:
-                # The certificate is that of the other coordinator, not of the sender.
-                has_certificate = False
-        caller = self._authenticate(header, context if has_certificate else None)
+                is_forwarded = True
+        caller = self._authenticate(header, context if self._has_certificates else None)
+        if is_forwarded and caller and caller.token and not header.startswith(BEARER):
+            # The certificate is that of the other coordinator, not of the sender. A client that
+            # sends this header must not become a caller without a name either.
+            caller = None
         if caller is None or not caller.has_any(scopes):
             # Only the coordinator's user can open the Unix socket.
             if context.peer().startswith("unix:"):

@@ -9,16 +9,17 @@ from msgspec.structs import asdict
 from trypact.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import access_pb2, access_pb2_grpc
 
-from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow
+from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow, parse_hashes
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.message_fields import micros
 from trypact_coordinator.ports import Token
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server import wire
-from trypact_coordinator.server.access import current_caller
+from trypact_coordinator.server.access import current_caller, has_token
 from trypact_coordinator.server.audit_entry import audit_entry
 
 _PAGE_SIZE_DEFAULT = 50
+_PROBLEMS_MAX = 100
 # The latest instant.
 _END = (1 << 63) - 1
 
@@ -27,6 +28,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     """Converts requests, calls the token store and converts its results."""
 
     def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
         self._clock = coordinator.clock
         self._registry = coordinator.registry
         self._tokens = coordinator.tokens
@@ -94,8 +96,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def SignIn(
         self, request: access_pb2.SignInRequest, context: object
     ) -> access_pb2.SignInResponse:
-        """Record a sign-in."""
-        await self._audit.write(audit_entry(self._clock, context, "sign in"))
+        """Record a sign-in. Without a token, the call only shows whether one is required."""
+        if has_token(context):
+            await self._audit.write_or_count(audit_entry(self._coordinator, context, "sign in"))
         token = current_caller().token
         if token is None:
             return access_pb2.SignInResponse()
@@ -127,11 +130,18 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, request: access_pb2.VerifyAuditRequest, context: object
     ) -> access_pb2.VerifyAuditResponse:
         """Check the hashes of the audit log."""
-        verifier, problem = await self._audit.verify(request.head)
+        heads = [each for head in request.heads for each in parse_hashes(head)[:1]]
+        if len(heads) != len(request.heads):
+            remedy = "the whole `hash` of a line `audit` in the log of a coordinator"
+            raise InvalidArgument("heads", "has an invalid hash", remedy)
+        verifier = await self._audit.verify(heads)
+        problems = verifier.problems
         return access_pb2.VerifyAuditResponse(
             rows=verifier.rows,
             last=_audit_row(verifier.last) if verifier.last else None,
-            problem=access_pb2.AuditProblem(**asdict(problem)) if problem else None,
+            problems=[access_pb2.AuditProblem(**asdict(each)) for each in problems[:_PROBLEMS_MAX]],
+            problems_total=len(problems),
+            pruned_heads=sorted(verifier.pruned_heads),
         )
 
     @asynccontextmanager
@@ -139,8 +149,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, context: object, command: str, target: str, detail: str = ""
     ) -> AsyncIterator[AuditEntry]:
         """Yield the entry for a change. It is written here only if the change is refused."""
-        entry = audit_entry(self._clock, context, command, target, detail=detail)
-        async with self._audit.refusals(entry):
+        entry = audit_entry(self._coordinator, context, command, target, detail=detail)
+        async with self._audit.command(entry):
             yield entry
 
 
@@ -163,7 +173,7 @@ def _audit_row(row: AuditRow) -> access_pb2.AuditRow:
         chain=row.chain,
         number=row.number,
         at=wire.timestamp(fields.pop("at")),
-        previous_hash=row.previous_hash,
+        previous_hashes=row.previous_hashes,
         hash=row.hash,
         **fields,
     )

@@ -4,6 +4,7 @@ Each open transaction is driven by one coordinator, and clients send requests to
 request can arrive at the wrong one, for example after the initiator has changed its coordinator.
 """
 
+import hmac
 from typing import Any
 
 import grpc
@@ -44,10 +45,17 @@ class Forwarder:
     def __init__(self) -> None:
         self._connector = Connector(log, _OPTIONS)
         self._channels: dict[str, AsyncChannel] = {}
+        self._secret = ""
 
-    def open(self, installation: str) -> None:
-        """Let only the coordinators of this installation process the calls."""
+    def open(self, installation: str, secret: str) -> None:
+        """Let only the coordinators of this installation process the calls.
+
+        Args:
+            installation: its id.
+            secret: signs the addresses of the senders. Only the coordinators have it.
+        """
         self._connector.installation = installation
+        self._secret = secret
 
     async def forward(self, method: str, request: Any, held: HeldElsewhere, context: Any) -> bytes:
         """Return the response of the coordinator that drives the transaction.
@@ -75,7 +83,7 @@ class Forwarder:
     ) -> bytes:
         """Call another coordinator with the token of an incoming call. Raises AioRpcError."""
         received = dict(context.invocation_metadata() or ()) if context else {}
-        metadata = [(FORWARDED, context.peer() if context else "-")]
+        metadata = [(FORWARDED, _signed(context.peer() if context else "-", self._secret))]
         if AUTHORIZATION in received:
             metadata.append((AUTHORIZATION, received[AUTHORIZATION]))
         if len(self._channels) > _CHANNELS_MAX:
@@ -96,6 +104,17 @@ class Forwarder:
         if channel is None:
             channel = self._channels[address] = AsyncChannel(self._connector, address)
         return channel
+
+
+def forwarded_for(context: Any, secret: str) -> str:
+    """Return the address of the sender of a call that a coordinator has forwarded, or else ""."""
+    value = dict(context.invocation_metadata() or ()).get(FORWARDED, "")
+    peer: str = value.partition(" ")[2]
+    return peer if hmac.compare_digest(value.encode(), _signed(peer, secret).encode()) else ""
+
+
+def _signed(peer: str, secret: str) -> str:
+    return f"{hmac.digest(secret.encode(), f'forwarded {peer}'.encode(), 'sha256').hex()} {peer}"
 
 
 def _status_of(error: grpc.aio.AioRpcError) -> status_pb2.Status:

@@ -15,7 +15,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS, ping_options
-from trypact.protocol.metadata import AUTHORIZATION, INSTALLATION
+from trypact.protocol.metadata import INSTALLATION
 from trypact.v1 import (
     access_pb2,
     access_pb2_grpc,
@@ -27,6 +27,7 @@ from trypact.v1 import (
     registry_pb2_grpc,
 )
 
+from trypact_coordinator.audit import DENIED
 from trypact_coordinator.core.errors import (
     CannotListen,
     CoordinatorError,
@@ -36,11 +37,11 @@ from trypact_coordinator.core.errors import (
     Unauthenticated,
 )
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.server.access import AccessControl, Caller
+from trypact_coordinator.server.access import AccessControl, Caller, has_token
 from trypact_coordinator.server.access_service import AccessService
 from trypact_coordinator.server.admin.service import AdminService
 from trypact_coordinator.server.admin_socket import OFF, bind_admin_socket, socket_path
-from trypact_coordinator.server.audit_entry import DENIED, UNAUTHENTICATED, audit_entry
+from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.interceptor import CallInterceptor
 from trypact_coordinator.server.listen_address import (
@@ -60,6 +61,7 @@ SERVICES: tuple[str, ...] = (
     access_pb2.DESCRIPTOR.services_by_name["AccessService"].full_name,
 )
 _HEALTH = "/grpc.health.v1.Health/"
+_SIGN_IN = "/trypact.v1.AccessService/SignIn"
 # A coordinator that is not ready rejects these methods. It still serves those for operators.
 _NEED_READINESS = (
     "/trypact.v1.TransactionService/",
@@ -178,9 +180,9 @@ class Server:
             unreachable: the participants that its predecessor in this process could not reach.
         """
         self._installation = installation
-        self._forwarder.open(installation)
         self._ready = True
         if self._coordinator is not None:
+            self._forwarder.open(installation, self._coordinator.secret)
             self._coordinator.readiness.inherit(unreachable)
             checks = self._coordinator.readiness.run(self._report_readiness)
             self._checking = asyncio.create_task(checks, name="readiness")
@@ -236,8 +238,7 @@ class Server:
         try:
             return self._access.authorize(method, context)
         except Unauthenticated:
-            has_token = AUTHORIZATION in dict(context.invocation_metadata() or ())
-            if not has_token or self._coordinator is None:
+            if not has_token(context) or self._coordinator is None:
                 raise
             # Another coordinator may have created the token.
             if not await self._coordinator.exchange():
@@ -259,9 +260,12 @@ class Server:
         return self._access is None or self._access.is_valid(caller)
 
     def _on_denied(self, method: str, context: Any, error: CoordinatorError) -> None:
+        # The console finds out in this way whether a browser must sign in.
+        if method == _SIGN_IN and not has_token(context):
+            return
         if self._coordinator is not None:
             entry = audit_entry(
-                self._coordinator.clock,
+                self._coordinator,
                 context,
                 "call",
                 method.removeprefix("/trypact.v1."),

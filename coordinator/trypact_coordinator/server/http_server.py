@@ -13,15 +13,16 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 from trypact.protocol.certificate import ServerCertificate
+from trypact.protocol.metadata import BEARER
 from uvicorn import Config
 from uvicorn import Server as Uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.audit import DENIED, AuditEntry
 from trypact_coordinator.core.errors import CoordinatorError, NotAllowed
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.access import AccessControl, current_caller
-from trypact_coordinator.server.audit_entry import DENIED, UNAUTHENTICATED
+from trypact_coordinator.server.audit_entry import UNAUTHENTICATED
 from trypact_coordinator.server.listen_address import (
     bind_socket,
     bracketed,
@@ -165,14 +166,16 @@ class HttpServer:
         return Response(page, headers={"content-type": content_type})
 
     def _on_denied(self, request: Request, error: CoordinatorError) -> None:
-        if self._coordinator is None:
+        # Any web page can make a browser request the path, but not with a token.
+        has_token = request.headers.get("authorization", "").startswith(BEARER)
+        if self._coordinator is None or not has_token:
             return
         caller, client = current_caller(), request.client
         entry = AuditEntry(
             at=self._coordinator.clock.now(),
             actor=caller.name or UNAUTHENTICATED,
             command="call",
-            target=request.url.path,
+            target="/metrics",
             result=DENIED,
             detail=str(error),
             token_id=caller.token.id if caller.token else "",

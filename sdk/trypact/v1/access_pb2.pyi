@@ -434,7 +434,7 @@ class AuditRow(_message.Message):
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
-    PREVIOUS_HASH_FIELD_NUMBER: _builtins.int
+    PREVIOUS_HASHES_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
     chain: _builtins.int
     """The epoch of the coordinator that wrote the row. Each epoch has a chain of hashes of its own."""
@@ -453,12 +453,17 @@ class AuditRow(_message.Message):
     detail: _builtins.str
     token_id: _builtins.str
     client: _builtins.str
-    """"cli", "console", "api", "socket", or "coordinator" if another one forwarded the call."""
+    """"socket", "coordinator" if another one forwarded the call, or what the caller declares: "cli",
+    "console" or "api".
+    """
     peer: _builtins.str
     """The network address of the caller."""
-    previous_hash: _builtins.str
-    """The hash of the previous row."""
+    previous_hashes: _builtins.str
+    """The hashes of the previous row of the chain and of the newest rows of other chains, separated
+    by spaces.
+    """
     hash: _builtins.str
+    """`CHAIN.NUMBER.TIME.DIGEST`."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -477,12 +482,12 @@ class AuditRow(_message.Message):
         token_id: _builtins.str = ...,
         client: _builtins.str = ...,
         peer: _builtins.str = ...,
-        previous_hash: _builtins.str = ...,
+        previous_hashes: _builtins.str = ...,
         hash: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at", b"at", "branch_id", b"branch_id", "chain", b"chain", "client", b"client", "command", b"command", "detail", b"detail", "hash", b"hash", "number", b"number", "peer", b"peer", "previous_hash", b"previous_hash", "reason", b"reason", "result", b"result", "target", b"target", "token_id", b"token_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at", b"at", "branch_id", b"branch_id", "chain", b"chain", "client", b"client", "command", b"command", "detail", b"detail", "hash", b"hash", "number", b"number", "peer", b"peer", "previous_hashes", b"previous_hashes", "reason", b"reason", "result", b"result", "target", b"target", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -492,17 +497,21 @@ Global___AuditRow: _TypeAlias = AuditRow  # noqa: Y015
 class VerifyAuditRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEAD_FIELD_NUMBER: _builtins.int
-    head: _builtins.str
-    """The hash of a row that must exist, for example from the coordinator's log. Optional."""
+    HEADS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The hashes of rows that must exist, from the logs of the coordinators. Without them, changes by
+        an administrator of the database can go unnoticed.
+        """
+
     def __init__(
         self,
         *,
-        head: _builtins.str = ...,
+        heads: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heads", b"heads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -514,27 +523,36 @@ class VerifyAuditResponse(_message.Message):
 
     ROWS_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_TOTAL_FIELD_NUMBER: _builtins.int
+    PRUNED_HEADS_FIELD_NUMBER: _builtins.int
     rows: _builtins.int
     """The number of rows that were checked."""
+    problems_total: _builtins.int
     @_builtins.property
     def last(self) -> Global___AuditRow:
         """Unset if the log has no rows."""
 
     @_builtins.property
-    def problem(self) -> Global___AuditProblem:
-        """Unset if there is none."""
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditProblem]:
+        """The first 100, by chain and number."""
+
+    @_builtins.property
+    def pruned_heads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The heads whose rows were deleted after their retention. They prove nothing."""
 
     def __init__(
         self,
         *,
         rows: _builtins.int = ...,
         last: Global___AuditRow | None = ...,
-        problem: Global___AuditProblem | None = ...,
+        problems: _abc.Iterable[Global___AuditProblem] | None = ...,
+        problems_total: _builtins.int = ...,
+        pruned_heads: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "problem", b"problem"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "problem", b"problem", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "problems", b"problems", "problems_total", b"problems_total", "pruned_heads", b"pruned_heads", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -548,7 +566,7 @@ class AuditProblem(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
     chain: _builtins.int
-    """The first row that was changed, moved or deleted."""
+    """A row that was changed, moved, inserted or deleted."""
     number: _builtins.int
     why: _builtins.str
     def __init__(

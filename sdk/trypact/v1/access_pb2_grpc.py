@@ -120,7 +120,8 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SignIn(self, request, context):
-        """Records that a person has signed in with the token of the call, and describes the token.
+        """Records that a person has signed in with the token of the call, and describes the token. A
+        call without a token is not recorded; it shows whether a token is required.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

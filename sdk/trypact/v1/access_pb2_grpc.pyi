@@ -47,7 +47,9 @@ class AccessServiceStub:
     the key with their next heartbeat, and reject calls until then.
     """
     SignIn: _grpc.UnaryUnaryMultiCallable[_access_pb2.SignInRequest, _access_pb2.SignInResponse]
-    """Records that a person has signed in with the token of the call, and describes the token."""
+    """Records that a person has signed in with the token of the call, and describes the token. A
+    call without a token is not recorded; it shows whether a token is required.
+    """
     ListAudit: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListAuditRequest, _access_pb2.ListAuditResponse]
     """Lists operator commands, changes of tokens, sign-ins, reads of results and denied calls."""
     VerifyAudit: _grpc.UnaryUnaryMultiCallable[_access_pb2.VerifyAuditRequest, _access_pb2.VerifyAuditResponse]
@@ -72,7 +74,9 @@ class AccessServiceAsyncStub(AccessServiceStub):
     the key with their next heartbeat, and reject calls until then.
     """
     SignIn: _aio.UnaryUnaryMultiCallable[_access_pb2.SignInRequest, _access_pb2.SignInResponse]  # type: ignore[assignment]
-    """Records that a person has signed in with the token of the call, and describes the token."""
+    """Records that a person has signed in with the token of the call, and describes the token. A
+    call without a token is not recorded; it shows whether a token is required.
+    """
     ListAudit: _aio.UnaryUnaryMultiCallable[_access_pb2.ListAuditRequest, _access_pb2.ListAuditResponse]  # type: ignore[assignment]
     """Lists operator commands, changes of tokens, sign-ins, reads of results and denied calls."""
     VerifyAudit: _aio.UnaryUnaryMultiCallable[_access_pb2.VerifyAuditRequest, _access_pb2.VerifyAuditResponse]  # type: ignore[assignment]
@@ -130,7 +134,9 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.SignInRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.SignInResponse, _abc.Awaitable[_access_pb2.SignInResponse]]:
-        """Records that a person has signed in with the token of the call, and describes the token."""
+        """Records that a person has signed in with the token of the call, and describes the token. A
+        call without a token is not recorded; it shows whether a token is required.
+        """
 
     @_abc_1.abstractmethod
     def ListAudit(

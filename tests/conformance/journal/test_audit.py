@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditVerifier
+from trypact_coordinator.audit import AuditEntry, AuditQuery
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.core.events import PauseCommand, ResumeCommand
 from trypact_coordinator.core.step_result import Record
@@ -16,6 +16,7 @@ from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.sqlite.journal import SqliteJournal
 from trypact_coordinator.ports import Alert, Instance, Journal, Pruned, Token, Write, WriteStatus
+from trypact_coordinator.runtime.audit_log import AuditLog
 
 from tests.conformance.journal.conftest import Opener
 from tests.conformance.journal.sample_transactions import T0, after_events, created, write
@@ -37,6 +38,16 @@ async def database(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncItera
     await opened.close()
 
 
+class SetClock:
+    """A clock that the test sets."""
+
+    def __init__(self, time: int = T0) -> None:
+        self.time = time
+
+    def now(self) -> int:
+        return self.time
+
+
 def entry(target: str = "x", at: int = T0, **fields: Any) -> AuditEntry:
     return AuditEntry(at=at, actor="ada", command="pause", target=target, **fields)
 
@@ -52,13 +63,8 @@ async def targets(journal: Journal, **query: Any) -> list[str]:
 
 async def verified(journal: Journal) -> int:
     """Return the number of rows, after checking their hashes."""
-    verifier = AuditVerifier()
-    position = END[:2]
-    while page := await journal.audit.rows_before(position, 2):
-        for row in page:
-            verifier.add(row)
-        position = (page[-1].chain, page[-1].number)
-    assert verifier.finish(await journal.audit.last_deleted()) is None
+    verifier = await AuditLog(journal.audit, SetClock(), 1).verify()
+    assert verifier.problems == []
     return verifier.rows
 
 
@@ -171,17 +177,23 @@ async def test_old_audit_rows_are_deleted_and_the_rest_stays_verifiable(
         if term == 0:
             await journal.close()
 
-    assert await journal.audit.prune(0, 9) == Pruned()
-    assert await journal.audit.prune(2, 9) == Pruned(2, 0, 1)
-    assert await targets(journal) == ["1.2", "1.1", "1.0", "0.2"]
-    assert await verified(journal) == 4
-    assert await journal.audit.prune(6, 3) == Pruned(3, 2, 4)
+    assert await journal.audit.prune(0, 9, 10) == Pruned()
+    assert await journal.audit.prune(2, 9, 10) == Pruned(2, 0, 1)
+    assert await targets(journal, command="pause") == ["1.2", "1.1", "1.0", "0.2"]
+    assert await verified(journal) == 5
+    assert await journal.audit.prune(6, 3, 11) == Pruned(3, 2, 4)
+    assert await verified(journal) == 3
+    assert await journal.audit.prune(6, 3, 12) == Pruned(1, 5, 5)
+    rows = await journal.audit.find(AuditQuery(), END, 9)
+    assert [(row.entry.command, row.entry.target[-12:], row.entry.detail) for row in rows] == [
+        ("prune", "000005+00:00", "deleted up to row 2.3"),
+        ("prune", "000004+00:00", "deleted up to row 1.3, 2.2"),
+        ("prune", "000001+00:00", "deleted up to row 1.2"),
+    ]
+    # The entries of prunings are deleted only with other rows, or as a full page.
+    assert await journal.audit.prune(99, 4, 100) == Pruned()
+    assert await journal.audit.prune(99, 3, 100) == Pruned(3, 10, 12)
     assert await verified(journal) == 1
-    assert await journal.audit.prune(6, 3) == Pruned(1, 5, 5)
-    assert await journal.audit.prune(6, 3) == Pruned()
-    await journal.audit.write(entry())
-    assert await verified(journal) == 1
-    assert [position.number for position in await journal.audit.last_deleted()] == [3, 3]
     await journal.close()
 
 

@@ -190,7 +190,6 @@ async def content(url: str) -> list[Any]:
     found += [
         await journal.objects.all(Token),
         await journal.objects.all(Alert),
-        await journal.audit.last_deleted(),
     ]
     found.append(await journal.audit.rows_before((9, 9), 9))
     await journal.close()
@@ -210,7 +209,7 @@ async def test_copy_has_same_content_as_journal(
     await journal.objects.save(Token("t1", "ada", ("admin",), b"hash", 1, "test"))
     for at in range(3):
         await journal.audit.write(AuditEntry(at, "ada", "pause"))
-    await journal.audit.prune(1, 10)
+    await journal.audit.prune(1, 10, 3)
     await journal.objects.compare_and_set(None, Alert("bank.pay", "bank.pay fails", 1))
     await journal.share_loss("batch 7 is missing")
     # One transaction is reduced to its outcome.
@@ -225,7 +224,7 @@ async def test_copy_has_same_content_as_journal(
 
     copied = await copy(url, target, "test")
     assert (copied.outcomes, copied.instances, copied.tokens) == (1, 1, 1)
-    assert (copied.audit, copied.alerts) == (2, 1)
+    assert (copied.audit, copied.alerts) == (3, 1)
     assert copied.transactions == len(expected[0].transactions)
     assert await content(target) == expected
     journal = open_journal(target)

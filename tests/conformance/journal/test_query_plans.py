@@ -96,7 +96,7 @@ async def use(journal: PostgresJournal, xid: str) -> None:
     await journal.audit.write(AuditEntry(1, "ann", "retry", xid))
     await journal.audit.find(AuditQuery(), (4 * T0, 0, 0), 2)
     await journal.audit.rows_before((9, 0), 2)
-    assert (await journal.audit.prune(2, 2)).count == 1
+    assert (await journal.audit.prune(2, 2, 1)).count in (1, 2)
 
     instance, alert = Instance("bank", xid, "bank:1", (), 1), Alert(xid, "", 1)
     await journal.objects.save(instance)
@@ -140,7 +140,7 @@ async def test_statements_read_few_pages_when_tables_have_grown_since_analyze(
         await admin.execute(EXPLAIN)
         await journal.open("me")
         await admin.execute(BEFORE_ANALYZE[statistics].encode())
-        await admin.execute("ANALYZE transactions, outcomes, audit, audit_deleted, objects, shards")
+        await admin.execute("ANALYZE transactions, outcomes, audit, objects, shards")
         # The second execution prepares a statement, and its plan is then cached.
         for xid in "ab":
             await use(journal, xid)

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.audit import AuditEntry, AuditVerifier
+from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import HeldElsewhere, OwnershipLost
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.ports import (
@@ -30,6 +30,7 @@ from tests.conformance.journal.sample_transactions import (
     decided,
     write,
 )
+from tests.conformance.journal.test_audit import verified
 
 pytestmark = pytest.mark.parametrize("open_another", ["memory", "postgres"], indirect=True)
 
@@ -271,10 +272,7 @@ async def test_each_coordinator_continues_its_own_chain_of_the_audit_log(
 
     await asyncio.gather(*map(write_audit, coordinators))
 
-    verifier = AuditVerifier()
-    for row in await coordinators[0].journal.audit.rows_before(((1 << 63) - 1, 0), 99):
-        verifier.add(row)
-    assert (verifier.rows, verifier.finish([])) == (15, None)
+    assert await verified(coordinators[0].journal) == 15
 
 
 async def test_one_of_several_coordinators_changes_an_alert(

@@ -72,7 +72,9 @@ async def test_audit_verification_names_a_changed_row_and_a_cut_end(tmp_path: Pa
         for name in ("a", "b", "c"):
             await run("token", "create", name, "--scope", "viewer", server=server)
         verified = await run("audit", "verify", server=server)
-        found = re.fullmatch(r"3 rows verified, up to row 1\.3\n(\w{64})\n", verified.out)
+        found = re.fullmatch(
+            r"3 rows verified, up to row 1\.3\n(1\.3\.\d+\.\w{64})\n", verified.out
+        )
         assert found, verified
         ended = await coordinator.stop()
     head = found[1]
@@ -89,7 +91,9 @@ async def test_audit_verification_names_a_changed_row_and_a_cut_end(tmp_path: Pa
         assert (await run("audit", "verify", server=coordinator.address)).code == 0
         cut = await run("audit", "verify", "--head", head, server=coordinator.address)
         assert cut.code == 1
-        assert f"row 1.3 is missing: no row has the hash {head}" in cut.error
+        assert "row 1.3 is missing" in cut.error
+        invalid = await run("audit", "verify", "--head", head[-64:], server=coordinator.address)
+        assert "has an invalid hash" in invalid.error
         await coordinator.stop()
     with sqlite3.connect(path) as file:
         file.execute("UPDATE audit SET target = 'd' WHERE number = 2")

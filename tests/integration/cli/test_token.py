@@ -80,14 +80,16 @@ async def test_metrics_need_a_token_with_the_scope_viewer(tmp_path: Path) -> Non
             tokens[name] = (await run(*arguments, server=coordinator.address)).out.strip()
 
         def status(name: str = "") -> int:
-            headers = {"authorization": f"Bearer {tokens[name]}"} if name else {}
+            headers = {"authorization": f"Bearer {tokens.get(name, name)}"} if name else {}
             return httpx.get(url, headers=headers).status_code
 
-        codes = [await asyncio.to_thread(status, name) for name in ("", "initiator", "viewer")]
+        # A link from another site causes the first request, so it has no row.
+        names = ("", "initiator", "guess", "viewer")
+        codes = [await asyncio.to_thread(status, name) for name in names]
         audit = await run("audit", "list", "--command", "call", server=coordinator.address)
 
-    assert codes == [401, 403, 200]
+    assert codes == [401, 403, 401, 200]
     assert re.findall(r"(\S+) +call +/metrics +denied", audit.out) == [
-        "initiator",
         "unauthenticated",
+        "initiator",
     ]

@@ -2,9 +2,12 @@
 
 import csv
 import io
+from typing import Any, cast
 
 import pytest
 from trypact.v1 import admin_pb2
+from trypact_coordinator.console.admin_api import AdminApi
+from trypact_coordinator.console.app import console
 
 from tests.integration.console.conftest import Browser
 from tests.integration.console.test_sign_in import secrets, sign_in
@@ -71,8 +74,27 @@ async def test_audit_page_needs_an_administrator(
     page = await browser.open("/audit")
 
     assert "admin-ada sign in" in page
-    # The page calls two methods, and the first denied call has an entry.
-    assert "operator-ada call AccessService/" in page
+
+
+@pytest.mark.parametrize("scope", ["", "viewer", "payloads", "admin"])
+async def test_link_to_the_console_writes_no_audit_row(
+    harness: Harness, browser: Browser, scope: str
+) -> None:
+    await harness.execute(branch(), xid="x")
+    await harness.coordinator.tokens.create("root", ["admin"], "test")
+    if scope:
+        await sign_in(browser, (await harness.coordinator.tokens.create("ada", [scope], "test"))[1])
+    audit = harness.coordinator.audit
+    before = (await audit.verify()).rows
+    routes: list[Any] = console(cast("AdminApi", None), "ada").routes
+
+    for route in routes:
+        address = f"{route.path.replace('{name}', 'pause')}?xid=x&results=1"
+        await browser.client.get(address, follow_redirects=True)
+        await browser.client.post(address, headers={"sec-fetch-site": "cross-site"})
+    await audit.close()
+
+    assert (await audit.verify()).rows == before
 
 
 async def test_results_are_shown_on_request_and_not_updated(
@@ -82,8 +104,8 @@ async def test_results_are_shown_on_request_and_not_updated(
     await harness.execute(branch(), xid="x")
 
     assert "card 4711" not in await browser.open("/transaction?xid=x")
-    assert "card 4711" in await browser.open("/transaction?xid=x&results=1")
-    html = (await browser.client.get("/transaction?xid=x&results=1")).text
+    html = (await browser.submit("/transaction?xid=x")).text
+    assert "card 4711" in html
     assert "data-live" not in html
     assert "read results x done" in await browser.open("/audit")
 
@@ -99,7 +121,7 @@ async def test_results_need_the_scope_payloads(
     await sign_in(browser, secret)
 
     assert "inventory.reserve" in await browser.open("/transaction?xid=x")
-    denied = await browser.client.get("/transaction?xid=x&results=1")
+    denied = await browser.submit("/transaction?xid=x")
 
     assert denied.status_code == 403
     assert "card 4711" not in denied.text

@@ -1,9 +1,12 @@
 """The audit log: which calls have an entry, and with which fields."""
 
+import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 from trypact.v1 import access_pb2, access_pb2_grpc, admin_pb2, initiator_pb2, registry_pb2
 from trypact_coordinator.audit import AuditEntry
@@ -118,22 +121,44 @@ async def test_audit_combines_the_denied_calls_of_a_token(
         *[("payment", register_call)] * 2,
         *[("unauthenticated", get_call)] * 2,
     ]
-    assert sum("(calls since the last entry: 2)" in entry.detail for entry in denied) == 2
+    assert sum("the last of 2 calls without a row" in entry.detail for entry in denied) == 2
 
 
-async def test_denied_calls_are_counted_for_each_interval(
+async def test_audit_has_few_rows_when_one_caller_repeats_each_kind_of_call(
     harness: Harness, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit_log, "DENIED_INTERVAL_SECONDS", 0.001)
-    audit = harness.coordinator.audit
-    entry = AuditEntry(1, "ada", "call", result="denied")
-    audit.on_denied(entry)
-    audit.on_denied(entry)
+    monkeypatch.setattr(audit_log, "AUDITED_CALLS_MAX", 3)
+    monkeypatch.setattr(audit_log, "AUDITED_CALLS_WITHOUT_EFFECT_MAX", 3)
+    await create_token(harness, "root", "admin")
+    _, secret = await harness.coordinator.tokens.create("eve", ["operator", "payloads"], "test")
+    eve, admin = metadata(secret), harness.admin
+    access = access_pb2_grpc.AccessServiceStub(harness.channel)
 
-    while len(store.audit) < 2:
-        await harness.execute(branch("c"), xid="y")
+    for number in range(20):
+        of_x = {"xid": "x", "reason": str(number)}
+        unknown = admin_pb2.PauseTransactionRequest(xid=f"y{number}", reason="why")
+        show = admin_pb2.ShowTransactionRequest(xid="x", include_results=True)
+        calls: list[tuple[Any, Any, Any]] = [
+            (admin.PauseTransaction, admin_pb2.PauseTransactionRequest(**of_x), eve),
+            (admin.ResumeTransaction, admin_pb2.ResumeTransactionRequest(**of_x), eve),
+            (admin.PauseTransaction, unknown, eve),
+            (admin.ShowTransaction, show, eve),
+            (access.SignIn, access_pb2.SignInRequest(), eve),
+            (access.ListTokens, access_pb2.ListTokensRequest(), eve),
+            (access.SignIn, access_pb2.SignInRequest(), metadata(f"guess-{number}")),
+        ]
+        for method, request, sent in calls:
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                await method(request, metadata=sent)
+    await harness.coordinator.audit.close()
 
-    assert "since the last entry: 1" in store.audit[-1].entry.detail
+    assert Counter((entry.actor, entry.result) for entry in entries(store)[1:]) == {
+        # Three pauses, resumptions and reads, a sign-in, and the count of the other sign-ins.
+        ("eve", "done"): 11,
+        ("eve", "refused"): 4,
+        ("eve", "denied"): 2,
+        ("unauthenticated", "denied"): 2,
+    }
 
 
 async def test_audit_has_each_read_of_results_and_each_sign_in(

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
+import grpc.aio
+import pytest
 import pytest_asyncio
 import trypact
-from trypact.v1 import admin_pb2, initiator_pb2
+from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.journal.memory import MemoryStore
 
@@ -78,7 +80,22 @@ async def test_operator_command_is_forwarded(pair: Pair) -> None:
     assert (await pair.driving.admin.ShowTransaction(request)).transaction.summary.paused
     (row,) = await pair.other.coordinator.audit.find(AuditQuery(), LAST, 9)
     assert (row.chain, row.entry.actor, row.entry.command) == (1, "ann", "pause")
-    assert row.entry.detail.startswith("forwarded for ipv4:127.0.0.1:")
+    assert (row.entry.client, row.entry.peer[:15]) == ("coordinator", "ipv4:127.0.0.1:")
+
+
+@pytest.mark.parametrize("forged", ["ipv4:10.0.0.7:1", f"{'0' * 64} ipv4:10.0.0.7:1"])
+async def test_audit_ignores_a_client_that_claims_to_forward(pair: Pair, forged: str) -> None:
+    await pair.driving.begin("17")
+    options = [("grpc.primary_user_agent", "trypact-coordinator")]
+    async with grpc.aio.insecure_channel(pair.driving.server.address, options) as channel:
+        await admin_pb2_grpc.AdminServiceStub(channel).PauseTransaction(
+            admin_pb2.PauseTransactionRequest(xid="17", reason="a test"),
+            metadata=(("trypact-forwarded", forged), ("x-forwarded-for", "10.0.0.7")),
+        )
+
+    (row,) = await pair.driving.coordinator.audit.find(AuditQuery(), LAST, 9)
+    assert row.entry.client == "api"
+    assert "10.0.0.7" not in repr(row)
 
 
 async def test_forwarded_request_is_not_forwarded_again(pair: Pair) -> None:

@@ -4,6 +4,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from trypact_coordinator.console.admin_api import AdminApiError
+from trypact_coordinator.console.forms import read_form
 from trypact_coordinator.console.model.commands import COMMANDS, find_command_text
 from trypact_coordinator.console.model.timeline import combine_repeated
 from trypact_coordinator.console.model.waterfall import waterfall
@@ -14,10 +15,15 @@ from trypact_coordinator.message_fields import micros
 async def transaction(site: Site, request: Request) -> Response:
     """Show the transaction with the xid in the query string.
 
-    The xid is not a part of the path, because browsers would resolve `a/../b`.
+    The xid is not a part of the path, because browsers would resolve `a/../b`. Only the
+    form of this page shows the results, because each read has a row in the audit log.
     """
     xid = request.query_params.get("xid", "")
-    with_results = request.query_params.get("results") == "1"
+    with_results = request.method == "POST"
+    if with_results:
+        form = await read_form(request)
+        if not site.form_token.accepts(request, form.get("token", "")):
+            raise AdminApiError("PERMISSION_DENIED", "This form is not from the current console.")
     try:
         response = await site.api.show(xid, with_results=with_results)
     except AdminApiError as error:

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import structlog
 
-from trypact_coordinator.audit import AuditEntry, AuditPosition, AuditRow, append_entries
+from trypact_coordinator.audit import RECENT_ROWS, AuditEntry, AuditRow
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.journal.codec import decode
@@ -41,7 +41,6 @@ from trypact_coordinator.journal.schema import load_queries
 from trypact_coordinator.journal.sql_audit import (
     audit_parameters,
     entries_to_write,
-    log_audit,
 )
 from trypact_coordinator.journal.sql_journal import Pool, SqlJournal
 from trypact_coordinator.journal.transaction_query import Dialect
@@ -211,7 +210,7 @@ class PostgresJournal(SqlJournal):
             statuses = await self._statuses(rows, applied)
             added = await self._add_audit(entries_to_write(audited, statuses, stored_before))
         self._on_flushed(rows, statuses)
-        log_audit(added)
+        self._audit_chain.confirm(added)
         return statuses, time
 
     async def _add_audit(self, entries: Sequence[AuditEntry]) -> list[AuditRow]:
@@ -219,8 +218,8 @@ class PostgresJournal(SqlJournal):
         if not entries:
             return []
         chain = self._writer.epoch
-        found = await self._writer.run(SQL["audit_last"], {"chain": chain})
-        rows = append_entries(entries, chain, AuditPosition(*found[0]) if found else None)
+        found = await self._writer.run(SQL["audit_recent"], {"chain": chain, "limit": RECENT_ROWS})
+        rows = self._audit_chain.next_rows(entries, chain, found)
         for row in rows:
             await self._writer.run(SQL["add_audit_row"], audit_parameters(row))
         return rows
@@ -345,7 +344,7 @@ class PostgresJournal(SqlJournal):
             for query, parameters in statements:
                 returned = len(await self._writer.run(SQL[query], parameters))
             added = await self._add_audit([audit] if audit else [])
-        log_audit(added)
+        self._audit_chain.confirm(added)
         return returned
 
     async def _run_with_lease(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:

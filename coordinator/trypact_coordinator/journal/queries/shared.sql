@@ -1,29 +1,29 @@
 -- Queries of the audit log and of objects, for both databases. The writing ones run in a commit
 -- that has checked the lease.
 
--- name: audit_last
--- The last row of this chain, or of the newest earlier one.
-SELECT chain, number, hash FROM (
-    SELECT * FROM (
-        SELECT chain, number, hash FROM audit WHERE chain <= :chain
-        ORDER BY chain DESC, number DESC LIMIT 1
-    ) AS last_row
-    UNION ALL SELECT chain, number, hash FROM audit_deleted WHERE chain <= :chain
-) AS last ORDER BY chain DESC, number DESC LIMIT 1;
+-- name: audit_recent
+-- The last row of this chain, and the newest rows of all chains.
+SELECT * FROM (
+    SELECT previous_hashes, hash FROM audit WHERE chain <= :chain
+    ORDER BY chain DESC, number DESC LIMIT 1
+) AS last_row
+UNION ALL SELECT * FROM (
+    SELECT previous_hashes, hash FROM audit ORDER BY at DESC, chain DESC, number DESC LIMIT :limit
+) AS newest;
 
 -- name: add_audit_row
 INSERT INTO audit (
     chain, number, at, actor, command, target, branch_id, reason, result, detail, token_id, client,
-    peer, previous_hash, hash
+    peer, previous_hashes, hash
 ) VALUES (
     :chain, :number, :at, :actor, :command, :target, :branch_id, :reason, :result, :detail,
-    :token_id, :client, :peer, :previous_hash, :hash
+    :token_id, :client, :peer, :previous_hashes, :hash
 );
 
 -- name: find_audit
 SELECT
     chain, number, at, actor, command, target, branch_id, reason, result, detail, token_id, client,
-    peer, previous_hash, hash
+    peer, previous_hashes, hash
 FROM audit
 WHERE at >= :since AND at < :until AND (at, chain, number) < (:before_at, :chain, :number)
     AND (:actor = '' OR actor = :actor) AND (:command = '' OR command = :command)
@@ -33,24 +33,26 @@ ORDER BY at DESC, chain DESC, number DESC LIMIT :limit;
 -- name: audit_rows_before
 SELECT
     chain, number, at, actor, command, target, branch_id, reason, result, detail, token_id, client,
-    peer, previous_hash, hash
+    peer, previous_hashes, hash
 FROM audit WHERE (chain, number) < (:chain, :number)
 ORDER BY chain DESC, number DESC LIMIT :limit;
 
--- name: audit_deleted
-SELECT chain, number, hash FROM audit_deleted ORDER BY chain;
-
 -- name: audit_before
-SELECT at, chain, number, hash FROM audit WHERE at < :before
+SELECT
+    chain, number, at, actor, command, target, branch_id, reason, result, detail, token_id, client,
+    peer, previous_hashes, hash
+FROM audit WHERE at < :before
 ORDER BY at, chain, number LIMIT :limit;
 
--- name: mark_audit_deleted
-INSERT INTO audit_deleted (chain, number, hash) VALUES (:chain, :number, :hash)
-ON CONFLICT (chain) DO UPDATE SET number = excluded.number, hash = excluded.hash
-WHERE audit_deleted.number < excluded.number;
+-- name: begin_audit_pruning
+INSERT INTO audit_pruning (expired_before) VALUES (:before);
 
 -- name: delete_audit
-DELETE FROM audit WHERE chain = :chain AND number <= :number;
+-- `+ 0` keeps the planner from using the index of the times.
+DELETE FROM audit WHERE chain = :chain AND number <= :number AND at + 0 < :before;
+
+-- name: end_audit_pruning
+DELETE FROM audit_pruning;
 
 -- name: objects
 SELECT content FROM objects WHERE kind = :kind ORDER BY key;

@@ -30,7 +30,7 @@ from trypact_coordinator.journal.row import (
     write_statuses,
 )
 from trypact_coordinator.journal.schema import create_or_require_schema
-from trypact_coordinator.journal.sql_audit import entries_to_write, log_audit
+from trypact_coordinator.journal.sql_audit import entries_to_write
 from trypact_coordinator.journal.sql_journal import Pool, SqlJournal
 from trypact_coordinator.journal.sqlite.audit_write import add_audit
 from trypact_coordinator.journal.sqlite.batch_write import ROWS_MAX, append, create_triggers
@@ -220,8 +220,8 @@ class SqliteJournal(SqlJournal):
             stored_before = set(self._stored_writes(connection, audited))
             statuses = self._write_valid(connection, rows)
             entries = entries_to_write(audited, statuses, stored_before)
-            added = add_audit(connection, self._epoch, entries)
-        log_audit(added)
+            added = add_audit(connection, self._audit_chain, self._epoch, entries)
+        self._audit_chain.confirm(added)
         return statuses
 
     def _write_valid(
@@ -281,8 +281,8 @@ class SqliteJournal(SqlJournal):
         with self._commit_with_lease() as connection:
             for query, parameters in statements:
                 returned = len(connection.execute(SQL[query], parameters).fetchall())
-            added = add_audit(connection, self._epoch, [audit] if audit else [])
-        log_audit(added)
+            added = add_audit(connection, self._audit_chain, self._epoch, [audit] if audit else [])
+        self._audit_chain.confirm(added)
         return returned
 
     @contextmanager

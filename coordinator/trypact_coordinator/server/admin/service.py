@@ -164,7 +164,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         now = self._coordinator.clock.now()
         if request.include_results:
             current_caller().require(PAYLOADS)
-            entry = audit_entry(self._coordinator.clock, context, "read results", tx.xid)
+            entry = audit_entry(self._coordinator, context, "read results", tx.xid)
             await self._coordinator.audit.write(entry)
         transaction = detail(tx, with_results=request.include_results)
         for branch in transaction.branches:
@@ -273,7 +273,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     ) -> admin_pb2.TransactionDetail:
         """Execute an operator's command; return the transaction after it."""
         entry = audit_entry(
-            self._coordinator.clock,
+            self._coordinator,
             context,
             name,
             request.xid,
@@ -309,9 +309,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self, request: admin_pb2.RemoveParticipantRequest, context: object
     ) -> admin_pb2.RemoveParticipantResponse:
         """Remove a participant without live instances and open transactions."""
-        entry = audit_entry(
-            self._coordinator.clock, context, "remove participant", request.participant
-        )
+        entry = audit_entry(self._coordinator, context, "remove participant", request.participant)
         await self._coordinator.remove_participant(request.participant, entry)
         return admin_pb2.RemoveParticipantResponse()
 

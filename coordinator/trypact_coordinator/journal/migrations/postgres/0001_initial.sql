@@ -170,23 +170,19 @@ CREATE TABLE audit (
     token_id text NOT NULL,
     client text NOT NULL,
     peer text NOT NULL,
-    previous_hash text NOT NULL,
+    previous_hashes text NOT NULL,
     hash text NOT NULL,
     PRIMARY KEY (chain, number)
 );
 CREATE INDEX audit_newest ON audit (at, chain, number);
 
--- The last row of each chain that was deleted after its retention.
-CREATE TABLE audit_deleted (
-    chain bigint PRIMARY KEY,
-    number bigint NOT NULL,
-    hash text NOT NULL
-);
+-- Has a row only within the commit that deletes expired rows of the audit log.
+CREATE TABLE audit_pruning (expired_before bigint NOT NULL);
 
 CREATE FUNCTION reject_audit_change() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     IF TG_OP = 'DELETE' THEN
-        PERFORM FROM audit_deleted WHERE chain = OLD.chain AND number >= OLD.number;
+        PERFORM FROM audit_pruning WHERE OLD.at < expired_before;
         IF FOUND THEN
             RETURN OLD;
         END IF;

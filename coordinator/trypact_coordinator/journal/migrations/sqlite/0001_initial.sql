@@ -104,18 +104,14 @@ CREATE TABLE audit (
     token_id TEXT NOT NULL,
     client TEXT NOT NULL,
     peer TEXT NOT NULL,
-    previous_hash TEXT NOT NULL,
+    previous_hashes TEXT NOT NULL,
     hash TEXT NOT NULL,
     PRIMARY KEY (chain, number)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX audit_newest ON audit (at, chain, number);
 
--- The last row of each chain that was deleted after its retention.
-CREATE TABLE audit_deleted (
-    chain INTEGER PRIMARY KEY,
-    number INTEGER NOT NULL,
-    hash TEXT NOT NULL
-) STRICT;
+-- Has a row only within the commit that deletes expired rows of the audit log.
+CREATE TABLE audit_pruning (expired_before INTEGER NOT NULL) STRICT;
 
 CREATE TRIGGER audit_rejects_update BEFORE UPDATE ON audit
 BEGIN
@@ -123,7 +119,7 @@ BEGIN
 END;
 
 CREATE TRIGGER audit_rejects_delete BEFORE DELETE ON audit
-WHEN NOT EXISTS (SELECT 1 FROM audit_deleted WHERE chain = OLD.chain AND number >= OLD.number)
+WHEN NOT EXISTS (SELECT 1 FROM audit_pruning WHERE OLD.at < expired_before)
 BEGIN
     SELECT raise(ABORT, 'rows of the audit log can only be deleted after their retention');
 END;
