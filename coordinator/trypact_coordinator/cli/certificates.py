@@ -116,6 +116,8 @@ def _write(folder: Path, name: str, signer: Any, names: "list[x509.GeneralName]"
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     certificate = builder.sign(issuer_key, hashes.SHA256())
     key_file = folder / f"{name}.key"
+    # An existing file would keep its mode.
+    key_file.unlink(missing_ok=True)
     key_file.touch(mode=0o600)
     key_file.write_bytes(
         key.private_bytes(

@@ -18,6 +18,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from types import TracebackType
 
+from trypact.protocol.private_files import create_private
+
 from trypact_shop.runtime.endpoints import (
     EXPRESS_VARIABLE,
     GATEWAY_VARIABLE,
@@ -192,6 +194,7 @@ class Child:
     def _read(self, process: "subprocess.Popen[str]") -> None:
         if process.stderr is None:
             return
+        create_private(self.log)
         with process.stderr as lines, self.log.open("a") as log:
             for line in lines:
                 log.write(line)
@@ -217,7 +220,8 @@ class Children:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.logs = folder / "logs"
-        self.logs.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        self.logs.mkdir(0o700, exist_ok=True)
         self.all: dict[str, Child] = {}
         self._ends: SimpleQueue[str] = SimpleQueue()
 

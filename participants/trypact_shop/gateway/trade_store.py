@@ -6,6 +6,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from trypact import payload
+from trypact.protocol.private_files import create_private
 
 from trypact_shop.gateway.trades import Trade, Trades
 
@@ -15,7 +16,8 @@ _CREATE = "CREATE TABLE IF NOT EXISTS trade (trade_no INTEGER PRIMARY KEY, conte
 @contextmanager
 def open_trades(path: Path, first: int) -> Iterator[Trades]:
     """Provide the trades in a file, which is created if it is missing. See `Trades` for `first`."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    create_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode = WAL")
         database.execute(_CREATE)

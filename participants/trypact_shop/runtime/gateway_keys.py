@@ -98,7 +98,7 @@ def _new_key() -> bytes:
 
 def _create(path: Path, content: bytes) -> None:
     """Create a key's file. If another process does the same, the first file stays."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
     # Readable by its owner only.
     with tempfile.NamedTemporaryFile(dir=path.parent) as draft:
         draft.write(content)

@@ -103,7 +103,7 @@ def run(service: Service) -> None:
 
 def embedded(service: Service, folder: Path) -> str:
     """Return the URL of a service's embedded database, and create its folder."""
-    folder.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(0o700, parents=True, exist_ok=True)
     return service.storage.embedded(folder, service.name)
 
 

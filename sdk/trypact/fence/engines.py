@@ -3,6 +3,7 @@
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote, urlsplit
 
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL, make_url
@@ -12,6 +13,7 @@ from trypact._database.engine_connections import watch_engine
 from trypact._database.sqlite_file import LOG
 from trypact._local_transactions.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._optional_imports import requires_extra
+from trypact.protocol.private_files import create_private
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -32,6 +34,7 @@ def sqlite_engine(database: str | Path | URL, **arguments: Any) -> Engine:
 
     Every transaction takes the write lock at its start, so it cannot fail later because of a
     concurrent writer. Once the file is deleted or replaced, transactions raise FenceUnavailable.
+    A new file gets the mode 0600; an existing file keeps its mode.
 
     Args:
         database: a path, or a URL such as "sqlite:///inventory.db".
@@ -76,6 +79,12 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> "AsyncE
 
 def _set_up_sqlite(engine: Engine) -> None:
     watch_engine(engine)
+
+    @event.listens_for(engine, "do_connect")
+    def _connecting(dialect: object, record: object, positional: Any, named: Any) -> None:
+        # The driver's first argument is the absolute path, or a URI such as "file:shop.db".
+        name = positional[0]
+        create_private(unquote(urlsplit(name).path) if name.startswith("file:") else name)
 
     @event.listens_for(engine, "connect")
     def _connected(connection: Any, record: Any) -> None:

@@ -6,11 +6,15 @@ import fcntl
 import os
 import socket
 import sqlite3
+import stat
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import ParamSpec, TypeVar
+
+import structlog
+from trypact.protocol.private_files import OWNER_ONLY, create_private
 
 from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable
 from trypact_coordinator.journal.location import Location
@@ -32,6 +36,8 @@ _ERROR_HELP = {
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+
+log = structlog.get_logger(__name__)
 
 
 class DatabaseThread:
@@ -83,7 +89,7 @@ def take_lock(path: Path, owner: str) -> int:
     lock = path.resolve()
     lock = lock.with_name(lock.name + ".lock")
     try:
-        descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY)
     except OSError as error:
         raise JournalUnavailable(_lock_error(path, error)) from error
     try:
@@ -134,6 +140,8 @@ def require_empty_or_journal(path: Path) -> None:
 
 def connect_to_write(path: Path) -> sqlite3.Connection:
     """Open the file for its single writer, creating it if necessary."""
+    create_private(path)
+    _restrict_permissions(path)
     connection = sqlite3.connect(
         path, timeout=_BUSY_SECONDS, isolation_level=None, check_same_thread=False
     )
@@ -147,6 +155,25 @@ def connect_to_write(path: Path) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
+
+
+def _restrict_permissions(path: Path) -> None:
+    """Set the mode 0600 on files of the journal that all users can access, as after `cp`.
+
+    A mode that admits only the group is kept, because a backup program may depend on it.
+    """
+    for suffix in ("", "-wal", "-shm", ".lock"):
+        file = Path(f"{path.resolve()}{suffix}")
+        try:
+            if file.is_file() and file.stat().st_mode & stat.S_IRWXO:
+                file.chmod(OWNER_ONLY)
+                log.warning("all users could access a journal file; it is 0600 now", file=str(file))
+        except OSError as error:
+            log.warning(
+                "all users can access a journal file",
+                error=str(error),
+                remedy=f"run `chmod 600 {file}` as its owner",
+            )
 
 
 def location_of(path: Path) -> Location:

@@ -9,6 +9,8 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
+from trypact.protocol.private_files import create_private
+
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.sqlite.connection import SQL
 
@@ -125,6 +127,7 @@ class FileCheck:
             self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)")
             if index > 0:
                 return f"{loss}. Start the coordinator again"
+            create_private(rescued)
             with closing(sqlite3.connect(rescued)) as copy:
                 self._writer.backup(copy)
         except sqlite3.Error as error:
