@@ -5,12 +5,15 @@ defaults and help texts of all three. Errors name the setting and its source.
 """
 
 import dataclasses
+import re
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
+
+from trypact.protocol.urls import has_secret, hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy
@@ -67,13 +70,15 @@ def _flag(value: object) -> bool:
 
 def _text(value: object) -> str:
     if not isinstance(value, str) or not value.strip():
-        raise ValueError(f"{value!r} is not a non-empty string")
+        raise ValueError(f"{hide_secrets(repr(value))} is not a non-empty string")
     return value.strip()
 
 
 def _reachable_address(value: object) -> str:
     address = _text(value)
     host, _, port = address.rpartition(":")
+    if has_secret(address):
+        raise ValueError(f"{hide_secrets(address)!r} is not HOST:PORT")
     if not host or not port.isdecimal() or not 1 <= int(port) <= 65535:
         raise ValueError(f"{value!r} is not HOST:PORT")
     if host in ("0.0.0.0", "[::]"):  # noqa: S104
@@ -83,6 +88,10 @@ def _reachable_address(value: object) -> str:
 
 def _url(value: object) -> str:
     url = _text(value)
+    if problem := url_problem(url):
+        raise ValueError(problem)
+    if not re.fullmatch(r"[!-~]+", url):
+        raise ValueError("has spaces or characters that are not ASCII; percent-encode them")
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError("is not a URL that starts with https:// or http://")
@@ -94,14 +103,24 @@ def _endpoints(value: object) -> str:
     return text
 
 
+def check_public_url(value: object) -> str:
+    """Return the URL of the console's reverse proxy. Raises ValueError."""
+    url = _url(value)
+    if has_secret(url):
+        raise ValueError("must have no password or token, because alerts contain this URL")
+    return url
+
+
 def _level(value: object) -> str:
     if str(value).lower() not in LOG_LEVELS:
         raise ValueError(f"{value!r} is not one of {', '.join(LOG_LEVELS)}")
     return str(value).lower()
 
 
-def _setting(parse: Callable[[object], Any], default: Any, help_: str) -> Any:
-    return field(default=default, metadata={"parse": parse, "help": help_})
+def _setting(
+    parse: Callable[[object], Any], default: Any, help_: str, *, secret: bool = False
+) -> Any:
+    return field(default=default, repr=not secret, metadata={"parse": parse, "help": help_})
 
 
 _POLICY = Policy()
@@ -120,7 +139,9 @@ class Settings:
         _text, OFF, "Address of the web console, HOST:PORT on this machine, or off."
     )
     public_url: str = _setting(
-        _url, "", "URL of the reverse proxy in front of the console, also for links in alerts."
+        check_public_url,
+        "",
+        "URL of the reverse proxy in front of the console, also for links in alerts.",
     )
     redact_keys: str = _setting(
         _text,
@@ -129,13 +150,20 @@ class Settings:
         "branches show these fields masked.",
     )
     alert_url: str = _setting(
-        _url, "", "Webhook that is notified of the causes of stuck transactions, such as Slack's."
+        _url,
+        "",
+        "Webhook that is notified of the causes of stuck transactions, such as Slack's. "
+        "A user and a password in the URL are sent as Basic authentication.",
+        secret=True,
     )
     alert_secret_file: str = _setting(
         _text, "", "File with the secret that signs the notifications of `alert-url`."
     )
     journal: str = _setting(
-        _text, "sqlite:///trypact.db", "Journal: sqlite:///PATH, postgresql://..., or memory:."
+        _text,
+        "sqlite:///trypact.db",
+        "Journal: sqlite:///PATH, postgresql://..., or memory:.",
+        secret=True,
     )
     journal_moved: bool = _setting(
         _flag,

@@ -1,6 +1,7 @@
 """Checks of the arguments of public functions. Errors name the argument and its unit."""
 
 from trypact.errors import InvalidRequest
+from trypact.protocol.urls import has_secret, hide_secrets, url_problem
 
 _PORT_MAX = 65535
 # Of gRPC targets, https://grpc.github.io/grpc/core/md_doc_naming.html, and of in-process tests.
@@ -36,6 +37,7 @@ def require_target(address: object, name: str, port_min: int = 1) -> None:
 
     Raises InvalidRequest.
     """
+    require_no_secret(address, name)
     fits = isinstance(address, str) and (
         address.startswith(_SCHEMES) or _is_host_and_port(address, port_min)
     )
@@ -45,6 +47,21 @@ def require_target(address: object, name: str, port_min: int = 1) -> None:
         f"{name}: is {address!r}; allowed: HOST:PORT, such as '127.0.0.1:7000', with a port from "
         f"{port_min} to {_PORT_MAX}, or one of gRPC's targets, such as 'unix:/run/trypact.sock'"
     )
+
+
+def require_no_secret(address: object, name: str) -> None:
+    """Require addresses of gRPC without a password. Raises InvalidRequest."""
+    if has_secret(str(address)):
+        raise InvalidRequest(
+            f"{name}: is {hide_secrets(str(address))!r}; allowed: HOST:PORT without a user or a "
+            "password. The coordinator's token belongs in TRYPACT_TOKEN"
+        )
+
+
+def require_url(name: str, url: str) -> None:
+    """Require a URL whose password no driver will quote. Raises InvalidRequest."""
+    if problem := url_problem(url):
+        raise InvalidRequest(f"{name}: {problem}")
 
 
 def _is_host_and_port(address: str, port_min: int) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.metadata import token_metadata
+from trypact.protocol.urls import has_secret, hide_secrets
 
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error
 from trypact_coordinator.durations import parse_ms
@@ -55,9 +56,7 @@ class Remote:
     def __init__(self, server: str, timeout_ms: int, log: logging.Logger | None = None) -> None:
         from trypact.protocol.channels import Connector, connect_timeout
 
-        self._addresses = [address.strip() for address in server.split(",")]
-        for address in self._addresses:
-            _check_address(address)
+        self._addresses = split_servers(server)
         self.server = server
         self._timeout = timeout_ms / 1_000
         # Calls are not retried, so a busy coordinator gets most of their timeout.
@@ -184,15 +183,20 @@ def _is_serving(channel: Any, timeout_s: float) -> bool:
     return bool(reply.status == health_pb2.HealthCheckResponse.SERVING)
 
 
-def _check_address(server: str) -> None:
-    host, colon, port = server.rpartition(":")
-    if colon and host and port.isascii() and port.isdecimal() and 0 < int(port) <= 65535:
-        return
-    if server.startswith("unix:"):
-        return
+def split_servers(server: str) -> list[str]:
+    """Return the addresses of --server. Raises CommandError."""
+    addresses = [address.strip() for address in server.split(",")]
+    if not has_secret(server) and all(map(_is_address, addresses)):
+        return addresses
     raise CommandError(
         "the coordinator cannot be reached",
-        f"{server!r} is not a valid address",
+        f"{hide_secrets(server)!r} is not a valid address",
         "Set --server or TRYPACT_SERVER to HOST:PORT, such as 127.0.0.1:7000.",
         USAGE,
     )
+
+
+def _is_address(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    is_port = port.isascii() and port.isdecimal() and 0 < int(port) <= 65535
+    return bool(host and is_port) or address.startswith("unix:")

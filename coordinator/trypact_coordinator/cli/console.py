@@ -6,7 +6,7 @@ import socket
 
 import click
 
-from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP
+from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP, split_servers
 from trypact_coordinator.cli.tx_actions import user_name
 
 DEFAULT_LISTEN = "127.0.0.1:7090"
@@ -50,7 +50,13 @@ def console(server: str, listen: str, actor: str, public_url: str, listen_fd: in
     from trypact_coordinator.console.server import serve
     from trypact_coordinator.server.listen_address import bind_socket, bracketed
     from trypact_coordinator.server.supervisor import check_console_address, with_watchdog
+    from trypact_coordinator.settings import check_public_url
 
+    split_servers(server)
+    try:
+        public_url = public_url and check_public_url(public_url)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--public-url") from None
     if listen_fd is None:
         host, port = check_console_address(listen)
         listening = bind_socket(host, port)

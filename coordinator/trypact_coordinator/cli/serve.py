@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from trypact.protocol.urls import hide_secrets
 
 from trypact_coordinator.cli.errors import from_error_code
 from trypact_coordinator.cli.grpc_poller import use_classic_poller
@@ -70,7 +71,7 @@ def serve(config: Path | None, shared_listen: str, **flags: object) -> int:
     if settings.workers > 1:
         from trypact_coordinator.cli.workers import run_workers
 
-        return run_workers(settings)
+        return run_workers(settings, config, flags)
 
     def ready(running: "RunningServer") -> None:
         if running.http_url:
@@ -99,7 +100,7 @@ def dev(config: Path | None, **flags: object) -> None:
     def ready(running: "RunningServer") -> None:
         address = running.address
         click.echo(f"coordinator   {address}", err=True)
-        click.echo(f"journal       {settings.journal}", err=True)
+        click.echo(f"journal       {hide_secrets(settings.journal)}", err=True)
         if running.http_url:
             click.echo(f"metrics       {running.http_url}/metrics", err=True)
         if running.console_url:

@@ -1,6 +1,8 @@
 """`trypact serve --workers N`: runs several coordinators as child processes."""
 
-import sys
+import os
+from collections.abc import Mapping
+from pathlib import Path
 
 import click
 
@@ -8,15 +10,21 @@ from trypact_coordinator.bootstrap import configure_logging, run
 from trypact_coordinator.server import supervisor
 from trypact_coordinator.server.admin_socket import socket_path
 from trypact_coordinator.server.listen_address import bracketed, split_address
-from trypact_coordinator.settings import OFF, Settings
+from trypact_coordinator.settings import OFF, Settings, variable_of
 
 
-def run_workers(settings: Settings) -> int:
-    """Run several coordinators; return the exit code of one that cannot start, or 0."""
+def run_workers(settings: Settings, config: Path | None, flags: Mapping[str, object]) -> int:
+    """Run several coordinators; return the exit code of one that cannot start, or 0.
+
+    The workers inherit the flags as environment variables, because all users can read a command
+    line, and URLs may contain passwords.
+    """
+    os.environ.update({variable_of(name): str(value) for name, value in flags.items() if value})
+    command = ["serve", f"--config={config}"] if config else ["serve"]
     configure_logging(settings.log_level)
     reserved, address = supervisor.reserve_address(settings.listen)
     arguments = [
-        [*sys.argv[1:], *_options_of(settings, address, number)]
+        [*command, *_options_of(settings, address, number)]
         for number in range(1, settings.workers + 1)
     ]
     grace_s = settings.shutdown_grace_ms / 1000

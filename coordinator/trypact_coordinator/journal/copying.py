@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import asdict, astuple
+from trypact.protocol.urls import hide_secrets
 
 from trypact_coordinator.core.errors import InvalidArgument, JournalUnavailable
 from trypact_coordinator.journal import url as urls
@@ -67,7 +68,7 @@ async def copy(source: str, target: str, owner: str) -> RowCounts:
         await _require_consistent(source)
         async with _session(source) as old, _session(target) as new:
             if any(astuple(await _count(new))):
-                why = f"the journal {urls.redact_password(target)} is not empty"
+                why = f"the journal {hide_secrets(target)} is not empty"
                 raise InvalidArgument("TO", why, "an empty database")
             await _copy_rows(source, old, new)
             await new.write("copy_term", [asdict(term)])
@@ -82,7 +83,7 @@ async def copy(source: str, target: str, owner: str) -> RowCounts:
 async def _require_consistent(url: str) -> None:
     if count := (await verify(url)).problems_total:
         raise JournalUnavailable(
-            f"the journal {urls.redact_password(url)} has {count} contradictions; "
+            f"the journal {hide_secrets(url)} has {count} contradictions; "
             "`trypact journal verify` lists them"
         )
 

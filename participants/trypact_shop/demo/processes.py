@@ -19,8 +19,10 @@ from queue import SimpleQueue
 from types import TracebackType
 
 from trypact.protocol.private_files import create_private
+from trypact.protocol.urls import hide_secrets
 
 from trypact_shop.runtime.endpoints import (
+    DATABASE_VARIABLE,
     EXPRESS_VARIABLE,
     GATEWAY_VARIABLE,
     KEYS_VARIABLE,
@@ -28,6 +30,7 @@ from trypact_shop.runtime.endpoints import (
     REDIS_VARIABLE,
     SMS_VARIABLE,
     WECHAT_VARIABLE,
+    database_variable,
 )
 from trypact_shop.runtime.exit_with_parent import exit_with_parent
 
@@ -68,6 +71,8 @@ class Child:
         self._ended = ended
         self.listen = listen
         self.command = [*command, *(["--listen", listen] if listen else [])]
+        # Added to its environment. All users can read a command line, so URLs are passed here.
+        self.variables: dict[str, str] = {}
         self.log = logs / f"{name}.log"
         self.endpoint = ""
         self.is_stopped_by_user = False
@@ -90,7 +95,7 @@ class Child:
         self.endpoint = self._last_error = ""
         self._process = subprocess.Popen(
             exit_with_parent(self.command),
-            env=_child_environment() | dict(environment or {}),
+            env=_child_environment() | self.variables | dict(environment or {}),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -139,11 +144,12 @@ class Child:
             raise ChildFailed(f"{self.name} ended with {code}, not by SIGKILL; see {self.log}")
 
     def restart_command(self, environment: Mapping[str, str]) -> str:
-        """Return the shell command that restarts it at the same address."""
+        """Return the shell command that restarts it at the same address, without passwords."""
         command = [*self.command]
         if self.listen and self.endpoint:
             command[-1] = self.endpoint
-        settings = [f"{key}={shlex.quote(value)}" for key, value in environment.items()]
+        variables = self.variables | dict(environment)
+        settings = [f"{key}={shlex.quote(hide_secrets(text))}" for key, text in variables.items()]
         return " ".join([*settings, shlex.join(command)])
 
     def kill(self) -> None:
@@ -254,14 +260,15 @@ class Children:
         for name, endpoint in endpoints.items():
             if name not in SHARING:
                 command = [sys.executable, "-m", f"trypact_shop.{name}", *options]
-                if database := database_of(name):
-                    command += ["--database", database]
                 children[name] = self.add(name, command, endpoint)
+                if database := database_of(name):
+                    children[name].variables[DATABASE_VARIABLE] = database
         command = [sys.executable, "-m", "trypact_shop.runtime.serve", *SHARING, *options]
+        shared = self.add("shared", command, "")
         for name in SHARING:
             if database := database_of(name):
-                command += ["--database", f"{name}={database}"]
-        return children | dict.fromkeys(SHARING, self.add("shared", command, ""))
+                shared.variables[database_variable(name)] = database
+        return children | dict.fromkeys(SHARING, shared)
 
     def endpoint_of(self, participant: str) -> str:
         """Return the address at which a participant listens."""

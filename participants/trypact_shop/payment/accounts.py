@@ -31,6 +31,7 @@ from trypact_shop.runtime.endpoints import (
     STOREFRONT_VARIABLE,
     WECHAT_URL,
     WECHAT_VARIABLE,
+    public_address,
 )
 
 # The merchant at the sandbox.
@@ -39,7 +40,7 @@ _MERCHANT = "trypact-shop"
 
 def return_url() -> str:
     """Return the address at which buyers continue after a payment."""
-    return f"http://{_variable(STOREFRONT_VARIABLE, STOREFRONT)}/paid"
+    return f"http://{public_address(STOREFRONT_VARIABLE, STOREFRONT)}/paid"
 
 
 def payment_links() -> PaymentLinks:
@@ -55,9 +56,9 @@ def open_gateways(http_endpoint: str, http: httpx.AsyncClient) -> Gateways:
         http: calls the gateways.
     """
     folder = Path(_variable(KEYS_VARIABLE, KEYS))
-    notify_url = _variable("TRYPACT_SHOP_NOTIFY_URL", f"http://{http_endpoint}/payed/notify")
+    notify_url = public_address("TRYPACT_SHOP_NOTIFY_URL", f"http://{http_endpoint}/payed/notify")
     at_alipay = alipay.Account(
-        url=_variable(GATEWAY_VARIABLE, GATEWAY_URL),
+        url=public_address(GATEWAY_VARIABLE, GATEWAY_URL),
         notify_url=notify_url,
         app_id=_variable("TRYPACT_SHOP_APP_ID", _MERCHANT),
         key=keys.load_key(folder, keys.SHOP),
@@ -65,7 +66,7 @@ def open_gateways(http_endpoint: str, http: httpx.AsyncClient) -> Gateways:
         return_url=return_url(),
     )
     at_wechat = wechat.Account(
-        url=_variable(WECHAT_VARIABLE, WECHAT_URL),
+        url=public_address(WECHAT_VARIABLE, WECHAT_URL),
         notify_url=f"{notify_url}/{wechat.NAME}",
         app_id=_variable("TRYPACT_SHOP_WECHAT_APP_ID", _MERCHANT),
         merchant_id=_variable("TRYPACT_SHOP_WECHAT_MERCHANT_ID", _MERCHANT),

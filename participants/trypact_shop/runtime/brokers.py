@@ -19,6 +19,7 @@ from trypact.errors import InvalidRequest
 from trypact.inbox import Consumer, Delivery, Inbox
 from trypact.inbox.consumer import Handler
 from trypact.outbox import Outbox, Publisher, Relay, RelayConfig
+from trypact.protocol.urls import hide_secrets, url_problem
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.events import GROUPS, TOPICS
@@ -114,7 +115,11 @@ def open_broker(url: str) -> AbstractAsyncContextManager[Broker]:
     """
     scheme, _, address = url.partition(":")
     if not address.strip("/") or scheme not in _BROKERS:
-        raise Invalid("events", f"{url!r} is the URL of no supported broker", _ALLOWED)
+        raise Invalid(
+            "events", f"{hide_secrets(url)!r} is the URL of no supported broker", _ALLOWED
+        )
+    if problem := url_problem(url):
+        raise Invalid("events", problem, _ALLOWED)
     connect, library, extra = _BROKERS[scheme]
     if find_spec(library) is None:
         raise Invalid("events", f"{scheme} needs `pip install trypact[{extra}]`", _ALLOWED)

@@ -30,6 +30,7 @@ from sqlalchemy.engine.mock import MockConnection
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError
 from trypact import Refuse
 from trypact.fence import postgresql_engine, sqlite_engine
+from trypact.protocol.urls import hide_secrets, url_problem
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.bulk_insert import insert_all
@@ -177,10 +178,12 @@ def must_change(result: CursorResult[Any], rows: int, what: str) -> None:
 
 
 def _parsed(url: str) -> URL:
+    if problem := url_problem(url):
+        raise Invalid("database", problem, _ALLOWED)
     try:
         parsed = make_url(url)
-    except ArgumentError as error:
-        raise Invalid("database", f"{url!r} is not an URL", _ALLOWED) from error
+    except ArgumentError:
+        raise Invalid("database", f"{hide_secrets(url)!r} is not an URL", _ALLOWED) from None
     if parsed.get_backend_name() not in ("sqlite", "postgres", "postgresql", *MYSQL):
         raise Invalid("database", f"{parsed.get_backend_name()} is not supported", _ALLOWED)
     return parsed

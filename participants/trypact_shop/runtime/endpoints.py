@@ -2,7 +2,10 @@
 
 import os
 
+from trypact.protocol.urls import has_secret, hide_secrets
+
 from trypact_shop.contracts import validation as checks
+from trypact_shop.contracts.errors import Invalid
 
 ENDPOINTS = {
     "order": "127.0.0.1:7010",
@@ -41,6 +44,8 @@ EXPRESS_VARIABLE = "TRYPACT_SHOP_EXPRESS"
 # The folder with the keys of the gateways and the shop.
 KEYS = "shop-data/keys"
 KEYS_VARIABLE = "TRYPACT_SHOP_KEYS"
+# The URL of the database of a participant that has a process of its own.
+DATABASE_VARIABLE = "TRYPACT_SHOP_DATABASE"
 COORDINATOR = "127.0.0.1:7000"
 COORDINATOR_VARIABLE = "TRYPACT_SERVER"
 # The time in seconds after which an unpaid order is cancelled.
@@ -69,9 +74,27 @@ def environment_variable(participant: str) -> str:
     return f"TRYPACT_SHOP_{participant.upper()}"
 
 
+def database_variable(participant: str) -> str:
+    """Return the variable with the database of a participant that shares its process."""
+    return f"{DATABASE_VARIABLE}_{participant.upper()}"
+
+
 def endpoint_of(participant: str) -> str:
-    """Return a participant's address."""
-    return os.environ.get(environment_variable(participant)) or ENDPOINTS[participant]
+    """Return a participant's address. Raises Invalid."""
+    return public_address(environment_variable(participant), ENDPOINTS[participant])
+
+
+def public_address(variable: str, default: str) -> str:
+    """Return an address or a URL from the environment that pages and logs show. Raises Invalid."""
+    return without_secret(variable, os.environ.get(variable) or default)
+
+
+def without_secret(name: str, address: str) -> str:
+    """Return an address or a URL. Raises Invalid if it has a password or a token."""
+    if has_secret(address):
+        allowed = "an address without a password or a token, because pages and logs show it"
+        raise Invalid(name, repr(hide_secrets(address)), allowed)
+    return address
 
 
 def seconds_of(variable: str, default_s: float) -> int:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import click
+from trypact.protocol.urls import hide_secrets
 
 from trypact_shop.runtime.endpoints import COORDINATOR, COORDINATOR_VARIABLE, ENDPOINTS
 
@@ -11,7 +12,9 @@ def _database(text: str) -> tuple[str, str]:
     """Read NAME=URL. Raises click.BadParameter."""
     name, separator, url = text.partition("=")
     if not separator or name not in ENDPOINTS:
-        raise click.BadParameter(f"{text!r} is not NAME=URL with the name of a participant")
+        raise click.BadParameter(
+            f"{hide_secrets(text)!r} is not NAME=URL with the name of a participant"
+        )
     return name, url
 
 

@@ -10,6 +10,7 @@ from typing import Annotated, TypeVar
 
 import httpx
 import msgspec
+from trypact.protocol.urls import url_problem
 
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.contracts.validation import PARCEL_NUMBER_CHARACTERS_MAX
@@ -92,8 +93,8 @@ async def open_provider(name: str, variable: str) -> AsyncIterator[Provider | No
     if not url:
         yield None
         return
-    if not _is_http(url):
-        raise Invalid(variable, "is not an HTTP URL", "http://HOST/PATH or https://HOST/PATH")
+    if problem := url_problem(url) or ("" if _is_http(url) else "is not an HTTP URL"):
+        raise Invalid(variable, problem, "http://HOST/PATH or https://HOST/PATH")
     async with http_client() as http:
         yield Provider(name, url, http)
 

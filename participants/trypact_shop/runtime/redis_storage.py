@@ -17,6 +17,7 @@ from redis.backoff import ConstantBackoff
 from redis.exceptions import RedisError
 from redis.retry import Retry
 from trypact.fence import Fence, RedisFence
+from trypact.protocol.urls import url_problem
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.runtime.exit_with_parent import exit_with_parent
@@ -30,7 +31,12 @@ _START_RETRY = Retry(ConstantBackoff(0.02), 500)
 
 
 def server_url(url: str) -> str:
-    """Return the URL at which a client reaches a server that another process may have embedded."""
+    """Return the URL at which a client reaches a server that another process may have embedded.
+
+    Raises ValueError for a malformed URL.
+    """
+    if problem := url_problem(url):
+        raise ValueError(f"the URL {problem}")
     if not url.startswith(_EMBEDDED):
         return url
     return f"unix://{Path(url.removeprefix(_EMBEDDED), _SOCKET).resolve()}"
@@ -42,7 +48,7 @@ def async_client(url: str) -> redis.asyncio.Redis:
     Raises ValueError for a malformed URL.
     """
     if not url.startswith(_EMBEDDED):
-        return redis.asyncio.Redis.from_url(url)
+        return redis.asyncio.Redis.from_url(server_url(url))
 
     class Connection(redis.asyncio.UnixDomainSocketConnection):
         async def _connect(self) -> None:
@@ -69,7 +75,7 @@ class RedisStorage:
                 yield opened
             return
         try:
-            client = Redis.from_url(url, socket_timeout=_TIMEOUT_S)
+            client = Redis.from_url(server_url(url), socket_timeout=_TIMEOUT_S)
             client.ping()
         except (ValueError, RedisError) as error:
             allowed = "redis://HOST:PORT/NUMBER or embedded:FOLDER"

@@ -4,6 +4,7 @@ Each has its own database and address, as in a process of its own. One process n
 starts faster, but a crash stops all its participants.
 """
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from importlib import import_module
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from trypact_shop.runtime.endpoints import ENDPOINTS, endpoint_of
+from trypact_shop.runtime.endpoints import ENDPOINTS, database_variable, endpoint_of
 from trypact_shop.runtime.options import coordinator_option, data_option, databases_option
 from trypact_shop.runtime.service import (
     Service,
@@ -33,7 +34,8 @@ def serve(
 ) -> None:
     """Run the participants NAMES of the shop in one process.
 
-    TRYPACT_SHOP_ORDER and so on set their addresses.
+    TRYPACT_SHOP_ORDER and so on set their addresses, and TRYPACT_SHOP_DATABASE_ORDER and so on
+    their databases.
     """
     urls = dict(databases)
     services = {
@@ -41,7 +43,7 @@ def serve(
         for name in dict.fromkeys(names)
     }
     for name, service in services.items():
-        urls.setdefault(name, embedded(service, data))
+        urls.setdefault(name, os.environ.get(database_variable(name)) or embedded(service, data))
     run_to_end(_serve(services, urls, coordinator))
 
 

@@ -24,7 +24,7 @@ from trypact.fence import Fence
 from trypact.participant.server import AddServices, ParticipantServer
 
 from trypact_shop.contracts.errors import Invalid
-from trypact_shop.runtime.endpoints import ENDPOINTS
+from trypact_shop.runtime.endpoints import DATABASE_VARIABLE, ENDPOINTS
 from trypact_shop.runtime.failpoint import armed_by_environment
 from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.runtime.options import coordinator_option, data_option
@@ -75,7 +75,7 @@ def run(service: Service) -> None:
     )
     @click.option(
         "--database",
-        envvar="TRYPACT_SHOP_DATABASE",
+        envvar=DATABASE_VARIABLE,
         help=f"Its own database: {service.storage.urls}. By default an embedded one in --data.",
     )
     @data_option

@@ -14,6 +14,7 @@ from trypact_shop.runtime.endpoints import (
     HTTPS_VARIABLE,
     PAYMENT_HTTP,
     STOREFRONT,
+    without_secret,
 )
 from trypact_shop.runtime.http_server import bind, serve_until_signal
 from trypact_shop.storefront.app import storefront
@@ -77,8 +78,8 @@ async def _serve(
         async with Services() as services:
             app = storefront(
                 services,
-                payment_url,
-                console_url=console_url,
+                without_secret("payment-url", payment_url),
+                console_url=without_secret("console-url", console_url),
                 https=https,
                 sample_accounts=sample_accounts,
                 control=control,

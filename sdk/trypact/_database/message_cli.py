@@ -10,6 +10,7 @@ from sqlalchemy import Connection, create_engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 from trypact._database.locking import begin_read_committed
+from trypact.protocol.urls import hide_secrets, url_problem
 
 ResultT = TypeVar("ResultT")
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -81,12 +82,14 @@ def selected_ids(ids: Sequence[str], everything: bool, state: str) -> Sequence[s
 
 def run_in_transaction(database: str, table: str, work: Callable[[Connection], ResultT]) -> ResultT:
     """Run `work` in one transaction of the database. Raises ClickException for its errors."""
+    if problem := url_problem(database):
+        raise click.UsageError(f"--database: {problem}")
     try:
         url = make_url(database)
         url = url.set(drivername=_DRIVERS.get(url.drivername, url.drivername))
         engine = create_engine(url, hide_parameters=True)
     except (ArgumentError, NoSuchModuleError, ImportError) as error:
-        raise click.UsageError(f"--database: {error}") from error
+        raise click.UsageError(f"--database: {hide_secrets(str(error))}") from None
     is_file = url.get_backend_name() == "sqlite" and url.database not in (None, "", ":memory:")
     if is_file and "uri" not in url.query and not Path(str(url.database)).exists():
         # SQLite would create it.

@@ -7,7 +7,7 @@ requests. It also moves every 5 to 10 minutes, so that the load spreads to resta
 
 from collections.abc import Callable
 
-from trypact._validation import require_target
+from trypact._validation import require_no_secret, require_target
 
 # A client uses one connection for 1 to 2 times this time.
 LIFETIME_S = 300.0
@@ -83,6 +83,8 @@ class Routes:
 
 def split_endpoint(endpoint: object, name: str) -> list[str]:
     """Return the addresses of an endpoint. Raises InvalidRequest with the argument's name."""
+    # Checked before the split, because a password may contain a comma.
+    require_no_secret(endpoint, name)
     if not isinstance(endpoint, str):
         require_target(endpoint, name)
     addresses = [address.strip() for address in str(endpoint).split(",")]

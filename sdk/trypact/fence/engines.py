@@ -14,6 +14,7 @@ from trypact._database.sqlite_file import LOG
 from trypact._local_transactions.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._optional_imports import requires_extra
 from trypact.protocol.private_files import create_private
+from trypact.protocol.urls import url_problem
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -112,7 +113,7 @@ def _set_up_sqlite(engine: Engine) -> None:
 def _file(database: str | Path | URL) -> URL:
     url = database if isinstance(database, URL) else _url(str(database))
     if url.get_backend_name() != "sqlite":
-        raise ValueError(f"{url}: allowed: a SQLite database")
+        raise ValueError(f"{url.drivername}: allowed: a SQLite database")
     require_file(url)
     return url
 
@@ -124,7 +125,13 @@ def require_file(url: URL) -> None:
 
 
 def _url(database: str) -> URL:
-    return make_url(database) if "://" in database else URL.create("sqlite", database=database)
+    return _parse(database) if "://" in database else URL.create("sqlite", database=database)
+
+
+def _parse(url: str) -> URL:
+    if problem := url_problem(url):
+        raise ValueError(f"url: {problem}")
+    return make_url(url)
 
 
 def postgresql_engine(url: str | URL, **arguments: Any) -> Engine:
@@ -143,12 +150,12 @@ def postgresql_engine(url: str | URL, **arguments: Any) -> Engine:
             the URL names another one.
         arguments: passed to SQLAlchemy's `create_engine`.
 
-    Raises ValueError for a URL of another database.
+    Raises ValueError for a URL of another database, or whose password needs percent-encoding.
 
         >>> engine = postgresql_engine("postgresql://postgres@127.0.0.1:5432/shop", pool_size=4)
         >>> inventory = Participant("inventory", fence=SqlAlchemyFence(engine))
     """
-    parsed = make_url(url)
+    parsed = url if isinstance(url, URL) else _parse(url)
     if parsed.drivername in ("postgres", "postgresql"):
         parsed = parsed.set(drivername="postgresql+psycopg")
     if parsed.get_backend_name() != "postgresql" or parsed.get_dialect().is_async:

@@ -15,7 +15,7 @@ from nats.js.api import ConsumerConfig
 from nats.js.errors import APIError, NoStreamResponseError, ServerError, ServiceUnavailableError
 
 from trypact._database.outage_log import OutageLog
-from trypact._validation import require_number
+from trypact._validation import require_number, require_url
 from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
@@ -55,6 +55,8 @@ async def connect_nats(
         ...     connection.is_connected
         True
     """
+    for url in [servers] if isinstance(servers, str) else servers:
+        require_url("servers", url)
     client, outage_log = Client(), OutageLog(logger)
 
     async def on_error(error: Exception) -> None:

@@ -113,7 +113,14 @@ _CONSUMER_RULES: _Rules = {
 
 def _check_settings(settings: Mapping[str, Any], rules: _Rules) -> None:
     """Raise InvalidRequest for settings that could lose messages."""
-    if not (settings.get("bootstrap.servers") or settings.get("metadata.broker.list")):
+    servers = settings.get("bootstrap.servers") or settings.get("metadata.broker.list")
+    if "@" in str(servers):
+        # librdkafka would log the password as a part of the host name.
+        raise InvalidRequest(
+            "settings: 'bootstrap.servers' has a user or a password; allowed: HOST:PORT of "
+            "brokers, with the settings 'sasl.username' and 'sasl.password'"
+        )
+    if not servers:
         raise InvalidRequest("settings: has no 'bootstrap.servers'; allowed: HOST:PORT of brokers")
     for name, value in settings.items():
         # librdkafka accepts the settings of a topic with this prefix too.

@@ -15,8 +15,8 @@ from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ChannelInvalidStateError,
 from aiormq.abc import DeliveredMessage
 
 from trypact._database.outage_log import OutageLog
-from trypact._validation import require_number
-from trypact.errors import TrypactError
+from trypact._validation import require_number, require_url
+from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 
@@ -54,7 +54,13 @@ async def connect_rabbitmq(url: str, **options: Any) -> "AbstractRobustConnectio
         ...     connection.is_closed
         False
     """
+    require_url("url", url)
     given = parse_qs(urlsplit(url).query)
+    if "password" in given:
+        # aio-pika would ignore the parameter, and log it.
+        raise InvalidRequest(
+            "url: has the parameter 'password'; allowed: amqp://USER:PASSWORD@HOST"
+        )
     own: dict[str, Any] = {name: value for name, value in _OPTIONS.items() if name not in given}
     connection: AbstractRobustConnection = await aio_pika.connect_robust(url, **(own | options))
     outage_log = OutageLog(logger)

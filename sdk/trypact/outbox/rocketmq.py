@@ -38,6 +38,7 @@ from trypact.protocol.channels import (
     ping_options,
 )
 from trypact.protocol.connection_faults import Fault, Peer
+from trypact.protocol.urls import hide_secrets
 
 logger = logging.getLogger("trypact.outbox")
 
@@ -145,7 +146,8 @@ class RocketMqConnection:
         found = re.fullmatch(r"[A-Za-z0-9._-]+:([0-9]{1,5})", address)
         if not found or not 0 < int(found[1]) < 1 << 16:
             raise InvalidRequest(
-                f"address: is {address!r}; allowed: HOST:PORT, such as '127.0.0.1:8081'"
+                f"address: is {hide_secrets(address)!r}; allowed: HOST:PORT, such "
+                "as '127.0.0.1:8081'"
             )
         credentials = apache.Credentials(access_key, secret_key)
         self._configuration = apache.ClientConfiguration(address, credentials, namespace)

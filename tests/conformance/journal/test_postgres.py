@@ -501,7 +501,7 @@ async def test_connection_error_omits_password(
     postgres_server: PostgresServer,
 ) -> None:
     message = await open_error("postgresql://ann:secret@127.0.0.1:1/journal", JournalUnavailable)
-    assert "postgresql://ann@127.0.0.1:1/journal cannot be reached" in message
+    assert "postgresql://ann:***@127.0.0.1:1/journal cannot be reached" in message
     assert "nothing listens on 127.0.0.1:1. Is PostgreSQL running there?" in message
     assert "secret" not in message
 

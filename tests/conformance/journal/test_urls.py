@@ -8,7 +8,7 @@ from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.sqlite.journal import SqliteJournal
-from trypact_coordinator.journal.url import redact_password, sqlite_path
+from trypact_coordinator.journal.url import sqlite_path
 
 
 def test_open_journal_selects_implementation_by_url() -> None:
@@ -47,10 +47,3 @@ def test_open_journal_rejects_invalid_url(url: str) -> None:
     assert caught.value.field == "journal"
     assert "sqlite:///file.db" in str(caught.value)
     assert "secret" not in str(caught.value)
-
-
-def test_redact_password_removes_every_password() -> None:
-    shown = redact_password("postgresql://ann:p@ss:word@127.0.0.1:5432/journal")
-    assert shown == "postgresql://ann@127.0.0.1:5432/journal"
-    assert redact_password("postgresql:///journal") == "postgresql:///journal"
-    assert "secret" not in redact_password("postgresql://127.0.0.1/x?password=secret&user=ann")

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 import psycopg
 import structlog
 from msgspec.structs import asdict
+from trypact.protocol.urls import hide_secrets
 
 from trypact_coordinator.core.errors import JournalLocked, JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.location import Location, require_location
@@ -34,7 +35,6 @@ from trypact_coordinator.journal.schema import (
     SchemaSteps,
     create_or_require_schema,
 )
-from trypact_coordinator.journal.url import redact_password
 from trypact_coordinator.ports import Member, Term
 
 # Identifies the journal's lock among the advisory locks of a database ("trya").
@@ -117,7 +117,7 @@ class WriterConnection:
                 raise await lock_error(connection, self._url)
             await run(connection, SQL["acquire_lock"], {"key": _START_KEY})
             await require_schema(connection, self._url)
-            location = redact_password(self._url)
+            location = hide_secrets(self._url)
             await run_steps(connection, create_or_require_schema("postgres", location))
             current = await location_of(connection)
             stored = await run(connection, SQL["read_location"])
@@ -338,7 +338,7 @@ async def require_own_session(connection: Connection) -> None:
             (pid,) = (await run(connection, _BACKEND_PID))[0]
             if (await run(other, _BACKEND_PID))[0] == (pid,):
                 raise JournalUnavailable(
-                    f"the journal {redact_password(url)} is behind a connection pooler that shares "
+                    f"the journal {hide_secrets(url)} is behind a connection pooler that shares "
                     "sessions. Connect to PostgreSQL directly, or use the pooler's session mode"
                 )
 
@@ -356,7 +356,7 @@ async def require_schema(connection: Connection, url: str) -> None:
     else:
         return
     raise JournalUnavailable(
-        f"the journal {redact_password(url)} is not available: {why}. Change the setting of the "
+        f"the journal {hide_secrets(url)} is not available: {why}. Change the setting of the "
         "role or the database"
     )
 
@@ -390,7 +390,7 @@ async def lock_error(connection: Connection, url: str) -> JournalLocked:
     rows = await run(connection, SQL["lock_holder"], {"key": _LOCK_KEY})
     holder = f" ({rows[0][0]}, backend {rows[0][1]})" if rows else ""
     return JournalLocked(
-        f"the journal {redact_password(url)} is used by another process{holder}. "
+        f"the journal {hide_secrets(url)} is used by another process{holder}. "
         "Stop it first, or use another journal."
     )
 

@@ -19,10 +19,11 @@ from psycopg import AsyncConnection
 from psycopg.abc import PQGen
 from psycopg.conninfo import conninfo_attempts_async, conninfo_to_dict, make_conninfo
 from psycopg.waiting import wait_async
+from trypact.protocol.urls import hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.schema import load_queries
-from trypact_coordinator.journal.url import redact_password
+from trypact_coordinator.journal.url import invalid_url
 from trypact_coordinator.text import one_line
 
 SQL = {name: query.encode() for name, query in load_queries("postgres").items()}
@@ -183,6 +184,8 @@ class Database:
     """
 
     def __init__(self, url: str, *, writable: bool = True) -> None:
+        if problem := url_problem(url):
+            raise invalid_url(url, problem)
         self.url = url
         self.journal_id = ""
         self._writable = writable
@@ -201,7 +204,7 @@ class Database:
             if not is_first:
                 self._log_once(str(error))
             raise JournalUnavailable(
-                f"the journal {redact_password(self.url)} cannot be reached: {error}"
+                f"the journal {hide_secrets(self.url)} cannot be reached: {error}"
             ) from error
         self._logged.clear()
         connection.prepare_threshold = 1

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
+from trypact.protocol.urls import hide_secrets
 
 from trypact_coordinator.journal.postgres.connection import (
     acquire_lock,
@@ -29,7 +30,6 @@ from trypact_coordinator.journal.schema import (
     missing_migrations,
     require_version,
 )
-from trypact_coordinator.journal.url import redact_password
 
 _PAGE_SIZE = 500
 _TABLE_LOCK_TIMEOUT = b"SET lock_timeout = '2s'"
@@ -40,7 +40,7 @@ async def migrate_database(url: str) -> MigrationResult:
 
     Coordinators can run meanwhile if all missing migrations are additive.
     """
-    location = redact_password(url)
+    location = hide_secrets(url)
     async with connected(url, "trypact journal migrate") as connection:
         await require_schema(connection, url)
         version = await run_steps(connection, find_version(location))
@@ -84,7 +84,7 @@ async def read_database(url: str) -> AsyncGenerator[Header | StoredRow, None]:
     """Yield the header and then every row, read page by page."""
     async with connected(url, "trypact journal verify", writable=False) as connection:
         await run(connection, b"SET default_transaction_read_only = on")
-        version = await run_steps(connection, require_version("postgres", redact_password(url)))
+        version = await run_steps(connection, require_version("postgres", hide_secrets(url)))
         instances = (await run(connection, SQL["count_instances"]))[0][0]
         without_shard = [xid for (xid,) in await run(connection, SQL["without_shard"])]
         yield Header(version, instances, tuple(without_shard))

@@ -13,6 +13,7 @@ import urllib.error
 import urllib.request
 from http.client import HTTPException
 from typing import Any
+from urllib.parse import unquote_to_bytes, urlsplit
 
 _TIMEOUT_S = 5.0
 # The statuses of a proxy whose server is down.
@@ -32,14 +33,20 @@ class Webhook:
     """The receiver of notifications.
 
     Args:
-        url: of the receiver.
+        url: of the receiver. Its user and password are sent as Basic authentication.
         secret: signs the notifications; "" to send them without a signature.
 
     Raises ValueError for an invalid secret.
     """
 
     def __init__(self, url: str, secret: str = "") -> None:
-        self._url = url
+        parts = urlsplit(url)
+        credentials, _, host = parts.netloc.rpartition("@")
+        self._url = parts._replace(netloc=host).geturl()
+        self._headers = {"content-type": "application/json", "user-agent": "trypact"}
+        if credentials:
+            pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+            self._headers["authorization"] = f"Basic {base64.b64encode(pair).decode()}"
         self._key = _decode(secret)
 
     async def send(self, message_id: str, timestamp_s: int, body: dict[str, Any]) -> None:
@@ -52,8 +59,7 @@ class Webhook:
         """
         data = json.dumps(body, ensure_ascii=False).encode()
         headers = {
-            "content-type": "application/json",
-            "user-agent": "trypact",
+            **self._headers,
             "webhook-id": message_id,
             "webhook-timestamp": str(timestamp_s),
         }
@@ -66,7 +72,7 @@ class Webhook:
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Reports redirects as errors. A redirected POST would become a GET."""
+    """Reports redirects as errors. A redirected POST would become a GET, with the password."""
 
     def redirect_request(self, *_: Any) -> None:
         """Return no further request."""
@@ -77,7 +83,8 @@ def _post(request: urllib.request.Request) -> None:
     try:
         opener.open(request, timeout=_TIMEOUT_S).close()
     except (OSError, HTTPException, ValueError) as error:
-        # The URL may contain a secret, and these errors do not contain it.
+        # The path may be a secret. These errors quote it only if it has spaces or control
+        # characters, which the setting rejects.
         message = str(error) or type(error).__name__
         if isinstance(error, urllib.error.HTTPError) and error.code not in _GATEWAY_ERRORS:
             raise WebhookRejected(message) from None
