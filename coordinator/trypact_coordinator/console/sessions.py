@@ -89,6 +89,8 @@ class Sessions:
             raise AdminApiError("UNAUTHENTICATED", "This is not a token of the coordinator.")
         api = self._not_signed_in.api.with_token(token)
         signed_in = await api.sign_in()
+        # The browser's previous session could not be ended later.
+        self._sessions.pop(request.cookies.get(SESSION_COOKIE, ""), None)
         session_id = secrets.token_urlsafe(24)
         name, now = signed_in.name or "Signed in", time.monotonic()
         self._sessions[session_id] = Session(

@@ -7,6 +7,7 @@ from trypact_shop import seed
 from trypact_shop.storefront.filters import status
 from trypact_shop.storefront.limits import SignInLimit
 from trypact_shop.storefront.services import Rejected
+from trypact_shop.storefront.sign_ins import User
 from trypact_shop.storefront.site import Access, Site, Visit, local_path, number
 
 # The accounts of the sample data: buyers by their id, sellers by their shop.
@@ -48,16 +49,14 @@ class Accounts:
         name = visit.text("name")
         user = await enter(name, str(visit.form.get("password", "")))
         self._limit.succeed(address)
-        session = visit.request.session
-        sku_id = number(str(session.get("chosen", "")))
-        session.clear()
+        sku_id = number(str(visit.request.session.get("chosen", "")))
         role = status(user, "role")
-        session["user"] = (user.user_id, name, role, list(user.shop_ids))
+        self._site.sign_in(visit.request, User(user.user_id, name, role, tuple(user.shop_ids)))
         if sku_id:
             await services.change_cart_item(user.user_id, sku_id, add=1)
         path = local_path(visit.text("next"))
         return visit.redirect(_OFFICES.get(role, path) if path == "/" else path)
 
     async def _sign_out(self, visit: Visit) -> Response:
-        visit.request.session.clear()
+        self._site.sign_out(visit.request)
         return visit.redirect("/")

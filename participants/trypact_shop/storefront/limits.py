@@ -12,6 +12,11 @@ FIELD_BYTES_MAX = 12 * RATING_CHARACTERS_MAX + 100
 # Failed sign-ins from one address within the period, in seconds.
 FAILED_SIGN_INS_MAX = 10
 PERIOD_S = 60
+# A sign-in ends after this time, and the oldest one ends above these numbers. The limit of each
+# user keeps one account from ending the sign-ins of all others.
+SIGN_IN_LIFETIME_S = 14 * 86_400
+SIGN_INS_MAX = 100_000
+SIGN_INS_OF_USER_MAX = 20
 
 
 class SignInLimit:

@@ -3,7 +3,7 @@
 import hmac
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -19,17 +19,20 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.templating import Jinja2Templates
 
-from trypact_shop.runtime.callers import UNRESTRICTED, Caller, Role, acting_for
+from trypact_shop.runtime.callers import UNRESTRICTED, Role, acting_for
 from trypact_shop.storefront import work
 from trypact_shop.storefront.control import Control
 from trypact_shop.storefront.filters import FILTERS, user_message
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
+from trypact_shop.storefront.sign_ins import SignIns, User
 from trypact_shop.v1 import order_pb2, return_pb2
 
 FOLDER = Path(__file__).parent
 # The field of each form, and its name in the session and in templates.
 TOKEN_FIELD = "form_token"  # noqa: S105
+# The id of the sign-in, in the session.
+_SIGN_IN = "sign_in"
 # The HTTP status of a page whose data cannot be shown.
 _STATUSES = {
     grpc.StatusCode.NOT_FOUND: 404,
@@ -63,25 +66,6 @@ _ROLES = {
     Access.SELLERS: (Role.SELLER, "Only sellers can open this page."),
     Access.PLATFORM: (Role.PLATFORM, "Only the platform can open this page."),
 }
-
-
-@dataclass(frozen=True, slots=True)
-class User:
-    """A signed-in user; without an id, a guest.
-
-    Attributes:
-        shop_ids: the shops of a seller.
-    """
-
-    user_id: int = 0
-    name: str = ""
-    role: str = Role.BUYER
-    shop_ids: Sequence[int] = ()
-
-    @property
-    def caller(self) -> Caller:
-        """The user for the services, in the pages of sellers and of the platform."""
-        return Caller(Role(self.role), frozenset(self.shop_ids))
 
 
 @dataclass(slots=True)
@@ -148,6 +132,7 @@ class Site:
     def __init__(self, services: Services, control: Control | None, **settings: object) -> None:
         self.services = services
         self.control = control
+        self._sign_ins = SignIns()
         self._templates = Jinja2Templates(FOLDER / "templates")
         self._templates.env.filters |= FILTERS
         self._templates.env.globals |= settings
@@ -167,7 +152,7 @@ class Site:
         """
 
         async def serve(request: Request) -> Response:
-            visit = Visit(request, _user_of(request))
+            visit = Visit(request, self._user_of(request))
             if access is not Access.EVERYONE and not visit.user.user_id:
                 return visit.redirect(f"/sign-in?{urlencode({'next': request.url.path})}")
             if access not in _ROLES:
@@ -221,7 +206,7 @@ class Site:
 
     async def show_error(self, request: Request, status_code: int, details: str) -> Response:
         """Return a page that explains an error."""
-        visit = Visit(request, _user_of(request))
+        visit = Visit(request, self._user_of(request))
         return await self._render(visit, "error.html", status_code, details=details)
 
     async def show_rpc_error(self, request: Request, error: Exception) -> Response:
@@ -229,6 +214,19 @@ class Site:
         assert isinstance(error, AioRpcError)  # noqa: S101 (the handler's type)
         details = error.details() or error.code().name
         return await self.show_error(request, _STATUSES.get(error.code(), 500), details)
+
+    def sign_in(self, request: Request, user: User) -> None:
+        """Replace the session of a browser with one of the user."""
+        self.sign_out(request)
+        request.session[_SIGN_IN] = self._sign_ins.start(user)
+
+    def sign_out(self, request: Request) -> None:
+        """End the sign-in of a browser, and empty its session."""
+        self._sign_ins.end(request.session.get(_SIGN_IN, ""))
+        request.session.clear()
+
+    def _user_of(self, request: Request) -> User:
+        return self._sign_ins.user_of(request.session.get(_SIGN_IN, ""))
 
     async def _render(
         self, visit: Visit, template: str, status_code: int, **context: Any
@@ -243,10 +241,6 @@ class Site:
             TOKEN_FIELD: _token(request),
         }
         return self._templates.TemplateResponse(request, template, context, status_code=status_code)
-
-
-def _user_of(request: Request) -> User:
-    return User(*request.session.get("user", ()))
 
 
 def _token(request: Request) -> str:

@@ -48,6 +48,17 @@ async def test_sign_in_returns_to_the_page_and_sign_out_ends_the_session(
     assert (await browser.client.get("/")).headers["location"] == "/sign-in?next=%2F"
 
 
+async def test_session_ends_when_its_browser_signs_in_again(
+    browser: Browser, secrets: dict[str, str]
+) -> None:
+    await sign_in(browser, secrets["admin"])
+    copied = {"cookie": f"{SESSION_COOKIE}={browser.client.cookies[SESSION_COOKIE]}"}
+
+    await browser.submit("/sign-in", secret=secrets["viewer"])
+
+    assert (await browser.client.get("/", headers=copied)).status_code == 303
+
+
 async def test_session_ends_after_an_hour_without_requests(
     browser: Browser, secrets: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,57 @@
+"""The users who are signed in. A cookie contains only the id of a sign-in."""
+
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from trypact_shop.runtime.callers import Caller, Role
+from trypact_shop.storefront.limits import SIGN_IN_LIFETIME_S, SIGN_INS_MAX, SIGN_INS_OF_USER_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """A signed-in user; without an id, a guest.
+
+    Attributes:
+        shop_ids: the shops of a seller.
+    """
+
+    user_id: int = 0
+    name: str = ""
+    role: str = Role.BUYER
+    shop_ids: Sequence[int] = ()
+
+    @property
+    def caller(self) -> Caller:
+        """The user for the services, in the pages of sellers and of the platform."""
+        return Caller(Role(self.role), frozenset(self.shop_ids))
+
+
+class SignIns:
+    """The sign-ins of one process, in memory, so that no other process accepts their ids."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        # The user and the end of each sign-in, oldest first.
+        self._sign_ins: dict[str, tuple[User, float]] = {}
+
+    def start(self, user: User) -> str:
+        """Return the id of a new sign-in. Above a limit, the oldest sign-in ends."""
+        own = [key for key, (each, _) in self._sign_ins.items() if each.user_id == user.user_id]
+        if len(own) >= SIGN_INS_OF_USER_MAX:
+            self.end(own[0])
+        elif len(self._sign_ins) >= SIGN_INS_MAX:
+            self.end(next(iter(self._sign_ins)))
+        sign_in_id = secrets.token_urlsafe()
+        self._sign_ins[sign_in_id] = user, self._now() + SIGN_IN_LIFETIME_S
+        return sign_in_id
+
+    def user_of(self, sign_in_id: str) -> User:
+        """Return the user of a sign-in, or a guest if it has ended."""
+        user, ends_at = self._sign_ins.get(sign_in_id, (User(), 0.0))
+        return user if self._now() < ends_at else User()
+
+    def end(self, sign_in_id: str) -> None:
+        """End a sign-in, for all copies of its cookie."""
+        self._sign_ins.pop(sign_in_id, None)
