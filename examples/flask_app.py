@@ -32,6 +32,8 @@ fence = SqlAlchemyFence(sqlite_engine("flask_app.db"))
 train = trypact.Participant("train", fence=fence)
 client = trypact.SyncClient(COORDINATOR)
 app = flask.Flask(__name__)
+# Other names could be those of a web page that calls this machine (DNS rebinding).
+app.config["TRUSTED_HOSTS"] = ["localhost", "127.0.0.1"]
 
 
 @train.tcc("hold")

@@ -18,6 +18,7 @@ from http.client import HTTPConnection
 
 import fastapi
 import trypact
+from fastapi.middleware.trustedhost import TrustedHostMiddleware
 from sqlalchemy import Connection
 from trypact import Call
 from trypact.fence import SqlAlchemyFence, sqlite_engine
@@ -52,6 +53,8 @@ async def lifespan(app: fastapi.FastAPI) -> AsyncIterator[None]:
 
 
 app = fastapi.FastAPI(lifespan=lifespan)
+# Other names could be those of a web page that calls this machine (DNS rebinding).
+app.add_middleware(TrustedHostMiddleware, allowed_hosts=["localhost", "127.0.0.1"])
 
 
 @app.post("/seats/{number}/reserve")

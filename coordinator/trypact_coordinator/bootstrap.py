@@ -243,8 +243,11 @@ def _http_server(settings: Settings, certificate: ServerCertificate | None) -> "
     # Imported only if enabled, to save memory.
     from trypact_coordinator.server.http_server import HttpServer
 
+    hosts = [*settings.http_hosts.split(","), settings.advertise, socket.gethostname()]
     try:
-        return HttpServer(settings.http_listen, insecure=settings.insecure, certificate=certificate)
+        return HttpServer(
+            settings.http_listen, insecure=settings.insecure, certificate=certificate, hosts=hosts
+        )
     except CannotListen as error:
         # Name the setting, because `listen` is an address too.
         raise type(error)(f"http-listen: {error}") from error

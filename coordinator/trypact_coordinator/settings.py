@@ -135,6 +135,12 @@ class Settings:
     http_listen: str = _setting(
         _text, OFF, "Address of /metrics, /healthz and /readyz, HOST:PORT, or off."
     )
+    http_hosts: str = _setting(
+        _text,
+        "",
+        "Host names at which `http-listen` is called, separated by commas. IP addresses, "
+        "localhost and the names of services in Compose and Kubernetes need no entry.",
+    )
     console_listen: str = _setting(
         _text, OFF, "Address of the web console, HOST:PORT on this machine, or off."
     )

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlencode
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
@@ -69,7 +69,7 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
         await api.close()
 
     return Starlette(
-        middleware=[Middleware(Guard, public_host=urlsplit(public_url).netloc)],
+        middleware=[Middleware(Guard, public_url=public_url)],
         lifespan=lifespan,
         routes=[
             route("/", overview),

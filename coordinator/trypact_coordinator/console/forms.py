@@ -1,11 +1,14 @@
 """Reads forms, and the addresses to which they return."""
 
-from urllib.parse import parse_qsl, urlsplit
+import re
+from urllib.parse import parse_qsl
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 _FORM_BYTES_MAX = 64 * 1024
+# Browsers read "//" and "/\" as the start of a host name, and ignore tabs and line breaks.
+_OWN_ADDRESS = re.compile(r"/(?![/\\])[^\x00-\x1f]*")
 
 
 async def read_form(request: Request) -> dict[str, str]:
@@ -20,6 +23,4 @@ async def read_form(request: Request) -> dict[str, str]:
 
 def own_address(address: str) -> str:
     """Return an address if it is a page of the console, otherwise that of the first page."""
-    parts = urlsplit(address.replace("\\", "/"))
-    is_own = not parts.scheme and not parts.netloc and parts.path.startswith("/")
-    return parts.geturl() if is_own and not parts.path.startswith("//") else "/"
+    return address if _OWN_ADDRESS.fullmatch(address) else "/"

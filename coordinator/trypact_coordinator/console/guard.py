@@ -8,15 +8,13 @@
 """
 
 import hmac
-import ipaddress
 import secrets
 from collections.abc import Mapping
-from urllib.parse import urlsplit
 
-from starlette.datastructures import Headers, MutableHeaders
+from starlette.datastructures import MutableHeaders
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from trypact.protocol.http_host import HostCheck
 
 SESSION_COOKIE = "trypact-console"
 HEADERS = {
@@ -36,12 +34,12 @@ class Guard:
 
     Args:
         app: the application.
-        public_host: a further host name, with its port if the URL has one.
+        public_url: the URL of a reverse proxy in front of the console, if there is one.
     """
 
-    def __init__(self, app: ASGIApp, public_host: str = "") -> None:
-        self._app = app
-        self._public_host = public_host
+    def __init__(self, app: ASGIApp, public_url: str) -> None:
+        # The console listens on loopback addresses only.
+        self._app = HostCheck(app, "127.0.0.1", [public_url], "`public-url`")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection."""
@@ -54,32 +52,7 @@ class Guard:
                 MutableHeaders(scope=message).update(HEADERS)
             await send(message)
 
-        host = Headers(scope=scope).get("host", "")
-        is_own = is_own_host(host) or (host != "" and host == self._public_host)
-        app = self._app if is_own else _MISDIRECTED
-        await app(scope, receive, send_with_headers)
-
-
-_MISDIRECTED = PlainTextResponse(
-    "The console does not answer to this host name. Use localhost or an IP address, or set "
-    "`public-url`.\n",
-    421,
-)
-
-
-def is_own_host(host: str) -> bool:
-    """Return whether a foreign name server cannot have chosen the address of this host."""
-    try:
-        name = urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return False
-    if name == "localhost":
-        return True
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
+        await self._app(scope, receive, send_with_headers)
 
 
 class FormToken:
@@ -107,4 +80,4 @@ def _is_same_origin(headers: Mapping[str, str]) -> bool:
         return site == "same-origin"
     origin = headers.get("origin")
     # Programs without either header send no requests on behalf of a foreign page.
-    return origin is None or urlsplit(origin).netloc == headers.get("host")
+    return origin is None or origin.partition("://")[2] == headers.get("host")

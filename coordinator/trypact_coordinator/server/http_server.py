@@ -7,12 +7,14 @@ is imported only if HTTP is enabled, to save memory.
 """
 
 import asyncio
+from collections.abc import Sequence
 
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 from trypact.protocol.certificate import ServerCertificate
+from trypact.protocol.http_host import HostCheck
 from trypact.protocol.metadata import BEARER
 from uvicorn import Config
 from uvicorn import Server as Uvicorn
@@ -73,14 +75,21 @@ class HttpServer:
         listen: `HOST:PORT`; port 0 takes a free one.
         insecure: allow non-loopback addresses.
         certificate: enables TLS. Callers from other machines then always need a token.
+        hosts: further names that the header `Host` may have; see `HostCheck`.
 
     Raises CannotListen.
     """
 
     def __init__(
-        self, listen: str, *, insecure: bool, certificate: ServerCertificate | None = None
+        self,
+        listen: str,
+        *,
+        insecure: bool,
+        certificate: ServerCertificate | None = None,
+        hosts: Sequence[str] = (),
     ) -> None:
         host, port = split_address(listen)
+        self._hosts = [listen, *hosts]
         self._certificate = certificate
         self._context = certificate.http_context() if certificate else None
         self._requires_token = certificate is not None and not is_loopback(listen, host)
@@ -106,7 +115,7 @@ class HttpServer:
             ]
         )
         config = Config(
-            app,
+            HostCheck(app, self._socket.getsockname()[0], self._hosts, "`http-hosts`"),
             loop="none",
             http=_Connection,
             ws="none",

@@ -18,6 +18,7 @@ from trypact_shop.runtime.endpoints import (
     GATEWAY,
     GATEWAY_URL,
     GATEWAY_VARIABLE,
+    HOSTS_VARIABLE,
     HTTPS_VARIABLE,
     KEYS,
     KEYS_VARIABLE,
@@ -254,10 +255,10 @@ def _console_of(coordinator: str) -> dict[str, str]:
 
 
 def _is_local(storefront: str, settings: Mapping[str, str]) -> bool:
-    """Return whether the web pages listen on loopback, and no proxy for HTTPS is configured."""
+    """Return whether the web pages listen on loopback, and no proxy is configured."""
     from ipaddress import ip_address
 
-    if settings.get(HTTPS_VARIABLE):
+    if settings.get(HTTPS_VARIABLE) or settings.get(HOSTS_VARIABLE):
         return False
     host = storefront.rpartition(":")[0]
     try:

@@ -87,7 +87,7 @@ async def _serve(listen: str, keys: Path, data: Path, clock: FastClock) -> None:
             open_trades(data / "gateway.db", first=int(clock.now()) * 1_000) as trades,
         ):
             sandbox = Gateway(loaded, trades, clock, http)
-            await serve_until_signal(sandbox.app, http_socket)
+            await serve_until_signal(sandbox.app, http_socket, listen)
             await sandbox.callbacks.close()
 
 

@@ -27,6 +27,7 @@ from trypact_shop.payment.lost_callbacks import TradeQueries
 from trypact_shop.payment.queries import PaymentService
 from trypact_shop.payment.web import application
 from trypact_shop.runtime.endpoints import (
+    NOTIFY_VARIABLE,
     PAYMENT_HTTP,
     PAYMENT_HTTP_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
@@ -49,7 +50,8 @@ _REQUESTS = RelayConfig(publish_timeout=15.0, retry_max=30.0)
 @asynccontextmanager
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
     """Serve HTTP, and open the clients of the coordinator, the order service and the gateways."""
-    with bind(os.environ.get(PAYMENT_HTTP_VARIABLE) or PAYMENT_HTTP) as http_socket:
+    listen = os.environ.get(PAYMENT_HTTP_VARIABLE) or PAYMENT_HTTP
+    with bind(listen) as http_socket:
         async with (
             trypact.Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S) as client,
             channel_to("order") as orders,
@@ -61,7 +63,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
                 open_gateways(address_of(http_socket), http),
                 payment_links(),
             ) as (add_services, web),
-            serve_http(web, http_socket),
+            serve_http(web, http_socket, listen, os.environ.get(NOTIFY_VARIABLE, "")),
         ):
             yield add_services
 

@@ -27,6 +27,7 @@ from trypact_shop.runtime.endpoints import (
     GATEWAY_VARIABLE,
     KEYS,
     KEYS_VARIABLE,
+    NOTIFY_VARIABLE,
     STOREFRONT,
     STOREFRONT_VARIABLE,
     WECHAT_URL,
@@ -56,7 +57,7 @@ def open_gateways(http_endpoint: str, http: httpx.AsyncClient) -> Gateways:
         http: calls the gateways.
     """
     folder = Path(_variable(KEYS_VARIABLE, KEYS))
-    notify_url = public_address("TRYPACT_SHOP_NOTIFY_URL", f"http://{http_endpoint}/payed/notify")
+    notify_url = public_address(NOTIFY_VARIABLE, f"http://{http_endpoint}/payed/notify")
     at_alipay = alipay.Account(
         url=public_address(GATEWAY_VARIABLE, GATEWAY_URL),
         notify_url=notify_url,

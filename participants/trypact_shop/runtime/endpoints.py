@@ -23,9 +23,13 @@ ENDPOINTS = {
 # The HTTP endpoints of the payment participant.
 PAYMENT_HTTP = "127.0.0.1:7072"
 PAYMENT_HTTP_VARIABLE = "TRYPACT_SHOP_PAYMENT_HTTP"
+# The public URL of its callbacks.
+NOTIFY_VARIABLE = "TRYPACT_SHOP_NOTIFY_URL"
 # The web pages.
 STOREFRONT = "127.0.0.1:7070"
 STOREFRONT_VARIABLE = "TRYPACT_SHOP_STOREFRONT"
+# The host names of the web pages, the payment participant and the sandbox, separated by commas.
+HOSTS_VARIABLE = "TRYPACT_SHOP_HOSTS"
 # Set if a proxy serves the web pages by HTTPS.
 HTTPS_VARIABLE = "TRYPACT_SHOP_HTTPS"
 # The public URL of the coordinator's console, for links to transactions.

@@ -1,6 +1,7 @@
 """Serves an HTTP application on the event loop of its process, and maps errors to HTTP."""
 
 import asyncio
+import os
 import signal
 import socket
 from collections.abc import AsyncIterator
@@ -14,6 +15,7 @@ from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from trypact.protocol.http_host import HostCheck
 
 from trypact_shop.contracts.errors import (
     Conflict,
@@ -23,6 +25,7 @@ from trypact_shop.contracts.errors import (
     NotFound,
     PreconditionFailed,
 )
+from trypact_shop.runtime.endpoints import HOSTS_VARIABLE
 
 # Larger requests are rejected with the status 413. Forms and callbacks have a few kilobytes.
 BODY_BYTES_MAX = 262_144
@@ -71,22 +74,27 @@ def address_of(bound: socket.socket) -> str:
     return f"{host}:{port}"
 
 
-async def serve_until_signal(app: Starlette, bound: socket.socket) -> None:
+async def serve_until_signal(app: Starlette, bound: socket.socket, *hosts: str) -> None:
     """Serve an application until SIGTERM or SIGINT, and print its address to stderr."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    async with serve_http(app, bound):
+    async with serve_http(app, bound, *hosts):
         click.echo(f"listening on {address_of(bound)}", err=True)
         await stop.wait()
 
 
 @asynccontextmanager
-async def serve_http(app: Starlette, bound: socket.socket) -> AsyncIterator[None]:
-    """Serve an application on a socket, which is closed at the end."""
+async def serve_http(app: Starlette, bound: socket.socket, *hosts: str) -> AsyncIterator[None]:
+    """Serve an application on a socket, which is closed at the end.
+
+    Requests may name the `hosts` and those of HOSTS_VARIABLE; see `HostCheck`.
+    """
+    names = [*hosts, *os.environ.get(HOSTS_VARIABLE, "").split(",")]
+    limited = RequestBodyLimitMiddleware(_without_multipart(app), max_body_size=BODY_BYTES_MAX)
     config = uvicorn.Config(
-        RequestBodyLimitMiddleware(_without_multipart(app), max_body_size=BODY_BYTES_MAX),
+        HostCheck(limited, bound.getsockname()[0], names, HOSTS_VARIABLE),
         loop="none",
         ws="none",
         lifespan="off",

@@ -72,8 +72,6 @@ async def _serve(
 ) -> None:
     fd = os.environ.get(CONTROL_VARIABLE)
     control = Control(socket.socket(fileno=int(fd))) if fd else None
-    # Only loopback protects the control, and another site could point its own name there.
-    local = (listen.rpartition(":")[0], "localhost", "127.0.0.1", "[::1]")
     with bind(listen) as http_socket:
         async with Services() as services:
             app = storefront(
@@ -83,9 +81,8 @@ async def _serve(
                 https=https,
                 sample_accounts=sample_accounts,
                 control=control,
-                hosts=local if control else ("*",),
             )
-            await serve_until_signal(app, http_socket)
+            await serve_until_signal(app, http_socket, listen)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,12 @@
 """The web application: the pages of all users with their session."""
 
 import secrets
-from collections.abc import Sequence
 
 from grpc.aio import AioRpcError
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.sessions import SessionMiddleware
-from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Mount
@@ -34,11 +32,10 @@ def storefront(
     https: bool = False,
     sample_accounts: bool = False,
     control: Control | None = None,
-    hosts: Sequence[str] = ("*",),
 ) -> Starlette:
     """Return the web application.
 
-    Sessions are signed with a random key, so a restart signs all users out.
+    Sign-ins are kept in memory, so a restart signs all users out.
 
     Args:
         services: the shop's services.
@@ -47,7 +44,6 @@ def storefront(
         https: whether browsers reach the pages by HTTPS; the session cookie is Secure then.
         sample_accounts: whether pages have sign-in forms with the password of the sample accounts.
         control: stops and starts services; without it, the platform has no such page.
-        hosts: the names that the header Host may have.
     """
     samples = SAMPLES if sample_accounts else None
     site = Site(services, control, console_url=console_url, samples=samples)
@@ -68,7 +64,6 @@ def storefront(
         ],
         middleware=[
             Middleware(SecurityHeaders),
-            Middleware(TrustedHostMiddleware, allowed_hosts=hosts),
             Middleware(SessionMiddleware, secret_key=secrets.token_hex(), https_only=https),
         ],
         exception_handlers={AioRpcError: site.show_rpc_error, HTTPException: show_http_error},

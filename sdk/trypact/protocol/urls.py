@@ -10,7 +10,7 @@ import re
 _HIDDEN = "***"
 _SCHEME = re.compile(r"([\w+.-]+://)?")
 # These name a file, in whose path "@" has no meaning.
-_FILE = re.compile(r"(sqlite[\w+]*|unix):///|(unix|unix-abstract|embedded):(?!//)")
+_FILE = re.compile(r"(sqlite[\w+]*|unix):///|(unix|unix-abstract|embedded):(?!//)|/(?!/)")
 # With other schemes, a user without a password may be a token.
 _DATABASE_SCHEMES = ("postgres", "mysql", "mariadb")
 # A parameter of a URL or of libpq, up to its value.

@@ -154,6 +154,7 @@ async def test_token_has_a_limited_number_of_sessions(
     for scope in ("operator", *["viewer"] * (SESSIONS_OF_TOKEN_MAX + 1)):
         response = await browser.submit("/sign-in", secret=secrets[scope])
         sessions.append(response.cookies[SESSION_COOKIE])
+        browser.client.cookies.clear()
 
     is_open = []
     for session in sessions[:3]:

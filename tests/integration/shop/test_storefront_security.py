@@ -1,17 +1,28 @@
 """The storefront against other sites, guessed passwords and curious users."""
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import httpx
 import pytest
-from trypact_shop import seed
+from trypact_shop import payment, seed
 from trypact_shop.contracts.validation import LINES_MAX, RATING_CHARACTERS_MAX
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.storefront.app import storefront as application
 from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Services
+from trypact_shop.storefront.site import FOLDER
 
-from tests.integration.shop.storefront_user import StorefrontUser, new_name, token_of
+from tests.integration.security.hostile_requests import HOSTILE, find_faults, paths_of
+from tests.integration.shop.buyer import Buyer
+from tests.integration.shop.storefront_user import (
+    PASSWORD,
+    StorefrontUser,
+    new_name,
+    register_platform,
+    register_seller,
+    token_of,
+)
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 
@@ -125,3 +136,76 @@ async def test_storefront_limits_failed_sign_ins_of_an_address(
 
 def test_storefront_hides_the_sample_accounts_by_default(user: StorefrontUser) -> None:
     assert seed.PASSWORD not in user.open("/sign-in")
+
+
+@pytest.mark.parametrize("path", ["/sign-out", "/sign-in"])
+async def test_storefront_rejects_a_copied_cookie_when_its_sign_in_has_ended(
+    user: StorefrontUser, guest: httpx.AsyncClient, path: str
+) -> None:
+    user.register()
+    copied = {"cookie": f"session={user.http.cookies['session']}"}
+
+    def status() -> int:
+        url = user.http.base_url.join("/orders")
+        return httpx.get(url, headers=copied, trust_env=False, timeout=60).status_code
+
+    assert status() == 200
+    # Another instance, or the same one after a restart.
+    assert (await guest.get("/orders", headers=copied)).status_code == 303
+
+    user.post(path, name=user.name, password=PASSWORD)
+
+    assert status() == 303
+
+
+def test_shop_servers_reject_foreign_host_names(cluster: ShopCluster, storefront: str) -> None:
+    gateway = cluster.children.all["gateway"].endpoint
+    for url in (storefront, f"http://{cluster.payment_http}", f"http://{gateway}"):
+        response = httpx.get(url, headers={"host": "evil.example"}, trust_env=False, timeout=60)
+        assert response.status_code == 421, url
+
+
+@pytest.mark.parametrize(
+    ("role", "rounds"),
+    [
+        ("buyer", 2),
+        *(
+            pytest.param(role, 2 * len(HOSTILE), marks=pytest.mark.soak)
+            for role in ("buyer", "office", "platform")
+        ),
+    ],
+)
+async def test_storefront_survives_hostile_values(
+    cluster: ShopCluster, guest: httpx.AsyncClient, user: StorefrontUser, role: str, rounds: int
+) -> None:
+    goods = Buyer(cluster)
+    user.register()
+    user.place_order(goods)
+    order_id = user.path.rpartition("/")[2]
+    user.post("/cart", sku_id=str(goods.sku_id), add="1")
+    name = user.name
+    if role != "buyer":
+        name = register_seller(cluster) if role == "office" else register_platform(cluster)
+    token = token_of((await guest.get("/sign-in")).text)
+    await guest.post("/sign-in", data={"name": name, "password": PASSWORD, "form_token": token})
+    assert (await guest.get("/orders")).status_code == 200
+    paths = [
+        path
+        for path in paths_of(
+            application(Services(), ""), order_id=order_id, sku_id=str(goods.sku_id)
+        )
+        if path.startswith(f"/{role}" if role != "buyer" else "/")
+    ]
+    # /sign-out comes last, because the other paths need the sign-in.
+    paths.sort(key=lambda path: path.startswith("/sign-"))
+
+    assert await find_faults(guest, paths, FOLDER, rounds) == {}
+
+
+@pytest.mark.parametrize("rounds", [4, pytest.param(4 * len(HOSTILE), marks=pytest.mark.soak)])
+async def test_payment_pages_survive_hostile_values(cluster: ShopCluster, rounds: int) -> None:
+    paths = ["/payOrder", "/payOrder?orderSn=1", "/static/{}", "/payed/notify"]
+    paths += ["/payed/notify/wechat", "/payed/notify/{}"]
+    url = f"http://{cluster.payment_http}"
+    async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=60) as client:
+        assert await find_faults(client, paths, Path(payment.__file__).parent, rounds) == {}
