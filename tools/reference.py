@@ -102,6 +102,7 @@ LIMIT_DESCRIPTIONS = {
     "ACTIONS_MAX": "Actions of one participant",
     "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations that a participant reports",
     "TOKENS_MAX": "Tokens that are neither revoked nor expired",
+    "SCOPES_MAX": "Scopes of one token",
     "TOKEN_BYTES_MIN": "The shortest token of `trypact token create --secret-file`",
     "TOKEN_BYTES_MAX": "The longest token; visible ASCII",
     "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token",

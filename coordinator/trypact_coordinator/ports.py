@@ -151,6 +151,14 @@ class DecisionStatus(NamedTuple):
     closed: bool = False
 
 
+class StoredDecision(NamedTuple):
+    """The status of a stored transaction, and the names of those that may read it."""
+
+    status: DecisionStatus
+    initiator: str
+    participants: tuple[str, ...]
+
+
 # A search converts this number of rows in one turn of the event loop, which takes about 1 ms.
 # Otherwise, a long list would delay all transactions.
 ROWS_IN_TURN = 10
@@ -166,6 +174,7 @@ class Query(msgspec.Struct, frozen=True, gc=False):
     text: str = ""
     text_labels: tuple[str, ...] = ()
     participant: str = ""
+    initiator: str = ""
     stuck: bool | None = None
     paused: bool | None = None
     # True: not closed, so undecided, unsettled or with outstanding deliveries.
@@ -385,10 +394,13 @@ class ObjectStore(Protocol):
         """Delete the object with the key of `old`, if it exists."""
         ...
 
-    async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
+    async def compare_and_set(
+        self, previous: ObjectT | None, new: ObjectT | None, audit: AuditEntry | None = None
+    ) -> bool:
         """Replace an object if the stored one equals `previous`; return whether it did.
 
         Both have the same key. One of them can be None, which means that there is no object.
+        The entry for the audit log is written even if the object has changed.
         """
         ...
 
@@ -525,7 +537,7 @@ class Journal(Protocol):
         """Return the xids that are stored."""
         ...
 
-    async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
+    async def decisions(self, xids: Sequence[str]) -> Mapping[str, StoredDecision]:
         """Return the status of each stored xid, whichever coordinator drives its transaction.
 
         The statuses survive a crash of the database, even if their records were lazy.

@@ -40,6 +40,9 @@ class Call(Generic[RequestT]):
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
     # For Confirm and Cancel: the result of the branch's Try, which `try_result` decodes.
     encoded_try_result: bytes = b""
+    # The name of the token that started the transaction, even if a joined service has added this
+    # branch; empty if it was started without a token. The coordinator has authenticated it.
+    initiator: str = ""
 
     @overload
     def try_result(self, as_type: type[ResultT]) -> ResultT: ...
@@ -90,6 +93,7 @@ class IncomingCall(NamedTuple):
     metadata: Mapping[str, str] = MappingProxyType({})
     # How far the coordinator's clock is ahead of this machine's.
     coordinator_ahead_us: int = 0
+    initiator: str = ""
 
 
 class PendingType(Enum):

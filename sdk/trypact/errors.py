@@ -342,7 +342,7 @@ class Unauthenticated(RequestRefused):
 
 
 class NotAllowed(RequestRefused):
-    """The token of this process does not allow the request."""
+    """The token of this process lacks a scope, or the transaction belongs to another token."""
 
     code = "NOT_ALLOWED"
 

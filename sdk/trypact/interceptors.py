@@ -7,7 +7,8 @@
     server = grpc.server(executor, interceptors=[SyncServerInterceptor()])
 
 Inside a transaction's block, the client interceptors add the metadata `trypact-xid` and
-`trypact-call`, the call's id, to unary calls. To make a call repeatable, pass your own id:
+`trypact-call`, the call's id, to unary calls. With tokens they also add `trypact-secret`, which
+lets the called service join. To make a call repeatable, pass your own id:
 `stub.Reserve(request, metadata=[("trypact-call", "first")])`. After UNAVAILABLE, DEADLINE_EXCEEDED
 and other ambiguous statuses the block does not commit unless the call is repeated successfully.
 Calls outside of a block are not changed.
@@ -29,6 +30,7 @@ import grpc.aio
 
 from trypact.client._propagation import (
     CALL_ID_KEY,
+    SECRET_KEY,
     XID_KEY,
     Metadata,
     TransactionContext,
@@ -60,11 +62,12 @@ class ClientInterceptor(grpc.aio.UnaryUnaryClientInterceptor):  # type: ignore[t
         if transaction is None:
             return await continuation(client_call_details, request)
         # Before Begin, whose replies come in any order: each run must give a call the same id.
-        call_id, metadata = _outgoing_metadata(transaction, client_call_details)
+        call_id = _register_call(transaction, client_call_details)
         if transaction.begin is not None:
             begun = transaction.begin()
             if inspect.isawaitable(begun):
                 await begun
+        metadata = _outgoing_metadata(transaction, call_id, client_call_details)
         details = client_call_details._replace(metadata=grpc.aio.Metadata(*metadata))
         call = await continuation(details, request)
         try:
@@ -92,8 +95,9 @@ class SyncClientInterceptor(grpc.UnaryUnaryClientInterceptor):  # type: ignore[t
         transaction = current_transaction()
         if transaction is None:
             return continuation(client_call_details, request)
-        call_id, metadata = _outgoing_metadata(transaction, client_call_details)
+        call_id = _register_call(transaction, client_call_details)
         _begin(transaction)
+        metadata = _outgoing_metadata(transaction, call_id, client_call_details)
         call = continuation(_Details.of(client_call_details, metadata), request)
         transaction.track_call(call_id, call)
         return call
@@ -157,16 +161,22 @@ def _begin(transaction: TransactionContext) -> None:
         )
 
 
-def _outgoing_metadata(
-    transaction: TransactionContext, details: Any
-) -> tuple[str, list[tuple[str, str | bytes]]]:
-    """Return the id of an outgoing call, and its metadata with the transaction."""
+def _register_call(transaction: TransactionContext, details: Any) -> str:
+    """Return the id of an outgoing call."""
     method = details.method.decode() if isinstance(details.method, bytes) else details.method
+    own_id = next((str(value) for key, value in details.metadata or () if key == CALL_ID_KEY), "")
+    return transaction.register_call(method, own_id)
+
+
+def _outgoing_metadata(
+    transaction: TransactionContext, call_id: str, details: Any
+) -> list[tuple[str, str | bytes]]:
+    """Return the metadata of an outgoing call, with the transaction."""
     metadata: Metadata = details.metadata or ()
-    own_id = next((str(value) for key, value in metadata if key == CALL_ID_KEY), "")
-    call_id = transaction.register_call(method, own_id)
-    kept = [(key, value) for key, value in metadata if key not in (XID_KEY, CALL_ID_KEY)]
-    return call_id, [*kept, (XID_KEY, transaction.xid), (CALL_ID_KEY, call_id)]
+    kept = [
+        (key, value) for key, value in metadata if key not in (XID_KEY, CALL_ID_KEY, SECRET_KEY)
+    ]
+    return [*kept, *transaction.headers(call_id).items()]
 
 
 class _Details(NamedTuple):

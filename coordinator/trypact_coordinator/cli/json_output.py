@@ -82,6 +82,7 @@ def summary_view(tx: admin_pb2.TransactionSummary) -> dict[str, Any]:
     return {
         "xid": tx.xid,
         "name": tx.name,
+        "initiator": tx.initiator,
         "state": state_name(tx.state),
         "mark": mark_name(tx.mark),
         "headline": tx.headline,

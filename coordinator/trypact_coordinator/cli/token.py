@@ -1,4 +1,4 @@
-"""`trypact token`: creates, lists, rotates and revokes the tokens of callers.
+"""`trypact token`: creates, lists, updates, rotates and revokes the tokens of callers.
 
 On the coordinator's host, these commands use its Unix socket, which needs no token.
 """
@@ -11,6 +11,7 @@ import click
 
 from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
 from trypact_coordinator.cli.output import Column, Format, ago, ahead, output_option, print_rows
+from trypact_coordinator.core.scopes import SCOPES
 from trypact_coordinator.server.admin_socket import is_private, socket_path
 from trypact_coordinator.settings import variable_of
 
@@ -26,7 +27,7 @@ _secret_file = click.option(
 
 @click.group()
 def token() -> None:
-    """Create, list, rotate and revoke tokens."""
+    """Create, list, update, rotate and revoke tokens."""
 
 
 @token.command()
@@ -37,7 +38,7 @@ def token() -> None:
     multiple=True,
     required=True,
     metavar="SCOPE",
-    help="initiator, participant:NAME, viewer, operator, payloads or admin. Can be repeated.",
+    help=f"One of {', '.join(SCOPES)}. Can be repeated.",
 )
 @click.option(
     "--lifetime", type=duration_ms, default="0s", metavar="DURATION", help="[default unlimited]"
@@ -110,6 +111,26 @@ def list_(output: Format, server: str, timeout: int) -> None:
     )
     if not response.required:
         click.echo("Callers without a token are accepted.", err=True)
+
+
+@token.command()
+@click.argument("name")
+@click.option("--add-scope", "add", multiple=True, metavar="SCOPE", help="Can be repeated.")
+@click.option("--remove-scope", "remove", multiple=True, metavar="SCOPE", help="Can be repeated.")
+@remote_options
+def update(
+    name: str, add: tuple[str, ...], remove: tuple[str, ...], server: str, timeout: int
+) -> None:
+    """Change the scopes of a token. Its services need no new token and no restart."""
+    from trypact.v1 import access_pb2
+
+    if not add and not remove:
+        raise click.UsageError("give --add-scope or --remove-scope")
+    request = access_pb2.UpdateTokenRequest(name=name, add_scopes=add, remove_scopes=remove)
+    with connected(local_socket(server), timeout) as remote:
+        error_message = f"the token of {name} was not updated"
+        response = remote.call(access_stub(remote).UpdateToken, request, error_message)
+    click.echo(f"{name}: {', '.join(response.token.scopes)}")
 
 
 @token.command()

@@ -52,6 +52,7 @@ for _command in COMMANDS:
 @click.option("--label", metavar="KEY=VALUE", help="With this label.")
 @click.option("--text", metavar="VALUE", help="With this id, or a label of this value.")
 @click.option("--participant", metavar="NAME", help="With a branch of this participant.")
+@click.option("--initiator", metavar="NAME", help="Started with a token of this name.")
 @click.option("--stuck", is_flag=True, help="Stuck: an operator is needed.")
 @click.option("--paused", is_flag=True, help="Paused by an operator.")
 @click.option("--open", "open_", is_flag=True, help="Open: not settled, or with deliveries left.")
@@ -84,6 +85,7 @@ def _filter(
     label: str | None,
     text: str | None,
     participant: str | None,
+    initiator: str | None,
     stuck: bool,
     paused: bool,
     open_: bool,
@@ -102,7 +104,13 @@ def _filter(
                 USAGE,
             )
         terms.append(f"label.{_quoted(key)}={_quoted(value)}")
-    texts = {"state": state, "name": name, "participant": participant, "text": text}
+    texts = {
+        "state": state,
+        "name": name,
+        "participant": participant,
+        "initiator": initiator,
+        "text": text,
+    }
     terms += [f"{key}={_quoted(value)}" for key, value in texts.items() if value is not None]
     flags = {"stuck": stuck, "paused": paused, "open": open_}
     terms += [f"{key}=true" for key, given in flags.items() if given]

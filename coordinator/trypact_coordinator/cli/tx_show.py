@@ -61,7 +61,8 @@ def _print_headline(tx: Any, now: int) -> None:
             line.append(f"  {flag}", style_of(flag))
     print_rich(line)
     started = views.micros(summary, "created_at")
-    facts = [f"started {ago(started, now)}"]
+    by = f" by {summary.initiator}" if summary.initiator else ""
+    facts = [f"started {ago(started, now)}{by}"]
     if summary.HasField("settled_at"):
         facts.append(f"settled after {briefly(views.micros(summary, 'settled_at') - started)}")
     elif tx.HasField("deadline_at") and not tx.HasField("decided_at"):

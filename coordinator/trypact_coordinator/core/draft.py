@@ -122,7 +122,7 @@ class Draft:
         state = next_branch_state(branch.state, trigger)
         self.branches[index] = replace(branch, state=state, **fields)
 
-    def admit(self, specs: tuple[BranchSpec, ...]) -> None:
+    def admit(self, specs: tuple[BranchSpec, ...], actor: str = "") -> None:
         """Add the branches that the transaction does not have yet.
 
         Raises BranchConflict for a known id with other content, and InvalidArgument.
@@ -134,7 +134,8 @@ class Draft:
         check_branches(new, known, interactive=True)
         self.branches.extend(new_branches(new))
         for spec in new:
-            self.log(EntryKind.REGISTERED, spec.id, spec.action)
+            entry = Entry(self.now, EntryKind.REGISTERED, spec.id, detail=spec.action, actor=actor)
+            self.entries.append(entry)
         self.write_forced(admits=True)
 
     def log(self, kind: EntryKind, branch_id: str = "", detail: str = "", number: int = 0) -> None:
@@ -328,6 +329,7 @@ class Draft:
                 not_after,
                 spec.trace_parent,
                 spec.metadata,
+                spec.initiator,
             )
         )
 

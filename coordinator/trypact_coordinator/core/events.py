@@ -106,6 +106,8 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
     branch: BranchSpec
     # Deliveries for the case that this branch refuses, which decides Cancel at once.
     deliveries: tuple[BranchSpec, ...] = ()
+    # The name of the token of a joined service.
+    actor: str = ""
 
 
 class CallEnded(msgspec.Struct, frozen=True, gc=False):
@@ -131,6 +133,8 @@ class RollbackRequested(msgspec.Struct, frozen=True, gc=False):
 
     reason: str = ""
     deliveries: tuple[BranchSpec, ...] = ()
+    # The name of the token of a joined service whose call has failed.
+    actor: str = ""
 
 
 class TimerFired(msgspec.Struct, frozen=True, gc=False):

@@ -30,7 +30,8 @@ def cancel_reason(tx: Transaction) -> str:
         case CancelCause.OPERATOR:
             return f"by {why.actor}: {why.detail}"
         case CancelCause.NEVER_STARTED:
-            return "GetDecision cancelled it before it was started"
+            caller = repr(why.actor) if why.actor else "GetDecision"
+            return f"{caller} cancelled it before it was started"
         case CancelCause.CLOCK_STEP:
             return "the journal's clock was set forward beyond the deadline"
         case CancelCause.GIVEN_UP:
@@ -73,13 +74,27 @@ def entry_event(entry: Entry) -> str:
     return entry.kind.name.lower().replace("_", " ")
 
 
+def entry_actor(tx: Transaction, entry: Entry) -> str:
+    """Return the operator or the token that caused a timeline entry; "" if none is recorded."""
+    if entry.kind is EntryKind.BEGUN:
+        return tx.spec.initiator
+    if entry.kind is EntryKind.DECIDED_CANCEL and tx.cancellation:
+        return tx.cancellation.actor
+    return entry.actor
+
+
 def entry_detail(tx: Transaction, entry: Entry) -> str:
     """Return the details of a timeline entry; "" if it has none."""
+    actor, why = entry_actor(tx, entry), tx.cancellation
     match entry.kind:
         case EntryKind.ANSWERED if entry.answer is AnswerKind.RETRY:
             return entry.detail or f"after {entry.number} ms"
         case EntryKind.DEADLINE_SHORTENED:
             return f"by {entry.number} ms, to the end of the reservation"
+        case EntryKind.BEGUN | EntryKind.REGISTERED if actor:
+            return f"{entry.detail}, by {actor}"
+        case EntryKind.DECIDED_CANCEL if actor and why and why.cause is CancelCause.ROLLBACK:
+            return f"by {actor}: {cancel_reason(tx)}"
         case EntryKind.DECIDED_CANCEL:
             return cancel_reason(tx)
         case EntryKind.RECOVERED:

@@ -100,13 +100,13 @@ def begin(
     return draft.advance()
 
 
-def tombstone(xid: str, now: int, epoch: int, policy: Policy) -> StepResult:
+def tombstone(xid: str, now: int, epoch: int, policy: Policy, actor: str = "") -> StepResult:
     """Cancel an xid that was never begun, so that a delayed begin is rejected."""
     spec = Spec(xid=xid, name="", timeout_ms=0, fingerprint=b"")
     transaction = Transaction(spec=spec, branches=(), created_at=now, deadline_at=now, epoch=epoch)
     draft = Draft(transaction, now, policy)
     draft.write_forced(admits=True)
-    draft.decide(Decision.CANCEL, Cancellation(CancelCause.NEVER_STARTED))
+    draft.decide(Decision.CANCEL, Cancellation(CancelCause.NEVER_STARTED, actor=actor))
     return draft.advance()
 
 
@@ -171,7 +171,7 @@ def _registered(draft: Draft, event: Registered) -> None:
             raise XidConflict(
                 f"transaction {draft.tx.xid} has a call that ended without a branch {spec.id!r}"
             )
-    draft.admit(branches)
+    draft.admit(branches, event.actor)
 
 
 def _call_ended(draft: Draft, event: CallEnded) -> None:
@@ -272,7 +272,7 @@ def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
         raise AlreadyConfirmed
     _require_cancellable(tx)
     draft.admit(event.deliveries)
-    draft.decide(Decision.CANCEL, Cancellation(CancelCause.ROLLBACK, event.reason))
+    draft.decide(Decision.CANCEL, Cancellation(CancelCause.ROLLBACK, event.reason, event.actor))
 
 
 def _require_undecided(tx: Transaction) -> None:

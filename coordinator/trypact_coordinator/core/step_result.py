@@ -49,6 +49,7 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     trace_parent: str = ""
     # The transaction's metadata, as (key, value).
     metadata: tuple[tuple[str, str], ...] = ()
+    initiator: str = ""
 
     @property
     def branch_id(self) -> str:

@@ -7,6 +7,7 @@ The structs have `gc=False`: immutable values cannot form a reference cycle.
 """
 
 from enum import IntEnum
+from functools import lru_cache
 
 import msgspec
 from trypact.protocol.connection_faults import Fault
@@ -70,6 +71,8 @@ class Decision(IntEnum):
     CANCEL = 2
     UNDECIDED = 3
     UNKNOWN = 4
+    # The caller may not read it.
+    WITHHELD = 5
 
 
 class State(IntEnum):
@@ -252,6 +255,10 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     trace_parent: str = ""
     # For the participants, sorted by key. Every call contains it.
     metadata: tuple[tuple[str, str], ...] = ()
+    # The owner: the name of the token that started the transaction; "" without a token.
+    initiator: str = ""
+    # For an interactive transaction with an owner; see `trypact.protocol.call_secrets`.
+    secret: str = ""
 
 
 class EntryKind(IntEnum):
@@ -291,7 +298,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     failure: Failure | None = None
     # A name, or the reason or error that a participant or an operator gave.
     detail: str = ""
-    # For an operator's command.
+    # The operator of a command, or the joined service that registered a branch.
     actor: str = ""
     # Milliseconds for RETRY and DEADLINE_SHORTENED, the epoch for RECOVERED, entries for OMITTED.
     number: int = 0
@@ -318,7 +325,7 @@ class Cancellation(
     cause: CancelCause
     # The reason or error that the participant, the initiator or the operator gave.
     detail: str = ""
-    # For OPERATOR.
+    # The operator, the joined service of a ROLLBACK, or the caller of NEVER_STARTED.
     actor: str = ""
     # The branch whose Try was not OK, with the number of its calls and its last answer.
     branch_id: str = ""
@@ -377,6 +384,8 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
     # The incoming calls to which joined services have added all their branches.
     ended_calls: tuple[str, ...] = ()
     timeline: tuple[Entry, ...] = ()
+    # For an outcome: the participants of the branches that were removed.
+    former_participants: tuple[str, ...] = ()
 
     @property
     def xid(self) -> str:
@@ -436,6 +445,18 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
             if branch.spec.id == branch_id:
                 return branch
         return None
+
+
+def participants_of(tx: Transaction) -> tuple[str, ...]:
+    """Return the distinct names of a transaction's participants, in the order of its branches."""
+    actions = tuple([branch.spec.action for branch in tx.branches])
+    return _participants(actions) or tx.former_participants
+
+
+# Transactions of one name usually have the same actions.
+@lru_cache(maxsize=256)
+def _participants(actions: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple({participant_of(action): None for action in actions})
 
 
 DECISION_OF = {

@@ -156,7 +156,7 @@ def check_deliveries(specs: Sequence[BranchSpec]) -> None:
 
 def _check_branch(spec: BranchSpec) -> None:
     check_id("id", spec.id, limits.BRANCH_ID_BYTES_MAX)
-    _check_action(spec.action)
+    check_action(spec.action)
     check_size("payload", spec.payload, limits.PAYLOAD_BYTES_MAX)
     if spec.delay_ms or spec.on is not DeliverOn.CONFIRM:
         _check_delivery(spec)
@@ -165,7 +165,7 @@ def _check_branch(spec: BranchSpec) -> None:
 
 
 @lru_cache(4096)
-def _check_action(action: str) -> None:
+def check_action(action: str) -> None:
     """Check an action. Cached, because every transaction uses the same few actions."""
     check_size("action", action, 2 * limits.ACTION_HALF_BYTES_MAX + 1)
     if not _ACTION.fullmatch(action):

@@ -34,6 +34,7 @@ class _SpecBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     spec: Spec
     branches: tuple[BranchSpec, ...]
     created_at: int
+    former_participants: tuple[str, ...]
 
 
 class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -82,7 +83,7 @@ _decode_progress = msgspec.msgpack.Decoder(_ProgressBlob).decode
 def encode_spec(tx: Transaction) -> bytes:
     """Encode the initiator's request: the specs and the creation time."""
     branches = [branch.spec for branch in tx.branches]
-    return _FORMAT + _encode((tx.spec, branches, tx.created_at))
+    return _FORMAT + _encode((tx.spec, branches, tx.created_at, tx.former_participants))
 
 
 def encode_progress(tx: Transaction) -> bytes:
@@ -182,4 +183,5 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
         cancellation=progress.cancellation,
         ended_calls=progress.ended_calls,
         timeline=progress.timeline,
+        former_participants=request.former_participants,
     )

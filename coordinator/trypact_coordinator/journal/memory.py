@@ -21,7 +21,7 @@ from trypact_coordinator.audit import (
     plan_pruning,
 )
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
-from trypact_coordinator.core.transaction import State, Transaction
+from trypact_coordinator.core.transaction import State, Transaction, participants_of
 from trypact_coordinator.journal.outcome import outcome_of, pruned_page
 from trypact_coordinator.journal.row import Row, check_batch, decision_status, row_of
 from trypact_coordinator.journal.transaction_query import matches, read_cursor, write_cursor
@@ -32,7 +32,6 @@ from trypact_coordinator.ports import (
     AppendResult,
     Backlog,
     DatabaseStatus,
-    DecisionStatus,
     DueTransaction,
     Health,
     Heartbeat,
@@ -45,6 +44,7 @@ from trypact_coordinator.ports import (
     Pruned,
     PruneScope,
     Query,
+    StoredDecision,
     StoredObject,
     Term,
     Write,
@@ -222,11 +222,17 @@ class MemoryJournal:
         store = self.store
         return frozenset(xid for xid in xids if xid in store.transactions or xid in store.outcomes)
 
-    async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
+    async def decisions(self, xids: Sequence[str]) -> Mapping[str, StoredDecision]:
         self.require_open()
         transactions, outcomes = self.store.transactions, self.store.outcomes
         found = [transactions[xid][0] if xid in transactions else outcomes.get(xid) for xid in xids]
-        return {tx.xid: decision_status(tx.state, tx.due_at is None) for tx in found if tx}
+        return {
+            tx.xid: StoredDecision(
+                decision_status(tx.state, tx.due_at is None), tx.spec.initiator, participants_of(tx)
+            )
+            for tx in found
+            if tx
+        }
 
     async def flush(self, xid: str) -> None:
         """Return at once, because a crash loses no record of the store."""
@@ -423,14 +429,18 @@ class MemoryObjects:
         self._journal.audit.add(audit)
         self._store.objects[type(old)].pop(old.key, None)
 
-    async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
+    async def compare_and_set(
+        self, previous: ObjectT | None, new: ObjectT | None, audit: AuditEntry | None = None
+    ) -> bool:
         self._journal.require_lease()
         either = previous or new
         if either is None:
             raise ValueError("compare_and_set needs an object")
         if self._store.objects[type(either)].get(either.key) != previous:
+            if audit is not None:
+                await self._journal.audit.write(audit)
             return False
-        await (self.delete(either) if new is None else self.save(new))
+        await (self.delete(either, audit) if new is None else self.save(new, audit))
         return True
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.core.transaction import Transaction, participants_of
 from trypact_coordinator.journal.codec import encode_progress, encode_spec
 from trypact_coordinator.journal.row import decode_or_log
 from trypact_coordinator.ports import Pruned
@@ -25,6 +25,9 @@ class OutcomeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     xid: str
     state: int
     settled_at: int
+    initiator: str
+    # Names with spaces between them.
+    participants: str
     spec: bytes
     progress: bytes
 
@@ -32,7 +35,8 @@ class OutcomeRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def outcome_of(tx: Transaction) -> Transaction:
     """Return a closed transaction without everything that its outcome does not need."""
     spec = replace(tx.spec, labels=(), trace_parent="", metadata=())
-    return replace(tx, spec=spec, branches=(), ended_calls=(), timeline=())
+    tx = replace(tx, spec=spec, former_participants=participants_of(tx))
+    return replace(tx, branches=(), ended_calls=(), timeline=())
 
 
 def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]:
@@ -40,7 +44,15 @@ def outcome_rows(stored: Iterable[tuple[str, bytes, bytes]]) -> list[OutcomeRow]
     transactions = [decode_or_log(*row) for row in stored]
     outcomes = [outcome_of(tx) for tx in transactions if tx is not None]
     return [
-        OutcomeRow(tx.xid, int(tx.state), tx.settled_at, encode_spec(tx), encode_progress(tx))
+        OutcomeRow(
+            tx.xid,
+            int(tx.state),
+            tx.settled_at,
+            tx.spec.initiator,
+            " ".join(tx.former_participants),
+            encode_spec(tx),
+            encode_progress(tx),
+        )
         for tx in outcomes
     ]
 

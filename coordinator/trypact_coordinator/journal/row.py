@@ -1,13 +1,13 @@
 """The columns of a transaction's row.
 
 The columns serve SQL: compare-and-set (version, epoch, write_id), recovery and retention (due_at,
-created_at, settled_at, stuck) and filters (name, state, paused, labels, participants). The two
-blobs, `spec` and `progress`, are authoritative; `find_inconsistencies` compares the columns with
-them.
+created_at, settled_at, stuck) and filters (name, state, paused, labels, participants, initiator).
+The two blobs, `spec` and `progress`, are authoritative; `find_inconsistencies` compares the columns
+with them.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, lru_cache
+from functools import cache
 
 import msgspec
 import structlog
@@ -19,7 +19,7 @@ from trypact_coordinator.core.transaction import (
     SETTLED,
     State,
     Transaction,
-    participant_of,
+    participants_of,
 )
 from trypact_coordinator.journal.codec import decode, encode_progress, encode_spec
 from trypact_coordinator.ports import AppendResult, DecisionStatus, Write, WriteStatus
@@ -43,10 +43,11 @@ class Row(msgspec.Struct, frozen=True, gc=False):
     paused: bool
     progress: bytes
     created_at: int
-    # The remaining columns are empty unless the record adds branches. `name` and `labels` are
-    # written by the first record only.
+    # The remaining columns are empty unless the record adds branches. `name`, `initiator` and
+    # `labels` are written by the first record only.
     spec: bytes | None
     name: str | None
+    initiator: str | None
     participants: tuple[str, ...] | None
     labels: tuple[str, ...]
     audit: AuditEntry | None
@@ -81,6 +82,7 @@ def row_of(write: Write) -> Row:
         created_at=tx.created_at,
         spec=encode_spec(tx) if adds_branches else None,
         name=without_nul(tx.spec.name) if adds_branches else None,
+        initiator=tx.spec.initiator if adds_branches else None,
         participants=participants_of(tx) if adds_branches else None,
         labels=labels_of(tx) if adds_branches else (),
         audit=record.audit,
@@ -146,17 +148,6 @@ def decision_status(state: int, is_closed: bool) -> DecisionStatus:
     return DecisionStatus(DECISION_OF[State(state)], state >= State.CONFIRMED, bool(is_closed))
 
 
-def participants_of(tx: Transaction) -> tuple[str, ...]:
-    """Return the distinct names of a transaction's participants, in the order of its branches."""
-    return _participants(tuple([branch.spec.action for branch in tx.branches]))
-
-
-# Transactions of one name usually have the same actions.
-@lru_cache(maxsize=256)
-def _participants(actions: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple({participant_of(action): None for action in actions})
-
-
 def labels_of(tx: Transaction) -> tuple[str, ...]:
     """Return a transaction's labels as stored."""
     return tuple([label_of(key, value) for key, value in tx.spec.labels])
@@ -204,6 +195,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
 
     xid: str
     name: str
+    initiator: str
     state: int
     version: int
     epoch: int
@@ -222,6 +214,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
 _EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
     "xid": lambda tx: tx.xid,
     "name": lambda tx: without_nul(tx.spec.name),
+    "initiator": lambda tx: tx.spec.initiator,
     "state": lambda tx: tx.state.value,
     "version": lambda tx: tx.version,
     "epoch": lambda tx: tx.epoch,

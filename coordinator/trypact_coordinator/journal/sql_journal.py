@@ -28,13 +28,13 @@ from trypact_coordinator.ports import (
     PRUNE_SLICE_US,
     ROWS_IN_TURN,
     Backlog,
-    DecisionStatus,
     DueTransaction,
     OpenCount,
     Page,
     Pruned,
     PruneScope,
     Query,
+    StoredDecision,
 )
 
 
@@ -102,9 +102,12 @@ class SqlJournal(ABC):
         rows = await self._read(self._sql["decisions"], _json_xids(xids), Pool.REQUESTS)
         return frozenset(row[0] for row in rows)
 
-    async def decisions(self, xids: Sequence[str]) -> Mapping[str, DecisionStatus]:
+    async def decisions(self, xids: Sequence[str]) -> Mapping[str, StoredDecision]:
         rows = await self._read_flushed("decisions", _json_xids(xids))
-        return {xid: decision_status(state, is_closed) for xid, state, is_closed in rows}
+        return {
+            xid: StoredDecision(decision_status(state, is_closed), initiator, tuple(names.split()))
+            for xid, state, is_closed, initiator, names in rows
+        }
 
     async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
         """Return rows that survive a crash of the database."""

@@ -38,7 +38,9 @@ class SqlObjects:
     async def delete(self, old: StoredObject, audit: AuditEntry | None = None) -> None:
         await self._database.commit([("delete_object", _columns(old))], audit)
 
-    async def compare_and_set(self, previous: ObjectT | None, new: ObjectT | None) -> bool:
+    async def compare_and_set(
+        self, previous: ObjectT | None, new: ObjectT | None, audit: AuditEntry | None = None
+    ) -> bool:
         if previous is not None and new is not None:
             statement = "replace_object", {**_columns(new), "previous": msgpack.encode(previous)}
         elif previous is not None:
@@ -47,7 +49,7 @@ class SqlObjects:
             statement = "add_object", _columns(new)
         else:
             raise ValueError("compare_and_set needs an object")
-        return await self._database.commit([statement]) == 1
+        return await self._database.commit([statement], audit) == 1
 
 
 def _columns(stored: StoredObject) -> dict[str, Any]:

@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 
 from trypact_coordinator.core.errors import InvalidArgument
-from trypact_coordinator.core.transaction import State, Transaction
-from trypact_coordinator.journal.row import label_of, labels_of, participants_of, without_nul
+from trypact_coordinator.core.transaction import State, Transaction, participants_of
+from trypact_coordinator.journal.row import label_of, labels_of, without_nul
 from trypact_coordinator.ports import Query
 
 _CURSOR = re.compile(r"(\d{1,18}):([!-~]{1,128})")
@@ -107,6 +107,8 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     of_group = " AND ".join(conditions) or "true"
     if query.name:
         add("name = {name}")
+    if query.initiator:
+        add("initiator = {initiator}", initiator=without_nul(query.initiator))
     # The first of these indexes is used.
     if query.label is not None:
         add(dialect.has_label, IndexHint.LABEL, label=label_of(*query.label))
@@ -144,6 +146,7 @@ def matches(tx: Transaction, query: Query) -> bool:
         and (query.label is None or label_of(*query.label) in labels_of(tx))
         and (not query.text or _has_text(tx, query))
         and (not query.participant or query.participant in participants_of(tx))
+        and (not query.initiator or tx.spec.initiator == query.initiator)
         and (query.stuck is None or tx.stuck == query.stuck)
         and (query.paused is None or tx.paused == query.paused)
         and (query.open is None or (tx.due_at is not None) == query.open)

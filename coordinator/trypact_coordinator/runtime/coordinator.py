@@ -1,18 +1,21 @@
 """Transport-independent coordinator API, used by the gRPC services, the simulator and tests.
 
 `Coordinator` creates the runtime's components, and converts requests into events for the driver.
-Replies are sent when the requested change is durable.
+Replies are sent when the requested change is durable. Methods with an argument `rights` raise
+NotAllowed if the caller lacks a right to the transaction, or to something that the request names.
 """
 
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import TypeVar
 
 import msgspec
 import structlog
 from msgspec.structs import replace
-from trypact.protocol.connection_faults import PARTICIPANT, Fault
+from trypact.protocol import connection_faults
+from trypact.protocol.connection_faults import Fault
 from trypact.protocol.limits import (
     ACTOR_BYTES_MAX,
     PAGE_SIZE_MAX,
@@ -47,6 +50,7 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
+from trypact_coordinator.core.scopes import INITIATOR, PARTICIPANT, UNRESTRICTED, JoinedCall, Rights
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
@@ -282,6 +286,7 @@ class Coordinator:
             self._admission,
             self.registry,
             self._registry_exchange,
+            self.tokens.reserved_prefixes,
             self.clock,
             self.policy,
             self.stats,
@@ -468,7 +473,11 @@ class Coordinator:
     # ------------------------------------------------------------ initiators
 
     async def execute(
-        self, spec: Spec, branches: tuple[BranchSpec, ...], until: WaitUntil
+        self,
+        spec: Spec,
+        branches: tuple[BranchSpec, ...],
+        until: WaitUntil,
+        rights: Rights = UNRESTRICTED,
     ) -> Transaction:
         """Run a one-shot transaction, or join the existing one with the same xid and content.
 
@@ -476,12 +485,12 @@ class Coordinator:
         JournalError.
         """
         return await self.starter.submit_and_wait(
-            spec, branches, settled_or_conflicting(spec, until)
+            spec, branches, settled_or_conflicting(spec, until, rights), rights
         )
 
-    async def begin(self, spec: Spec) -> Transaction:
+    async def begin(self, spec: Spec, rights: Rights = UNRESTRICTED) -> Transaction:
         """Start an interactive transaction, or join the existing one with the same content."""
-        return await self.starter.submit_and_wait(spec, (), exists)
+        return await self.starter.submit_and_wait(spec, (), exists, rights)
 
     async def try_branch(
         self,
@@ -489,6 +498,8 @@ class Coordinator:
         spec: Spec | None,
         branch: BranchSpec,
         deliveries: tuple[BranchSpec, ...] = (),
+        rights: Rights = UNRESTRICTED,
+        call: JoinedCall | None = None,
     ) -> Branch:
         """Register a branch durably, call its Try, and return the branch with the answer.
 
@@ -501,6 +512,8 @@ class Coordinator:
             branch: tcc or saga.
             deliveries: registered with the branch, in case the decision precedes Commit or
                 Rollback.
+            rights: of the caller.
+            call: the incoming call of a joined service; None for the initiator.
 
         Raises AlreadyCancelled if the transaction is cancelled before the participant answers, or
         because the participant cannot process the call.
@@ -509,15 +522,18 @@ class Coordinator:
             raise InvalidArgument("begin.xid", f"is {spec.xid!r}, but xid is {xid!r}")
         if branch.is_delivery:
             raise InvalidArgument("branch.kind", "has no Try", "tcc or saga; commit takes others")
+        if call is not None:
+            _check_joining(call, spec, branch, deliveries)
         if spec is None:
-            tx = await self.get(xid)
+            tx = await self.get(xid, rights, call)
         else:
             check_deliveries(deliveries)
-            tx = await self.starter.submit_and_wait(spec, (branch, *deliveries), exists)
+            tx = await self.starter.submit_and_wait(spec, (branch, *deliveries), exists, rights)
         if tx.branch(branch.id) is None and not tx.decided:
+            rights.require_branches((branch,))
             await self._check_registered(lambda: self.registry.check((branch,)))
-        new = await self._new_deliveries(xid, deliveries)
-        await self._driver.request(xid, Registered(branch, new))
+        new = await self._new_deliveries(xid, deliveries, rights)
+        await self._driver.request(xid, Registered(branch, new, rights.name if call else ""))
         tx = await self._driver.wait(xid, lambda tx: tx.decided or tried(tx, branch.id))
         registered = tx.branch(branch.id)
         if registered is None:
@@ -528,32 +544,68 @@ class Coordinator:
             raise AlreadyCancelled(already_cancelled(tx))
         return registered
 
-    async def end_call(self, xid: str, call: CallEnded) -> None:
+    async def end_call(
+        self, xid: str, ended: CallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
+    ) -> None:
         """Record that a call is complete. Raises XidConflict if it has other branches."""
-        await self._driver.request(xid, call)
+        await self._authorize(xid, rights, JoinedCall(ended.call_id, secret))
+        await self._driver.request(xid, ended)
 
-    async def commit(self, xid: str, run: CommitRequested, until: WaitUntil) -> Transaction:
+    async def fail_call(self, xid: str, call: JoinedCall, reason: str, rights: Rights) -> None:
+        """Decide Cancel, because a joined service has failed. Raises AlreadyConfirmed."""
+        check_size("failure", reason, REASON_BYTES_MAX)
+        await self._authorize(xid, rights, call)
+        await self._driver.request(xid, RollbackRequested(reason, actor=rights.name))
+
+    async def commit(
+        self, xid: str, run: CommitRequested, until: WaitUntil, rights: Rights = UNRESTRICTED
+    ) -> Transaction:
         """Decide Confirm.
 
         Raises AlreadyCancelled, XidConflict unless the transaction has exactly the branches of the
         run, or TryUnsettled unless every Try is OK.
         """
-        new = await self._new_deliveries(xid, run.deliveries)
+        await self._authorize(xid, rights)
+        new = await self._new_deliveries(xid, run.deliveries, rights)
         branch_ids = (*run.branch_ids, *(delivery.id for delivery in run.deliveries))
         await self._driver.request(xid, CommitRequested(new, branch_ids, run.call_ids))
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
     async def rollback(
-        self, xid: str, reason: str, deliveries: tuple[BranchSpec, ...], until: WaitUntil
+        self,
+        xid: str,
+        reason: str,
+        deliveries: tuple[BranchSpec, ...],
+        until: WaitUntil,
+        rights: Rights = UNRESTRICTED,
     ) -> Transaction:
         """Decide Cancel. Raises AlreadyConfirmed."""
         check_size("reason", reason, REASON_BYTES_MAX)
-        new = await self._new_deliveries(xid, deliveries)
+        await self._authorize(xid, rights)
+        new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.request(xid, RollbackRequested(reason, new))
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
-    async def get(self, xid: str) -> Transaction:
-        """Return the durable state of a transaction. Raises UnknownTransaction."""
+    async def get(
+        self, xid: str, rights: Rights = UNRESTRICTED, call: JoinedCall | None = None
+    ) -> Transaction:
+        """Return the durable state of a transaction to its owner, or to the service of a call.
+
+        Raises UnknownTransaction.
+        """
+        tx = await self._find(xid)
+        if call is None:
+            rights.require_owner(tx)
+        else:
+            rights.require_call(tx, call)
+        return tx
+
+    async def _authorize(self, xid: str, rights: Rights, call: JoinedCall | None = None) -> None:
+        """Check the caller before a request. The owner never changes, so this is no race."""
+        if not rights.is_unrestricted:
+            await self.get(xid, rights, call)
+
+    async def _find(self, xid: str) -> Transaction:
         check_xid(xid)
         tx = self._driver.peek(xid)
         if tx is not None:
@@ -565,41 +617,67 @@ class Coordinator:
             raise UnknownTransaction(f"transaction {xid} does not exist")
         return loaded
 
-    async def wait(self, xid: str, until: WaitUntil) -> Transaction:
+    async def wait(self, xid: str, until: WaitUntil, rights: Rights = UNRESTRICTED) -> Transaction:
         """Return the transaction when it is decided or settled. Raises UnknownTransaction."""
         check_xid(xid)
+        await self._authorize(xid, rights)
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
-    async def decision(self, xid: str, cancel_if_unknown: bool) -> DecisionStatus:
+    async def decision(
+        self, xid: str, cancel_if_unknown: bool, rights: Rights = UNRESTRICTED
+    ) -> DecisionStatus:
         """Return the decision for an xid, and whether it is durably settled and closed.
 
         An xid that does not exist is UNKNOWN, which does not mean Cancel: it may still be started.
         With `cancel_if_unknown` it is durably cancelled first, so that it cannot be started later.
         """
         check_xid(xid)
+        if cancel_if_unknown:
+            rights.require(INITIATOR)
         if xid not in self._driver and await self._journal.load(xid) is None:
             if not cancel_if_unknown:
                 return DecisionStatus(Decision.UNKNOWN)
             if xid not in self._driver:
+                rights.require_xid(xid, self.tokens.reserved_prefixes())
                 now, epoch = self.clock.now(), self._driver.epoch
-                self._driver.open(xid, tombstone(xid, now, epoch, self.policy))
+                self._driver.open(xid, tombstone(xid, now, epoch, self.policy, rights.name))
         tx = await self._driver.wait(xid, exists)
+        rights.require_decision(tx)
         stored = await self._journal.load(xid) if tx.settled else None
         if stored is not None:
             await self._journal.flush(xid)
         return decision_status(tx, stored)
 
-    async def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
-        """Return the durable status of each xid. Raises InvalidArgument or LimitExceeded."""
+    async def decisions(
+        self, xids: Sequence[str], rights: Rights = UNRESTRICTED
+    ) -> list[DecisionStatus]:
+        """Return the durable status of each xid. Raises InvalidArgument or LimitExceeded.
+
+        A status that the caller may not read is WITHHELD. An error would end the cleanup of a fence
+        that several participants share.
+        """
         if len(xids) > PAGE_SIZE_MAX:
             raise LimitExceeded("xids", f"has {len(xids)}", f"at most {PAGE_SIZE_MAX}")
         for xid in xids:
             check_xid(xid)
-        stored, unknown = await self._journal.decisions(xids), DecisionStatus(Decision.UNKNOWN)
+        unknown, withheld = DecisionStatus(Decision.UNKNOWN), DecisionStatus(Decision.WITHHELD)
+        # Most transactions have the same initiator and participants.
+        may_read = cache(rights.may_read_decision)
+        stored = {
+            xid: status if may_read(initiator, participants) else withheld
+            for xid, (status, initiator, participants) in (
+                await self._journal.decisions(xids)
+            ).items()
+        }
         return [stored.get(xid, unknown) for xid in xids]
 
     async def report(
-        self, xid: str, branch_id: str, operation: Operation, answer: Ok | Refused
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation,
+        answer: Ok | Refused,
+        rights: Rights = UNRESTRICTED,
     ) -> tuple[Decision, bool]:
         """Complete a PENDING operation with the participant's answer.
 
@@ -609,9 +687,12 @@ class Coordinator:
             check_size("answer.ok.result", answer.result, RESULT_BYTES_MAX)
         else:
             check_size("answer.refused.reason", answer.reason, REASON_BYTES_MAX)
-        branch = (await self.get(xid)).branch(branch_id)
+        tx = await self._find(xid)
+        rights.require_decision(tx)
+        branch = tx.branch(branch_id)
         if branch is None:
             raise UnknownBranch(f"transaction {xid} has no branch {branch_id!r}")
+        rights.require(f"{PARTICIPANT}:{branch.spec.participant}")
         is_outstanding = OUTSTANDING_OPERATION.get(branch.state) is operation
         tx = await self._driver.request(xid, Reported(branch_id, operation, answer))
         return tx.decision, is_outstanding
@@ -671,7 +752,9 @@ class Coordinator:
         # The health service is optional.
         if failed is None or failed.failure is Failure.NO_HANDLER:
             return instance.instance, warning
-        remedy = PARTICIPANT.remedy(CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE))
+        remedy = connection_faults.PARTICIPANT.remedy(
+            CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE)
+        )
         log.warning(
             "registered instance cannot be called",
             participant=instance.participant,
@@ -713,7 +796,7 @@ class Coordinator:
         return PingResult(instance.instance, instance.endpoint, failed, round_trip_us)
 
     async def _new_deliveries(
-        self, xid: str, deliveries: tuple[BranchSpec, ...]
+        self, xid: str, deliveries: tuple[BranchSpec, ...], rights: Rights
     ) -> tuple[BranchSpec, ...]:
         """Return the deliveries that the transaction does not have, one for each subscriber."""
         if not deliveries:
@@ -724,12 +807,22 @@ class Coordinator:
         if tx.decided:
             # The core rejects them with the decision, which is a better answer than the registry's.
             return new
+        rights.require_branches(new)
         return await self._check_registered(lambda: self._expand_deliveries(new))
 
     def _expand_deliveries(self, deliveries: tuple[BranchSpec, ...]) -> tuple[BranchSpec, ...]:
         expanded = self.registry.expand_topics(deliveries, "deliveries")
         self.registry.check(expanded)
         return expanded
+
+
+def _check_joining(
+    call: JoinedCall, spec: Spec | None, branch: BranchSpec, deliveries: tuple[BranchSpec, ...]
+) -> None:
+    if spec is not None or deliveries:
+        raise InvalidArgument("call_id", "is set together with a begin or deliveries")
+    if not call.contains(branch.id):
+        raise InvalidArgument("branch.id", f"does not begin with the call id: {call.id}/")
 
 
 async def _cancel(task: asyncio.Task[None] | None) -> None:

@@ -8,7 +8,7 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import Sequence
-from functools import lru_cache
+from itertools import chain
 
 import structlog
 from msgspec.structs import replace
@@ -21,21 +21,12 @@ from trypact_coordinator.core.errors import (
     UnknownToken,
 )
 from trypact_coordinator.core.policy import MILLISECOND
-from trypact_coordinator.core.validation import check_id, check_participant
+from trypact_coordinator.core.scopes import ADMIN, check_scopes, reserved_prefixes
+from trypact_coordinator.core.validation import check_id
 from trypact_coordinator.ports import Clock, ObjectStore, Token
 
 log = structlog.get_logger(__name__)
 
-INITIATOR, VIEWER, OPERATOR, PAYLOADS, ADMIN = (
-    "initiator",
-    "viewer",
-    "operator",
-    "payloads",
-    "admin",
-)
-# The scope of one participant is "participant:NAME".
-PARTICIPANT = "participant"
-SCOPES = (INITIATOR, f"{PARTICIPANT}:NAME", VIEWER, OPERATOR, PAYLOADS, ADMIN)
 # `last_used_at` is saved at most once in this time.
 LAST_USED_INTERVAL_US = 10 * 60 * 1_000_000
 
@@ -57,6 +48,7 @@ class Tokens:
         self._saving: set[asyncio.Task[None]] = set()
         # Whether callers need a token: one with the scope `admin` exists, or existed.
         self.are_required = False
+        self._reserved_prefixes: tuple[str, ...] | None = None
 
     async def load(self) -> None:
         """Load the tokens of the journal, and the changes of other coordinators."""
@@ -70,6 +62,17 @@ class Tokens:
     def overview(self) -> Sequence[Token]:
         """Return all tokens, including invalid ones, by name and age."""
         return sorted(self._by_hash.values(), key=lambda token: (token.name, token.created_at))
+
+    def reserved_prefixes(self) -> tuple[str, ...]:
+        """Return the prefixes of xids that the newest token of each name reserves.
+
+        An invalid token counts too, so that no other caller can take its xids before it is
+        replaced.
+        """
+        if self._reserved_prefixes is None:
+            newest = {token.name: token.scopes for token in self.overview()}
+            self._reserved_prefixes = reserved_prefixes(chain(*newest.values()))
+        return self._reserved_prefixes
 
     def authenticate(self, secret: str) -> Token | None:
         """Return the token that a caller has sent, or None if it is not valid."""
@@ -114,7 +117,7 @@ class Tokens:
         Raises InvalidArgument or LimitExceeded.
         """
         check_id("name", name, limits.ACTOR_BYTES_MAX)
-        _check_scopes(scopes)
+        check_scopes(scopes)
         _check_duration("lifetime_ms", lifetime_ms)
         async with self._changing:
             await self._load()
@@ -123,6 +126,26 @@ class Tokens:
                 raise InvalidArgument("name", why, "another name, or `trypact token rotate`")
             expires_at = self._end_of(lifetime_ms)
             return await self._create(name, tuple(scopes), created_by, expires_at, secret, audit)
+
+    async def update(
+        self, name: str, add: Sequence[str], remove: Sequence[str], audit: AuditEntry | None = None
+    ) -> Token:
+        """Change the scopes of all valid tokens with a name; return the newest one.
+
+        Raises UnknownToken, InvalidArgument or LimitExceeded.
+        """
+        async with self._changing:
+            await self._load()
+            scopes = _updated_scopes(self._require(name)[-1].scopes, add, remove)
+            while True:
+                valid = self._require(name)
+                old = next((token for token in valid if token.scopes != scopes), None)
+                if old is None:
+                    return valid[-1]
+                # Another coordinator may revoke it meanwhile, which must not be undone.
+                await self._objects.compare_and_set(old, replace(old, scopes=scopes), audit)
+                audit = None
+                await self._load()
 
     async def rotate(
         self,
@@ -213,6 +236,7 @@ class Tokens:
 
     def _add(self, token: Token) -> None:
         self._by_hash[token.hash] = token
+        self._reserved_prefixes = None
         self.are_required = self.are_required or ADMIN in token.scopes
 
     def _save_last_use(self, token: Token, now: int) -> None:
@@ -234,26 +258,19 @@ class Tokens:
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
 
-@lru_cache(maxsize=256)
-def granted_scopes(scopes: tuple[str, ...]) -> frozenset[str]:
-    """Return the scopes of a token with those that they include."""
-    granted = set(scopes)
-    if OPERATOR in granted or PAYLOADS in granted:
-        granted.add(VIEWER)
-    if any(scope.startswith(f"{PARTICIPANT}:") for scope in scopes):
-        granted.add(PARTICIPANT)
-    return frozenset(granted)
-
-
-def _check_scopes(scopes: Sequence[str]) -> None:
-    if not scopes:
-        raise InvalidArgument("scopes", "is empty", ", ".join(SCOPES))
-    for scope in scopes:
-        kind, colon, participant = scope.partition(":")
-        if kind == PARTICIPANT and colon:
-            check_participant(participant)
-        elif scope not in SCOPES:
-            raise InvalidArgument("scopes", f"{scope!r} is not a scope", ", ".join(SCOPES))
+def _updated_scopes(
+    scopes: tuple[str, ...], add: Sequence[str], remove: Sequence[str]
+) -> tuple[str, ...]:
+    for scope in remove:
+        if scope not in scopes:
+            why = f"{scope!r} is no scope of this token"
+            raise InvalidArgument("remove_scopes", why, ", ".join(scopes))
+        if scope == ADMIN:
+            # After a restart without an admin token, callers would need no token.
+            raise InvalidArgument("remove_scopes", "has admin", "`trypact token revoke` instead")
+    updated = tuple(dict.fromkeys([*(scope for scope in scopes if scope not in remove), *add]))
+    check_scopes(updated)
+    return updated
 
 
 def _check_duration(field: str, duration_ms: int) -> None:

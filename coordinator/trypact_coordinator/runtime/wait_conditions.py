@@ -5,6 +5,7 @@ from enum import Enum
 from operator import attrgetter
 
 from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
+from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
     SETTLED,
@@ -49,10 +50,10 @@ def tried(tx: Transaction, branch_id: str) -> bool:
     return branch is not None and branch.state is BranchState.TRIED
 
 
-def settled_or_conflicting(spec: Spec, until: WaitUntil) -> Condition:
-    """Return a condition that holds when `until` is reached, or at once if the content differs."""
+def settled_or_conflicting(spec: Spec, until: WaitUntil, rights: Rights) -> Condition:
+    """Return a condition that holds when `until` is reached, or at once for another transaction."""
     is_reached, fingerprint = CONDITION_FOR[until], spec.fingerprint
-    return lambda tx: is_reached(tx) or tx.spec.fingerprint != fingerprint
+    return lambda tx: is_reached(tx) or tx.spec.fingerprint != fingerprint or not rights.owns(tx)
 
 
 def decision_status(tx: Transaction, flushed: Transaction | None) -> DecisionStatus:

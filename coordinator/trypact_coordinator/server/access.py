@@ -1,8 +1,8 @@
 """Decides which callers may call which methods of the coordinator.
 
 `SCOPES` has the scopes of every method; a method without an entry is rejected. Some rights depend
-on the request, for example on the name of a participant. The services check those with
-`current_caller`.
+on the request, for example on the name of a participant. The services check those with the
+`Rights` of `current_caller`.
 """
 
 import re
@@ -14,17 +14,21 @@ from trypact.protocol.limits import ACTOR_BYTES_MAX
 from trypact.protocol.metadata import AUTHORIZATION, BEARER
 
 from trypact_coordinator.core.errors import NotAllowed, Unauthenticated
-from trypact_coordinator.ports import Token
-from trypact_coordinator.runtime.tokens import (
+from trypact_coordinator.core.scopes import (
     ADMIN,
     INITIATOR,
     OPERATOR,
     PARTICIPANT,
+    SUBSCRIBER,
+    UNRESTRICTED,
     VIEWER,
-    Tokens,
-    granted_scopes,
+    XID,
+    Rights,
+    rights_of,
 )
-from trypact_coordinator.runtime.tokens import SCOPES as TOKEN_SCOPES
+from trypact_coordinator.core.scopes import SCOPES as TOKEN_SCOPES
+from trypact_coordinator.ports import Token
+from trypact_coordinator.runtime.tokens import Tokens
 
 # Service -> method -> the scopes of which a caller needs one.
 _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
@@ -46,7 +50,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Register": (PARTICIPANT,),
         "Renew": (PARTICIPANT,),
         "Deregister": (PARTICIPANT,),
-        "ListParticipants": (VIEWER,),
+        "ListParticipants": (VIEWER, INITIATOR),
     },
     "trypact.v1.AdminService": {
         "ListTransactions": (VIEWER,),
@@ -65,6 +69,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     "trypact.v1.AccessService": {
         "CreateToken": (ADMIN,),
         "ListTokens": (ADMIN,),
+        "UpdateToken": (ADMIN,),
         "RotateToken": (ADMIN,),
         "RevokeToken": (ADMIN,),
         "RotateCallKey": (ADMIN,),
@@ -83,8 +88,13 @@ SCOPES = {
 }
 
 # The scopes in the URIs of client certificates.
-URI_KINDS = tuple(scope.partition(":")[0] for scope in TOKEN_SCOPES)
-_NAME = rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{ACTOR_BYTES_MAX - 1}}}"
+URI_KINDS = tuple(dict.fromkeys(scope.partition(":")[0] for scope in TOKEN_SCOPES))
+# The URIs of these kinds end with the argument of their scope, and the others with a name.
+_WITH_ARGUMENT = (PARTICIPANT, SUBSCRIBER, XID)
+_CERTIFICATE = "certificate"
+# The name of a caller of the Unix socket without a token. No token can have it.
+SOCKET_ACTOR = "local administrator"
+_NAME = rf"[A-Za-z0-9][A-Za-z0-9._@*-]{{0,{ACTOR_BYTES_MAX - 1}}}"
 _URI = re.compile(rf"trypact://(?P<kind>{'|'.join(URI_KINDS)})/(?P<name>{_NAME})")
 
 
@@ -103,18 +113,23 @@ class Caller(NamedTuple):
         """The name of the caller's token; "" without one."""
         return self.token.name if self.token else ""
 
+    @property
+    def rights(self) -> Rights:
+        """What the caller may do."""
+        if self.uses_socket:
+            return Rights(self.name or SOCKET_ACTOR)
+        if self.token is None:
+            return UNRESTRICTED
+        is_certificate = self.token.id == _CERTIFICATE
+        return rights_of(self.token.name, self.token.scopes, is_certificate=is_certificate)
+
     def has_any(self, scopes: Iterable[str]) -> bool:
         """Return whether the caller has one of these scopes."""
-        if self.token is None or self.uses_socket:
-            return True
-        granted = granted_scopes(self.token.scopes)
-        return ADMIN in granted or not granted.isdisjoint(scopes)
+        return any(map(self.rights.has, scopes))
 
     def require(self, *scopes: str) -> None:
         """Raise NotAllowed unless the caller has one of these scopes."""
-        if not self.has_any(scopes):
-            needed = " or ".join(scopes)
-            raise NotAllowed(f"the token of {self.name!r} lacks the scope {needed}")
+        self.rights.require(*scopes)
 
     def require_participant(self, name: str) -> None:
         """Raise NotAllowed unless the caller may act as a participant."""
@@ -246,8 +261,8 @@ def certificate_token(uris: Iterable[str]) -> Token | None:
     if not found:
         return None
     scopes = tuple(
-        f"{PARTICIPANT}:{match['name']}" if match["kind"] == PARTICIPANT else match["kind"]
+        f"{match['kind']}:{match['name']}" if match["kind"] in _WITH_ARGUMENT else match["kind"]
         for match in found
     )
     name = found[0]["name"]
-    return Token(id="certificate", name=name, scopes=scopes, hash=b"", created_at=0, created_by="")
+    return Token(id=_CERTIFICATE, name=name, scopes=scopes, hash=b"", created_at=0, created_by="")

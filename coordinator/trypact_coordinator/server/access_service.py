@@ -62,6 +62,16 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             now=wire.timestamp(self._clock.now()),
         )
 
+    async def UpdateToken(
+        self, request: access_pb2.UpdateTokenRequest, context: object
+    ) -> access_pb2.UpdateTokenResponse:
+        """Change the scopes of a token."""
+        add, remove = request.add_scopes, request.remove_scopes
+        changes = ", ".join([*(f"added {s}" for s in add), *(f"removed {s}" for s in remove)])
+        async with self._audited(context, "update token", request.name, changes) as entry:
+            token = await self._tokens.update(request.name, add, remove, entry)
+        return access_pb2.UpdateTokenResponse(token=_token(token))
+
     async def RotateToken(
         self, request: access_pb2.RotateTokenRequest, context: object
     ) -> access_pb2.RotateTokenResponse:

@@ -7,11 +7,9 @@ from trypact.protocol.text import shorten
 
 from trypact_coordinator.audit import SOCKET, AuditEntry
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.server.access import current_caller
+from trypact_coordinator.server.access import SOCKET_ACTOR, current_caller
 from trypact_coordinator.server.forwarding import forwarded_for
 
-# The actor of a caller of the Unix socket without a token.
-SOCKET_ACTOR = "local administrator"
 # The actor of a denied call without a valid token.
 UNAUTHENTICATED = "unauthenticated"
 _DETAIL_BYTES_MAX = 1024

@@ -14,7 +14,8 @@ from google.rpc import code_pb2, status_pb2
 from trypact.protocol.send_buffer import SendBuffer
 from trypact.v1 import initiator_pb2
 
-from trypact_coordinator.core.errors import InvalidArgument, Overloaded
+from trypact_coordinator.core.errors import InvalidArgument, NotAllowed, Overloaded
+from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.runtime.admission.start_request import StartRequest
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -53,7 +54,7 @@ class _ExecuteRequest(StartRequest):
 
     def __init__(self, stream: "ExecuteStream", item: Item) -> None:
         execute = item.execute
-        super().__init__(execute.begin.xid, execute.xid_is_new)
+        super().__init__(execute.begin.xid, stream.rights, execute.xid_is_new)
         self.id = item.id
         self.timeout_ms = item.timeout_ms
         self._stream = stream
@@ -64,9 +65,9 @@ class _ExecuteRequest(StartRequest):
         if self._item is not None:
             default_timeout_ms = self._stream.default_timeout_ms
             self.spec, self.branches, until = wire.execution_of(
-                self._item.execute, default_timeout_ms
+                self._item.execute, default_timeout_ms, self.rights.name
             )
-            self.condition = settled_or_conflicting(self.spec, until)
+            self.condition = settled_or_conflicting(self.spec, until, self.rights)
             self._item = None
 
     def reply(self, result: Transaction | Exception) -> None:
@@ -93,9 +94,19 @@ class ExecuteStream:
     Args:
         coordinator: runs the transactions.
         unary_methods: process the other requests, by the name of their field in `Item`.
+        rights: of the initiator.
+        on_denied: called with the error of each request that they do not allow.
     """
 
-    def __init__(self, coordinator: Coordinator, unary_methods: Mapping[str, UnaryMethod]) -> None:
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        unary_methods: Mapping[str, UnaryMethod],
+        rights: Rights,
+        on_denied: Callable[[NotAllowed], None],
+    ) -> None:
+        self.rights = rights
+        self._on_denied = on_denied
         self.default_timeout_ms = coordinator.policy.default_timeout_ms
         self._starter = coordinator.starter
         self._unary_methods = unary_methods
@@ -223,6 +234,8 @@ class ExecuteStream:
         elif type(result) is Overloaded:
             self._put(request, _overloaded_status(str(result), result.retry_after_ms))
         else:
+            if isinstance(result, NotAllowed):
+                self._on_denied(result)
             self._put(request, status_bytes(EXECUTE_STREAM, result))
 
     def _on_timeout(self, request: Request) -> None:

@@ -156,7 +156,7 @@ class Server:
             requires_token=self._requires_token,
             has_certificates=self._certificate is not None and self._certificate.verifies_clients,
         )
-        self._transactions = TransactionService(coordinator)
+        self._transactions = TransactionService(coordinator, self._on_denied)
         initiator_pb2_grpc.add_TransactionServiceServicer_to_server(self._transactions, server)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(
             RegistryService(coordinator), server

@@ -4,6 +4,7 @@
 
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
+from trypact_coordinator.core.scopes import VIEWER, Rights
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.registry import ParticipantView
@@ -24,6 +25,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         """Register an instance and its actions in the journal, and call its endpoint back."""
         current_caller().require_participant(request.participant)
         instance = wire.instance_of(request, self._coordinator.clock.now())
+        for topic, _ in instance.topics:
+            current_caller().rights.require_subscription(topic)
         name, warning = await self._coordinator.register(instance)
         request.instance = name
         return registry_pb2.RegisterResponse(
@@ -76,8 +79,14 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self, request: registry_pb2.ListParticipantsRequest, context: object
     ) -> registry_pb2.ListParticipantsResponse:
         """List all participants with their instances, circuit breaker and queue."""
+        rights, views = current_caller().rights, self._registry.overview()
+        if not rights.has(VIEWER):
+            named = (_actions_for(rights, view) for view in views)
+            return registry_pb2.ListParticipantsResponse(
+                participants=[p for p in named if p.actions]
+            )
         return registry_pb2.ListParticipantsResponse(
-            participants=[self._participant(view) for view in self._registry.overview()],
+            participants=[self._participant(view) for view in views],
             now=wire.timestamp(self._coordinator.clock.now()),
         )
 
@@ -100,6 +109,16 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             calls_queued=queue.queued,
             orphaned_xids=view.orphaned_xids,
         )
+
+
+def _actions_for(rights: Rights, view: ParticipantView) -> registry_pb2.Participant:
+    """Convert a participant for an initiator: only the actions that it may name."""
+    actions = [
+        registry_pb2.Action(verb=verb, kinds=map(wire.number, kinds))
+        for verb, kinds in view.actions
+        if rights.may_name(f"{view.name}.{verb}")
+    ]
+    return registry_pb2.Participant(name=view.name, actions=actions)
 
 
 def _instance(row: Instance, live: bool) -> registry_pb2.Instance:

@@ -2,23 +2,39 @@
 
 # ruff: noqa: N802 - gRPC names the methods
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from contextvars import copy_context
 from functools import cache
+from typing import Any
 
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
+from trypact_coordinator.core.errors import NotAllowed
+from trypact_coordinator.core.scopes import Rights
+from trypact_coordinator.core.transaction import Spec
 from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.tokens import INITIATOR
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import current_caller
+from trypact_coordinator.server.errors import EXECUTE_STREAM
 from trypact_coordinator.server.execute_stream import ExecuteStream, UnaryMethod
 
 
 class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
-    """Converts requests and responses, and calls the coordinator."""
+    """Converts requests and responses, and calls the coordinator.
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    Args:
+        coordinator: processes the requests.
+        on_denied: called with the method, the context and the error when a request of a stream is
+            denied, because the interceptor sees only errors that end a call.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        on_denied: Callable[[str, Any, NotAllowed], None] = lambda *_: None,
+    ) -> None:
+        self._on_denied = on_denied
         self._coordinator = coordinator
         self._streams: set[ExecuteStream] = set()
         self._draining = False
@@ -33,8 +49,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.ExecuteRequest, context: object
     ) -> initiator_pb2.ExecuteResponse:
         """Run a one-shot transaction."""
-        default_timeout_ms = self._coordinator.policy.default_timeout_ms
-        tx = await self._coordinator.execute(*wire.execution_of(request, default_timeout_ms))
+        rights, default_timeout_ms = _rights(), self._coordinator.policy.default_timeout_ms
+        execution = wire.execution_of(request, default_timeout_ms, rights.name)
+        tx = await self._coordinator.execute(*execution, rights)
         return initiator_pb2.ExecuteResponse(outcome=wire.transaction_outcome(tx))
 
     async def ExecuteStream(
@@ -49,7 +66,13 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             "commit": self.Commit,
             "rollback": self.Rollback,
         }
-        stream = ExecuteStream(self._coordinator, unary_methods)
+        # Replies are sent from callbacks, in which another caller may be the current one.
+        variables = copy_context()
+
+        def on_denied(error: NotAllowed) -> None:
+            variables.run(self._on_denied, EXECUTE_STREAM, context, error)
+
+        stream = ExecuteStream(self._coordinator, unary_methods, _rights(), on_denied)
         self._streams.add(stream)
         if self._draining:
             stream.drain()
@@ -63,30 +86,42 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.BeginRequest, context: object
     ) -> initiator_pb2.BeginResponse:
         """Start an interactive transaction."""
+        tx = await self._coordinator.begin(self._interactive_spec(request.begin), _rights())
+        return initiator_pb2.BeginResponse(
+            outcome=wire.transaction_outcome(tx), secret=tx.spec.secret
+        )
+
+    def _interactive_spec(self, begin: initiator_pb2.Begin) -> Spec:
         default_timeout_ms = self._coordinator.policy.default_timeout_ms
-        spec = wire.spec_of(request.begin, (), default_timeout_ms, interactive=True)
-        tx = await self._coordinator.begin(spec)
-        return initiator_pb2.BeginResponse(outcome=wire.transaction_outcome(tx))
+        return wire.spec_of(begin, (), default_timeout_ms, _rights().name, interactive=True)
 
     async def Try(
         self, request: initiator_pb2.TransactionServiceTryRequest, context: object
     ) -> initiator_pb2.TransactionServiceTryResponse:
         """Register a branch and call its Try."""
         xid = wire.xid_of(request.xid)
-        spec = None
-        if request.HasField("begin"):
-            default_timeout_ms = self._coordinator.policy.default_timeout_ms
-            spec = wire.spec_of(request.begin, (), default_timeout_ms, interactive=True)
+        spec = self._interactive_spec(request.begin) if request.HasField("begin") else None
+        call = wire.joined_call_of(request.call_id, request.secret) if request.call_id else None
         branch = wire.branch_spec(request.branch, "branch")
         deliveries = wire.branch_specs(request.deliveries, "deliveries")
-        tried = await self._coordinator.try_branch(xid, spec, branch, deliveries)
-        return initiator_pb2.TransactionServiceTryResponse(branch=wire.branch_outcome(tried))
+        tried = await self._coordinator.try_branch(xid, spec, branch, deliveries, _rights(), call)
+        response = initiator_pb2.TransactionServiceTryResponse(branch=wire.branch_outcome(tried))
+        if spec is not None and spec.initiator:
+            # The transaction may exist from an earlier run, with another secret than `spec`.
+            response.secret = (await self._coordinator.get(xid, _rights())).spec.secret
+        return response
 
     async def EndCall(
         self, request: initiator_pb2.EndCallRequest, context: object
     ) -> initiator_pb2.EndCallResponse:
-        """Record that a joined service has added all branches of a call."""
-        await self._coordinator.end_call(wire.xid_of(request.xid), wire.ended_call_of(request))
+        """Record that a joined service has added all branches of a call, or has failed."""
+        xid, call = wire.xid_of(request.xid), wire.joined_call_of(request.call_id, request.secret)
+        if request.failure:
+            await self._coordinator.fail_call(xid, call, request.failure, _rights())
+        else:
+            await self._coordinator.end_call(
+                xid, wire.ended_call_of(request), _rights(), call.secret
+            )
         return initiator_pb2.EndCallResponse()
 
     async def Commit(
@@ -97,6 +132,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             wire.xid_of(request.xid),
             wire.commit_of(request),
             wire.wait_until_of(request.wait_until),
+            _rights(),
         )
         return initiator_pb2.CommitResponse(outcome=wire.transaction_outcome(tx))
 
@@ -109,6 +145,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             request.reason,
             wire.branch_specs(request.deliveries, "deliveries"),
             wire.wait_until_of(request.wait_until),
+            _rights(),
         )
         return initiator_pb2.RollbackResponse(outcome=wire.transaction_outcome(tx))
 
@@ -116,31 +153,38 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.GetRequest, context: object
     ) -> initiator_pb2.GetResponse:
         """Return the state of a transaction."""
-        tx = await self._coordinator.get(wire.xid_of(request.xid))
-        return initiator_pb2.GetResponse(outcome=wire.transaction_outcome(tx))
+        call = wire.joined_call_of(request.call_id, request.secret) if request.call_id else None
+        rights = _rights()
+        tx = await self._coordinator.get(wire.xid_of(request.xid), rights, call)
+        outcome = wire.transaction_outcome(tx)
+        if call is not None and not rights.owns(tx):
+            for branch in outcome.branches:
+                if not (call.contains(branch.id) and rights.may_name(branch.action)):
+                    branch.result, branch.reason = b"", ""
+        return initiator_pb2.GetResponse(outcome=outcome)
 
     async def Wait(
         self, request: initiator_pb2.WaitRequest, context: object
     ) -> initiator_pb2.WaitResponse:
         """Return the state of a transaction when it is decided or settled."""
         xid = wire.xid_of(request.xid)
-        tx = await self._coordinator.wait(xid, wire.wait_until_of(request.wait_until))
+        tx = await self._coordinator.wait(xid, wire.wait_until_of(request.wait_until), _rights())
         return initiator_pb2.WaitResponse(outcome=wire.transaction_outcome(tx))
 
     async def GetDecision(
         self, request: initiator_pb2.GetDecisionRequest, context: object
     ) -> initiator_pb2.GetDecisionResponse:
         """Return the decision for an xid."""
-        if request.cancel_if_unknown:
-            current_caller().require(INITIATOR)
         xid = wire.xid_of(request.xid)
-        return _decision(await self._coordinator.decision(xid, request.cancel_if_unknown))
+        return _decision(
+            await self._coordinator.decision(xid, request.cancel_if_unknown, _rights())
+        )
 
     async def GetDecisions(
         self, request: initiator_pb2.GetDecisionsRequest, context: object
     ) -> initiator_pb2.GetDecisionsResponse:
         """Return the decisions for many xids."""
-        statuses = await self._coordinator.decisions(list(request.xids))
+        statuses = await self._coordinator.decisions(list(request.xids), _rights())
         return initiator_pb2.GetDecisionsResponse(decisions=map(_decision, statuses))
 
     async def ReportBranch(
@@ -148,7 +192,6 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
     ) -> initiator_pb2.ReportBranchResponse:
         """Complete a PENDING operation with the participant's answer."""
         xid, branch_id = wire.xid_of(request.xid), wire.branch_id_of(request.branch_id)
-        await self._require_participant_of(xid, branch_id)
         # How far this clock is ahead of the caller's.
         ahead_us = self._coordinator.clock.now() - request.now_us if request.now_us else 0
         decision, accepted = await self._coordinator.report(
@@ -156,17 +199,13 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             branch_id,
             wire.operation_of(request.operation),
             wire.reported_answer(request.answer, ahead_us),
+            _rights(),
         )
         return initiator_pb2.ReportBranchResponse(decision=wire.number(decision), accepted=accepted)
 
-    async def _require_participant_of(self, xid: str, branch_id: str) -> None:
-        """Raise NotAllowed unless the caller may act as the participant of a branch."""
-        caller = current_caller()
-        if caller.token is None:
-            return
-        for branch in (await self._coordinator.get(xid)).branches:
-            if branch.spec.id == branch_id:
-                caller.require_participant(branch.spec.participant)
+
+def _rights() -> Rights:
+    return current_caller().rights
 
 
 # There are only a few statuses, and a response has up to 1,000.

@@ -4,6 +4,7 @@ Enums have the same numbers in both. A number that the core lacks (unspecified, 
 client) is rejected with the name of its field.
 """
 
+import secrets
 from collections.abc import Sequence
 from enum import Enum
 from typing import Any, TypeVar
@@ -14,6 +15,7 @@ from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, Ok, Refused
+from trypact_coordinator.core.scopes import JoinedCall
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.transaction import (
     NEVER,
@@ -111,11 +113,11 @@ def branch_specs(
 
 
 def execution_of(
-    request: initiator_pb2.ExecuteRequest, default_timeout_ms: int
+    request: initiator_pb2.ExecuteRequest, default_timeout_ms: int, initiator: str
 ) -> tuple[Spec, tuple[BranchSpec, ...], WaitUntil]:
     """Convert an ExecuteRequest: the transaction, its branches, and when to respond."""
     branches = branch_specs(request.branches)
-    spec = spec_of(request.begin, branches, default_timeout_ms, interactive=False)
+    spec = spec_of(request.begin, branches, default_timeout_ms, initiator, interactive=False)
     return spec, branches, wait_until_of(request.wait_until)
 
 
@@ -123,6 +125,7 @@ def spec_of(
     begin: initiator_pb2.Begin,
     branches: tuple[BranchSpec, ...],
     default_timeout_ms: int,
+    initiator: str,
     *,
     interactive: bool,
 ) -> Spec:
@@ -138,12 +141,19 @@ def spec_of(
         labels=tuple(sorted(labels.items())) if (labels := begin.labels) else (),
         trace_parent=begin.trace_parent,
         metadata=metadata,
+        initiator=initiator,
+        secret=secrets.token_hex(16) if interactive and initiator else "",
     )
+
+
+def joined_call_of(call_id: str, secret: str) -> JoinedCall:
+    """Validate and return the incoming call of a joined service. Raises InvalidArgument."""
+    check_id("call_id", call_id, limits.BRANCH_ID_BYTES_MAX)
+    return JoinedCall(call_id, secret)
 
 
 def ended_call_of(request: initiator_pb2.EndCallRequest) -> CallEnded:
     """Convert the branches and calls that an EndCall lists."""
-    check_id("call_id", request.call_id, limits.BRANCH_ID_BYTES_MAX)
     for branch_id in request.branch_ids:
         check_id("branch_ids", branch_id, limits.BRANCH_ID_BYTES_MAX)
     return CallEnded(request.call_id, tuple(request.branch_ids), tuple(request.call_ids))

@@ -59,6 +59,8 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.trace_parent = call.trace_parent
     if call.metadata:
         body.metadata.update(call.metadata)
+    if call.initiator:
+        body.initiator = call.initiator
 
 
 def call_stream_request(batch: list[Call]) -> participant_pb2.CallStreamRequest:

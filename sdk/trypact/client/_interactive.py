@@ -18,11 +18,10 @@ from trypact.client import _rpc
 from trypact.client._propagation import TransactionContext, bind_transaction, current_transaction
 from trypact.client._requests import (
     cancellation_error,
-    get,
     parse_wait_until,
     raise_if_cancelled,
 )
-from trypact.client._rpc import ResponseT, Rpc, RpcClient, RpcSteps
+from trypact.client._rpc import Rpc, RpcClient, RpcSteps
 from trypact.client.branches import Branch, branch_of, message, notice, to_wire
 from trypact.client.outcome import BranchOutcome, Outcome, branch_outcome_of, outcome_of
 from trypact.client.outgoing_call import OutgoingCall
@@ -165,10 +164,23 @@ class BranchRegistrar:
         """Return the steps that commit or roll back."""
         raise NotImplementedError
 
+    @property
+    def _get_request(self) -> initiator_pb2.GetRequest:
+        context = self._context
+        if not context.call_id:
+            return initiator_pb2.GetRequest(xid=self.xid)
+        return initiator_pb2.GetRequest(
+            xid=self.xid, call_id=context.call_id, secret=context.secret
+        )
+
+    def _get(self) -> RpcSteps[Outcome]:
+        reply = yield from self._rpc_client.call(_rpc.GET, self._get_request)
+        return outcome_of(reply.outcome)
+
     def _cancellation_error(self, error: errors.AlreadyCancelled) -> RpcSteps[errors.TrypactError]:
         """Return TransactionCancelled with the outcome, or `error` if that is not available."""
         try:
-            outcome = yield from get(self._rpc_client, self.xid)
+            outcome = yield from self._get()
         except errors.TrypactError:
             return error
         self._outcome = outcome
@@ -180,44 +192,6 @@ class BranchRegistrar:
             return None
         reasons = "; ".join(self._context.unsettled.values())
         return errors.TryUnsettled(f"this run of transaction {self.xid} cannot commit: {reasons}")
-
-    def _request_rollback(self, reason: str, deliveries: Iterable[Branch]) -> RpcSteps[None]:
-        """Send Rollback. Raises UnknownTransaction; logs other errors."""
-        sent = [to_wire(branch) for branch in deliveries]
-        request = initiator_pb2.RollbackRequest(
-            xid=self.xid,
-            reason=shorten(reason),
-            deliveries=sent,
-            wait_until=WaitUntil.DECIDED.wire,
-        )
-        timeout = self._rollback_timeout
-        try:
-            try:
-                reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, timeout)
-            except errors.RequestRefused as error:
-                if not sent or isinstance(error, _NOT_ABOUT_DELIVERIES):
-                    raise
-                # Releasing reservations is more important than the deliveries.
-                logger.warning(
-                    "transaction %s is rolled back without its messages and notices: %s",
-                    self.xid,
-                    error,
-                )
-                del request.deliveries[:]
-                reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, timeout)
-            self._outcome = outcome_of(reply.outcome)
-        except errors.UnknownTransaction:
-            raise
-        except (errors.AlreadyConfirmed, errors.AlreadyCancelled) as error:
-            logger.warning("transaction %s was decided before this rollback: %s", self.xid, error)
-            with suppress(errors.TrypactError):
-                self._outcome = yield from get(self._rpc_client, self.xid)
-        except errors.TrypactError as error:
-            logger.warning(
-                "transaction %s could not be rolled back; its deadline cancels it: %s",
-                self.xid,
-                error,
-            )
 
     @property
     def _rollback_timeout(self) -> float:
@@ -354,13 +328,13 @@ class InitiatedTransaction(BranchRegistrar):
                 self._registered.add(delivery.id)
         return deliveries
 
-    def _call_and_begin(self, rpc: Rpc[ResponseT], request: Message) -> RpcSteps[ResponseT]:
+    def _call_and_begin(self, rpc: Rpc[Any], request: Message) -> RpcSteps[Any]:
         """Send a request that begins the transaction if nothing has before."""
         is_first = not self._begun and not self._ambiguous_begins
         self._ambiguous_begins += 1
         try:
             reply = yield from self._rpc_client.call_for_branch(
-                rpc, request, self.xid, is_new=is_first
+                rpc, request, self._get_request, is_new=is_first
             )
         except errors.OutcomeUnknown:
             raise
@@ -374,6 +348,7 @@ class InitiatedTransaction(BranchRegistrar):
             raise
         self._ambiguous_begins -= 1
         self._begun = True
+        self._context.secret = self._context.secret or reply.secret
         return reply
 
     def _ensure_begun(self) -> RpcSteps[None]:
@@ -417,6 +392,44 @@ class InitiatedTransaction(BranchRegistrar):
         except errors.UnknownTransaction:
             yield from self._cancel_unknown()
 
+    def _request_rollback(self, reason: str, deliveries: Iterable[Branch]) -> RpcSteps[None]:
+        """Send Rollback. Raises UnknownTransaction; logs other errors."""
+        sent = [to_wire(branch) for branch in deliveries]
+        request = initiator_pb2.RollbackRequest(
+            xid=self.xid,
+            reason=shorten(reason),
+            deliveries=sent,
+            wait_until=WaitUntil.DECIDED.wire,
+        )
+        timeout = self._rollback_timeout
+        try:
+            try:
+                reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, timeout)
+            except errors.RequestRefused as error:
+                if not sent or isinstance(error, _NOT_ABOUT_DELIVERIES):
+                    raise
+                # Releasing reservations is more important than the deliveries.
+                logger.warning(
+                    "transaction %s is rolled back without its messages and notices: %s",
+                    self.xid,
+                    error,
+                )
+                del request.deliveries[:]
+                reply = yield from self._rpc_client.call(_rpc.ROLLBACK, request, timeout)
+            self._outcome = outcome_of(reply.outcome)
+        except errors.UnknownTransaction:
+            raise
+        except (errors.AlreadyConfirmed, errors.AlreadyCancelled) as error:
+            logger.warning("transaction %s was decided before this rollback: %s", self.xid, error)
+            with suppress(errors.TrypactError):
+                self._outcome = yield from self._get()
+        except errors.TrypactError as error:
+            logger.warning(
+                "transaction %s could not be rolled back; its deadline cancels it: %s",
+                self.xid,
+                error,
+            )
+
     def _cancel_unknown(self) -> RpcSteps[None]:
         """Durably cancel the xid, so that the coordinator rejects a delayed Try."""
         request = initiator_pb2.GetDecisionRequest(xid=self.xid, cancel_if_unknown=True)
@@ -446,10 +459,17 @@ class JoinedTransactionBase(BranchRegistrar):
         return f"<{type(self).__name__} {self.xid} in call {self._context.call_id!r}>"
 
     def _register(self, branch: Branch) -> RpcSteps[BranchOutcome]:
-        request = initiator_pb2.TransactionServiceTryRequest(xid=self.xid, branch=to_wire(branch))
+        request = initiator_pb2.TransactionServiceTryRequest(
+            xid=self.xid,
+            branch=to_wire(branch),
+            call_id=self._context.call_id,
+            secret=self._context.secret,
+        )
         had_branches, self._has_branches = self._has_branches, True
         try:
-            reply = yield from self._rpc_client.call_for_branch(_rpc.TRY, request, self.xid)
+            reply = yield from self._rpc_client.call_for_branch(
+                _rpc.TRY, request, self._get_request
+            )
         except (errors.OutcomeUnknown, errors.XidConflict):
             # After a conflict, the initiator's Commit would cover the branches of another request.
             raise
@@ -484,18 +504,27 @@ class JoinedTransactionBase(BranchRegistrar):
             call_id=context.call_id,
             branch_ids=context.branch_ids,
             call_ids=context.call_ids,
+            secret=context.secret,
         )
         try:
-            yield from self._rpc_client.call_for_branch(_rpc.END_CALL, request, self.xid)
+            yield from self._rpc_client.call_for_branch(_rpc.END_CALL, request, self._get_request)
         except errors.XidConflict as conflict:
             yield from self._cancel(str(conflict))
             raise
 
     def _cancel(self, reason: str) -> RpcSteps[None]:
+        """End the call with a failure, which cancels the transaction. Errors are only logged."""
+        context = self._context
+        request = initiator_pb2.EndCallRequest(
+            xid=self.xid,
+            call_id=context.call_id,
+            secret=context.secret,
+            failure=shorten(f"in call {context.call_id}: {reason}"),
+        )
         try:
-            yield from self._request_rollback(f"in call {self._context.call_id}: {reason}", ())
-        except errors.UnknownTransaction as unknown:
-            logger.warning("transaction %s could not be rolled back: %s", self.xid, unknown)
+            yield from self._rpc_client.call(_rpc.END_CALL, request, self._rollback_timeout)
+        except errors.TrypactError as error:
+            logger.warning("transaction %s could not be rolled back: %s", self.xid, error)
 
 
 def _as_refusal(error: errors.TrypactError) -> errors.TrypactError:

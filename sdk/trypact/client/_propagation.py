@@ -17,9 +17,11 @@ from typing import Any
 from trypact.client.branches import Branch, free_id, with_ids
 from trypact.context import Context, bound, current
 from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
+from trypact.protocol.call_secrets import derive_secret
 
 XID_KEY = "trypact-xid"
 CALL_ID_KEY = "trypact-call"
+SECRET_KEY = "trypact-secret"  # noqa: S105
 # In a longer call id, a digest replaces the last part, which leaves room for a branch's own id.
 _READABLE_BYTES_MAX = 32
 _DIGEST_BYTES = 6
@@ -38,6 +40,7 @@ class TransactionContext:
     Attributes:
         xid: the transaction.
         call_id: the incoming call; empty in the initiator's block.
+        secret: of the call, or of the transaction once it is begun; empty without tokens.
         begin: begins the transaction at the coordinator; None if that is done. An awaitable result
             must be awaited.
         branch_ids: the branches that this block or call has added.
@@ -46,6 +49,7 @@ class TransactionContext:
 
     xid: str
     call_id: str = ""
+    secret: str = field(default="", repr=False)
     begin: Callable[[], Any] | None = None
     branch_ids: list[str] = field(default_factory=list)
     end: Callable[[], Any] | None = None
@@ -111,6 +115,13 @@ class TransactionContext:
             )
         self._unsettled[call_id] = f"the call {call_id} of {method} has no answer"
         return call_id
+
+    def headers(self, call_id: str) -> dict[str, str]:
+        """Return the metadata of an outgoing call. The transaction must be begun."""
+        headers = {XID_KEY: self.xid, CALL_ID_KEY: call_id}
+        if self.secret:
+            headers[SECRET_KEY] = derive_secret(self.secret, call_id.removeprefix(self._prefix))
+        return headers
 
     def track_call(self, call_id: str, call: Any) -> None:
         """Record the status of a synchronous call, now or when `unsettled` is read.
@@ -199,7 +210,7 @@ def extract(metadata: Metadata | None) -> TransactionContext | None:
             f"metadata: {XID_KEY} is {xid!r} without a {CALL_ID_KEY}; allowed: both or none, the "
             "second unique for each call of the transaction"
         )
-    return TransactionContext(str(xid), str(call_id))
+    return TransactionContext(str(xid), str(call_id), str(found.get(SECRET_KEY, "")))
 
 
 def require_incoming(metadata: Metadata | None) -> TransactionContext:

@@ -273,7 +273,9 @@ class RpcClient:
                 raise errors.OutcomeUnknown(xid, _describe(unreadable)) from unreadable
         is_new = isinstance(request, initiator_pb2.ExecuteRequest) and request.xid_is_new
         elapsed = self._elapsed(started_at)
-        error = yield from self._transaction_error(reply, xid, elapsed, is_new)
+        error = yield from self._transaction_error(
+            reply, initiator_pb2.GetRequest(xid=xid), elapsed, is_new
+        )
         outcome = error.outcome if isinstance(error, errors.OutcomeUnknown) else None
         if outcome is None or outcome.decision is Decision.UNDECIDED:
             raise error
@@ -285,24 +287,25 @@ class RpcClient:
         self,
         rpc: Rpc[ResponseT],
         request: Message,
-        xid: str,
+        get: initiator_pb2.GetRequest,
         *,
         is_new: bool = False,
     ) -> RpcSteps[ResponseT]:
         """Send a request that begins a transaction or adds a branch to it.
 
         Raises OutcomeUnknown unless the coordinator has certainly rejected the request, or the
-        transaction `is_new` and its first request was never sent.
+        transaction `is_new` and its first request was never sent. After a timeout, `get` reads the
+        state for this error.
         """
         started_at = self.clock()
         reply = yield from self._send(rpc, request, None)
         if isinstance(reply, RpcFailure):
             elapsed = self._elapsed(started_at)
-            raise (yield from self._transaction_error(reply, xid, elapsed, is_new))
+            raise (yield from self._transaction_error(reply, get, elapsed, is_new))
         return reply
 
     def _transaction_error(
-        self, failure: RpcFailure, xid: str, elapsed: str, is_new: bool
+        self, failure: RpcFailure, get: initiator_pb2.GetRequest, elapsed: str, is_new: bool
     ) -> RpcSteps[errors.TrypactError]:
         """Return the error for a failed request of a transaction.
 
@@ -316,9 +319,9 @@ class RpcClient:
                 f"{_describe(error)}; the transaction was not started", failure
             )
         if failure.status == "DEADLINE_EXCEEDED":
-            unknown = yield from self._timeout_error(xid, elapsed, error, failure.ambiguous)
+            unknown = yield from self._timeout_error(get, elapsed, error, failure.ambiguous)
         else:
-            unknown = errors.OutcomeUnknown(xid, _describe(error))
+            unknown = errors.OutcomeUnknown(get.xid, _describe(error))
         unknown.__cause__ = error
         return unknown
 
@@ -326,12 +329,15 @@ class RpcClient:
         return f"after {round(self.clock() - started_at, 1):g} s"
 
     def _timeout_error(
-        self, xid: str, elapsed: str, error: errors.TrypactError, ambiguous: RpcFailure | None
+        self,
+        get: initiator_pb2.GetRequest,
+        elapsed: str,
+        error: errors.TrypactError,
+        ambiguous: RpcFailure | None,
     ) -> RpcSteps[errors.OutcomeUnknown]:
         """Return the error for a request timeout, with the transaction's state if available."""
-        request = initiator_pb2.GetRequest(xid=xid)
-        route = self.routes.current(self.clock())
-        reply = yield SendRequest(GET, request, FINAL_STATUS_TIMEOUT_S, route)
+        xid, route = get.xid, self.routes.current(self.clock())
+        reply = yield SendRequest(GET, get, FINAL_STATUS_TIMEOUT_S, route)
         before = ""
         if ambiguous is not None and ambiguous.code:
             before = f" (an earlier attempt failed: {_describe(self.error(ambiguous))})"

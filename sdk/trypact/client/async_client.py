@@ -224,14 +224,16 @@ class Client:
 
         The decision is UNKNOWN for an xid that the coordinator has not received. That does not mean
         Cancel, because a delayed request may still start the transaction. With `cancel_if_unknown`
-        the coordinator durably cancels the xid first, and rejects such a request later.
+        the coordinator durably cancels the xid first, and rejects such a request later. Raises
+        NotAllowed unless the token is that of the initiator or of a participant.
         """
         return await self._run(_requests.decision(self._rpc_client, xid, cancel_if_unknown))
 
     async def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
         """Return the decision for each xid, in the same order, with one request for 1,000 xids.
 
-        The decision is UNKNOWN for an xid that the journal does not contain.
+        The decision is UNKNOWN for an xid that the journal does not contain. It is WITHHELD if the
+        token is neither that of the initiator nor that of a participant of the transaction.
         """
         return await self._run(_requests.decisions(self._rpc_client, xids))
 
@@ -276,8 +278,8 @@ class Client:
     async def actions(self) -> dict[str, set[Kind]]:
         """Return the kinds of branches that each registered action serves, by PARTICIPANT.ACTION.
 
-        The result includes the actions of stopped participants. Raises NotAllowed for a token
-        without the scope `viewer`.
+        The result includes the actions of stopped participants. Without the scope `viewer`, it has
+        only the actions that the token may name.
         """
         return await self._run(_requests.actions(self._rpc_client))
 

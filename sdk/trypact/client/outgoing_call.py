@@ -3,7 +3,7 @@
 For gRPC, `trypact.interceptors` does this automatically.
 """
 
-from trypact.client._propagation import CALL_ID_KEY, XID_KEY, TransactionContext
+from trypact.client._propagation import TransactionContext
 from trypact.errors import InvalidRequest
 
 
@@ -37,8 +37,8 @@ class OutgoingCall:
 
     @property
     def headers(self) -> dict[str, str]:
-        """The headers to send, as a new dict."""
-        return {XID_KEY: self._transaction.xid, CALL_ID_KEY: self._id}
+        """The headers to send, as a new dict. With tokens, `trypact-secret` is one of them."""
+        return self._transaction.headers(self._id)
 
     def set_status(self, status: int) -> None:
         """Record the HTTP status of the response.

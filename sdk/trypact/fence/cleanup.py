@@ -48,7 +48,7 @@ class CleanupResult(NamedTuple):
 
     # Deleted rows.
     removed: int
-    # Open transactions, whose rows stay.
+    # Open transactions, and those of other participants that share the fence. Their rows stay.
     kept: int
     # Transactions that do not exist at the coordinator, whose rows stay. Check the cause before
     # you delete them by hand.

@@ -350,6 +350,7 @@ class BoundHandler:
             decision=incoming.decision,
             trace_parent=incoming.trace_parent,
             metadata=incoming.metadata,
+            initiator=incoming.initiator,
             encoded_try_result=try_result and decode_result(try_result).result,
         )
 

@@ -471,6 +471,7 @@ def _from_wire(
         # Copying an empty map takes 3 us.
         metadata=dict(metadata) if (metadata := call.metadata) else {},
         coordinator_ahead_us=clock.ahead_us,
+        initiator=call.initiator,
     )
 
 

@@ -59,6 +59,7 @@ ORPHANED_XIDS_MAX = 100
 
 # Tokens that are neither revoked nor expired.
 TOKENS_MAX = 200
+SCOPES_MAX = 256
 TOKEN_BYTES_MIN = 32
 TOKEN_BYTES_MAX = 512
 TOKEN_LIFETIME_MS_MAX = 10 * 365 * 24 * 3600 * 1000

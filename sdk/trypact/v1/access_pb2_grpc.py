@@ -47,6 +47,11 @@ class AccessServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_access__pb2.ListTokensRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_access__pb2.ListTokensResponse.FromString,
                 _registered_method=True)
+        self.UpdateToken = channel.unary_unary(
+                '/trypact.v1.AccessService/UpdateToken',
+                request_serializer=trypact_dot_v1_dot_access__pb2.UpdateTokenRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_access__pb2.UpdateTokenResponse.FromString,
+                _registered_method=True)
         self.RotateToken = channel.unary_unary(
                 '/trypact.v1.AccessService/RotateToken',
                 request_serializer=trypact_dot_v1_dot_access__pb2.RotateTokenRequest.SerializeToString,
@@ -93,6 +98,13 @@ class AccessServiceServicer(object):
 
     def ListTokens(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateToken(self, request, context):
+        """Changes the scopes of all valid tokens with a name. Their secrets stay the same.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -153,6 +165,11 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     servicer.ListTokens,
                     request_deserializer=trypact_dot_v1_dot_access__pb2.ListTokensRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_access__pb2.ListTokensResponse.SerializeToString,
+            ),
+            'UpdateToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateToken,
+                    request_deserializer=trypact_dot_v1_dot_access__pb2.UpdateTokenRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_access__pb2.UpdateTokenResponse.SerializeToString,
             ),
             'RotateToken': grpc.unary_unary_rpc_method_handler(
                     servicer.RotateToken,
@@ -242,6 +259,33 @@ class AccessService(object):
             '/trypact.v1.AccessService/ListTokens',
             trypact_dot_v1_dot_access__pb2.ListTokensRequest.SerializeToString,
             trypact_dot_v1_dot_access__pb2.ListTokensResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AccessService/UpdateToken',
+            trypact_dot_v1_dot_access__pb2.UpdateTokenRequest.SerializeToString,
+            trypact_dot_v1_dot_access__pb2.UpdateTokenResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,8 @@ class AccessServiceStub:
     def __new__(cls, channel: _aio.Channel) -> AccessServiceAsyncStub: ...
     CreateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]
     ListTokens: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]
+    UpdateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.UpdateTokenRequest, _access_pb2.UpdateTokenResponse]
+    """Changes the scopes of all valid tokens with a name. Their secrets stay the same."""
     RotateToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RotateTokenRequest, _access_pb2.RotateTokenResponse]
     """Creates a second token with the same name and scopes. The old ones expire after the overlap."""
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _access_pb2.RevokeTokenResponse]
@@ -65,6 +67,8 @@ class AccessServiceAsyncStub(AccessServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateTokenRequest, _access_pb2.CreateTokenResponse]  # type: ignore[assignment]
     ListTokens: _aio.UnaryUnaryMultiCallable[_access_pb2.ListTokensRequest, _access_pb2.ListTokensResponse]  # type: ignore[assignment]
+    UpdateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.UpdateTokenRequest, _access_pb2.UpdateTokenResponse]  # type: ignore[assignment]
+    """Changes the scopes of all valid tokens with a name. Their secrets stay the same."""
     RotateToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RotateTokenRequest, _access_pb2.RotateTokenResponse]  # type: ignore[assignment]
     """Creates a second token with the same name and scopes. The old ones expire after the overlap."""
     RevokeToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _access_pb2.RevokeTokenResponse]  # type: ignore[assignment]
@@ -101,6 +105,14 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.ListTokensRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListTokensResponse, _abc.Awaitable[_access_pb2.ListTokensResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def UpdateToken(
+        self,
+        request: _access_pb2.UpdateTokenRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.UpdateTokenResponse, _abc.Awaitable[_access_pb2.UpdateTokenResponse]]:
+        """Changes the scopes of all valid tokens with a name. Their secrets stay the same."""
 
     @_abc_1.abstractmethod
     def RotateToken(

@@ -319,6 +319,7 @@ class TransactionSummary(_message.Message):
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     HEADLINE_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
+    INITIATOR_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     name: _builtins.str
     state: _transaction_pb2.TransactionState.ValueType
@@ -329,6 +330,8 @@ class TransactionSummary(_message.Message):
     headline: _builtins.str
     """What happened, or what the transaction waits for, in one sentence."""
     mark: Global___TransactionMark.ValueType
+    initiator: _builtins.str
+    """The owner: the name of the token that started it. Empty if it was started without one."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -354,10 +357,11 @@ class TransactionSummary(_message.Message):
         waiting_for: Global___BranchDetail | None = ...,
         headline: _builtins.str = ...,
         mark: Global___TransactionMark.ValueType = ...,
+        initiator: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "settled_at", b"settled_at", "waiting_for", b"waiting_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "created_at", b"created_at", "headline", b"headline", "labels", b"labels", "mark", b"mark", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -471,7 +475,7 @@ class TimelineEntry(_message.Message):
     answer: Global___AnswerKind.ValueType
     failure: _transaction_pb2.Failure.ValueType
     actor: _builtins.str
-    """For an operator's command: the operator."""
+    """The operator of a command, or the token that began, joined or cancelled the transaction."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -524,7 +528,7 @@ class TransactionDetail(_message.Message):
     cancel_cause: Global___CancelCause.ValueType
     """Unspecified unless the decision is Cancel. `reason` describes it in a sentence."""
     cancelled_by: _builtins.str
-    """The operator who cancelled it."""
+    """The operator or the joined service that cancelled it, or the caller of GetDecision."""
     failure: _transaction_pb2.Failure.ValueType
     """Why the last Try of `failed_branch_id` had no result."""
     @_builtins.property

@@ -351,16 +351,23 @@ class BeginResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OUTCOME_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    """Lets called services join; empty if the transaction has no owner. The secret of a call is the
+    first 32 hexadecimal digits of HMAC-SHA256(caller's secret, last part of the call id). The
+    caller's own secret is accepted too, but lets the service join the caller's other calls.
+    """
     @_builtins.property
     def outcome(self) -> _transaction_pb2.TransactionOutcome: ...
     def __init__(
         self,
         *,
         outcome: _transaction_pb2.TransactionOutcome | None = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -374,7 +381,14 @@ class TransactionServiceTryRequest(_message.Message):
     BEGIN_FIELD_NUMBER: _builtins.int
     BRANCH_FIELD_NUMBER: _builtins.int
     DELIVERIES_FIELD_NUMBER: _builtins.int
+    CALL_ID_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
+    call_id: _builtins.str
+    """For a joined service: the incoming call, and its secret. The id of the branch must begin with
+    the call id and a slash.
+    """
+    secret: _builtins.str
     @_builtins.property
     def begin(self) -> Global___Begin:
         """Only in the first call of a transaction without a preceding Begin."""
@@ -396,10 +410,12 @@ class TransactionServiceTryRequest(_message.Message):
         begin: Global___Begin | None = ...,
         branch: _transaction_pb2.Branch | None = ...,
         deliveries: _abc.Iterable[_transaction_pb2.Branch] | None = ...,
+        call_id: _builtins.str = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "branch", b"branch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "branch", b"branch", "deliveries", b"deliveries", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "branch", b"branch", "call_id", b"call_id", "deliveries", b"deliveries", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -410,6 +426,9 @@ class TransactionServiceTryResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BRANCH_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    """If the request has a Begin: as in BeginResponse."""
     @_builtins.property
     def branch(self) -> _transaction_pb2.BranchOutcome:
         """REFUSED with the reason (the transaction is being cancelled), or another state with the result."""
@@ -418,10 +437,11 @@ class TransactionServiceTryResponse(_message.Message):
         self,
         *,
         branch: _transaction_pb2.BranchOutcome | None = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -435,9 +455,15 @@ class EndCallRequest(_message.Message):
     CALL_ID_FIELD_NUMBER: _builtins.int
     BRANCH_IDS_FIELD_NUMBER: _builtins.int
     CALL_IDS_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     call_id: _builtins.str
     """The incoming call. The ids of its branches and of its own calls begin with it and a slash."""
+    secret: _builtins.str
+    """The secret of the incoming call."""
+    failure: _builtins.str
+    """Why the call has failed, at most 1 KiB; empty if it has succeeded."""
     @_builtins.property
     def branch_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The branches that the service has added in this delivery of the call."""
@@ -453,10 +479,12 @@ class EndCallRequest(_message.Message):
         call_id: _builtins.str = ...,
         branch_ids: _abc.Iterable[_builtins.str] | None = ...,
         call_ids: _abc.Iterable[_builtins.str] | None = ...,
+        secret: _builtins.str = ...,
+        failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_id", b"call_id", "call_ids", b"call_ids", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_ids", b"branch_ids", "call_id", b"call_id", "call_ids", b"call_ids", "failure", b"failure", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -596,15 +624,24 @@ class GetRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     XID_FIELD_NUMBER: _builtins.int
+    CALL_ID_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
+    call_id: _builtins.str
+    """For a joined service: the incoming call, and its secret. The outcome then has only the results
+    and errors of the branches of this call.
+    """
+    secret: _builtins.str
     def __init__(
         self,
         *,
         xid: _builtins.str = ...,
+        call_id: _builtins.str = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "secret", b"secret", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,6 +29,9 @@ class TransactionServiceStub(object):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
     xid and the branch ids, so a repeated call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
+
+    A transaction belongs to the name of the token that started it. Other tokens can call only Try,
+    EndCall and Get, with the secret of a call that they have received.
     """
 
     def __init__(self, channel):
@@ -103,6 +106,9 @@ class TransactionServiceServicer(object):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
     xid and the branch ids, so a repeated call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
+
+    A transaction belongs to the name of the token that started it. Other tokens can call only Try,
+    EndCall and Get, with the secret of a call that they have received.
     """
 
     def Execute(self, request, context):
@@ -139,7 +145,8 @@ class TransactionServiceServicer(object):
 
     def EndCall(self, request, context):
         """Declares that a joined service has added all branches of a call. Rejected unless the call has
-        exactly the listed branches. Afterwards the call accepts no more branches.
+        exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
+        decides Cancel instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -176,7 +183,7 @@ class TransactionServiceServicer(object):
 
     def GetDecision(self, request, context):
         """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
-        first.
+        first. Only the owner and the participants of a transaction may read its decision.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -271,6 +278,9 @@ class TransactionService(object):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
     xid and the branch ids, so a repeated call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
+
+    A transaction belongs to the name of the token that started it. Other tokens can call only Try,
+    EndCall and Get, with the secret of a call that they have received.
     """
 
     @staticmethod

@@ -30,6 +30,9 @@ class TransactionServiceStub:
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
     xid and the branch ids, so a repeated call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
+
+    A transaction belongs to the name of the token that started it. Other tokens can call only Try,
+    EndCall and Get, with the secret of a call that they have received.
     """
 
     @_typing.overload
@@ -53,7 +56,8 @@ class TransactionServiceStub:
     """
     EndCall: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]
     """Declares that a joined service has added all branches of a call. Rejected unless the call has
-    exactly the listed branches. Afterwards the call accepts no more branches.
+    exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
+    decides Cancel instead.
     """
     Commit: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]
     """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
@@ -67,7 +71,7 @@ class TransactionServiceStub:
     """Waits until a transaction is decided or settled, and returns its state."""
     GetDecision: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionRequest, _initiator_pb2.GetDecisionResponse]
     """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
-    first.
+    first. Only the owner and the participants of a transaction may read its decision.
     """
     GetDecisions: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionsRequest, _initiator_pb2.GetDecisionsResponse]
     """Returns the decisions for up to 1,000 xids from durable records, for fence cleanup."""
@@ -79,6 +83,9 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
     xid and the branch ids, so a repeated call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
+
+    A transaction belongs to the name of the token that started it. Other tokens can call only Try,
+    EndCall and Get, with the secret of a call that they have received.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -99,7 +106,8 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     """
     EndCall: _aio.UnaryUnaryMultiCallable[_initiator_pb2.EndCallRequest, _initiator_pb2.EndCallResponse]  # type: ignore[assignment]
     """Declares that a joined service has added all branches of a call. Rejected unless the call has
-    exactly the listed branches. Afterwards the call accepts no more branches.
+    exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
+    decides Cancel instead.
     """
     Commit: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CommitRequest, _initiator_pb2.CommitResponse]  # type: ignore[assignment]
     """Decides Confirm. Rejected unless every Try has succeeded, and the transaction has exactly the
@@ -113,7 +121,7 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     """Waits until a transaction is decided or settled, and returns its state."""
     GetDecision: _aio.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionRequest, _initiator_pb2.GetDecisionResponse]  # type: ignore[assignment]
     """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
-    first.
+    first. Only the owner and the participants of a transaction may read its decision.
     """
     GetDecisions: _aio.UnaryUnaryMultiCallable[_initiator_pb2.GetDecisionsRequest, _initiator_pb2.GetDecisionsResponse]  # type: ignore[assignment]
     """Returns the decisions for up to 1,000 xids from durable records, for fence cleanup."""
@@ -124,6 +132,9 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
     """Opens transactions and returns their outcome. Every call can be retried: the caller chooses the
     xid and the branch ids, so a repeated call is the same transaction. Errors have a
     google.rpc.ErrorInfo with a stable reason.
+
+    A transaction belongs to the name of the token that started it. Other tokens can call only Try,
+    EndCall and Get, with the secret of a call that they have received.
     """
 
     @_abc_1.abstractmethod
@@ -172,7 +183,8 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.EndCallResponse, _abc.Awaitable[_initiator_pb2.EndCallResponse]]:
         """Declares that a joined service has added all branches of a call. Rejected unless the call has
-        exactly the listed branches. Afterwards the call accepts no more branches.
+        exactly the listed branches. Afterwards the call accepts no more branches. With `failure`, it
+        decides Cancel instead.
         """
 
     @_abc_1.abstractmethod
@@ -216,7 +228,7 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.GetDecisionResponse, _abc.Awaitable[_initiator_pb2.GetDecisionResponse]]:
         """Returns the decision for an xid. With `cancel_if_unknown`, an unknown xid is durably cancelled
-        first.
+        first. Only the owner and the participants of a transaction may read its decision.
         """
 
     @_abc_1.abstractmethod

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from trypact.v1 import transaction_pb2 as trypact_dot_v1_dot_transaction__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ctrypact/v1/participant.proto\x12\ntrypact.v1\x1a\x1ctrypact/v1/transaction.proto\"\x99\x02\n\nBranchCall\x12\x0b\n\x03xid\x18\x01 \x01(\t\x12\x11\n\tbranch_id\x18\x02 \x01(\t\x12$\n\x04kind\x18\x03 \x01(\x0e\x32\x16.trypact.v1.BranchKind\x12\x0e\n\x06\x61\x63tion\x18\x04 \x01(\t\x12\x0f\n\x07payload\x18\x05 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\x05\x12\x14\n\x0cnot_after_us\x18\x07 \x01(\x03\x12\x14\n\x0ctrace_parent\x18\x08 \x01(\t\x12\x36\n\x08metadata\x18\t \x03(\x0b\x32$.trypact.v1.BranchCall.MetadataEntry\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"2\n\nTryRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\"1\n\x0bTryResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"6\n\x0e\x43onfirmRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\"5\n\x0f\x43onfirmResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"5\n\rCancelRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\"4\n\x0e\x43\x61ncelResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"^\n\x0e\x44\x65liverRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\x12&\n\x08\x64\x65\x63ision\x18\x02 \x01(\x0e\x32\x14.trypact.v1.Decision\"5\n\x0f\x44\x65liverResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"\xdb\x01\n\x11\x43\x61llStreamRequest\x12\x31\n\x05items\x18\x01 \x03(\x0b\x32\".trypact.v1.CallStreamRequest.Item\x1a\x92\x01\n\x04Item\x12(\n\toperation\x18\x01 \x01(\x0e\x32\x15.trypact.v1.Operation\x12$\n\x04\x63\x61ll\x18\x02 \x01(\x0b\x32\x16.trypact.v1.BranchCall\x12&\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0e\x32\x14.trypact.v1.Decision\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x03\"\xd0\x01\n\x12\x43\x61llStreamResponse\x12\x32\n\x05items\x18\x01 \x03(\x0b\x32#.trypact.v1.CallStreamResponse.Item\x1a\x85\x01\n\x04Item\x12\x0b\n\x03xid\x18\x01 \x01(\t\x12\x11\n\tbranch_id\x18\x02 \x01(\t\x12(\n\toperation\x18\x03 \x01(\x0e\x32\x15.trypact.v1.Operation\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\x05\x12\"\n\x06\x61nswer\x18\x05 \x01(\x0b\x32\x12.trypact.v1.Answer2\xe6\x02\n\x12ParticipantService\x12\x36\n\x03Try\x12\x16.trypact.v1.TryRequest\x1a\x17.trypact.v1.TryResponse\x12\x42\n\x07\x43onfirm\x12\x1a.trypact.v1.ConfirmRequest\x1a\x1b.trypact.v1.ConfirmResponse\x12?\n\x06\x43\x61ncel\x12\x19.trypact.v1.CancelRequest\x1a\x1a.trypact.v1.CancelResponse\x12\x42\n\x07\x44\x65liver\x12\x1a.trypact.v1.DeliverRequest\x1a\x1b.trypact.v1.DeliverResponse\x12O\n\nCallStream\x12\x1d.trypact.v1.CallStreamRequest\x1a\x1e.trypact.v1.CallStreamResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ctrypact/v1/participant.proto\x12\ntrypact.v1\x1a\x1ctrypact/v1/transaction.proto\"\xac\x02\n\nBranchCall\x12\x0b\n\x03xid\x18\x01 \x01(\t\x12\x11\n\tbranch_id\x18\x02 \x01(\t\x12$\n\x04kind\x18\x03 \x01(\x0e\x32\x16.trypact.v1.BranchKind\x12\x0e\n\x06\x61\x63tion\x18\x04 \x01(\t\x12\x0f\n\x07payload\x18\x05 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x06 \x01(\x05\x12\x14\n\x0cnot_after_us\x18\x07 \x01(\x03\x12\x14\n\x0ctrace_parent\x18\x08 \x01(\t\x12\x36\n\x08metadata\x18\t \x03(\x0b\x32$.trypact.v1.BranchCall.MetadataEntry\x12\x11\n\tinitiator\x18\n \x01(\t\x1a/\n\rMetadataEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"2\n\nTryRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\"1\n\x0bTryResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"6\n\x0e\x43onfirmRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\"5\n\x0f\x43onfirmResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"5\n\rCancelRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\"4\n\x0e\x43\x61ncelResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"^\n\x0e\x44\x65liverRequest\x12$\n\x04\x63\x61ll\x18\x01 \x01(\x0b\x32\x16.trypact.v1.BranchCall\x12&\n\x08\x64\x65\x63ision\x18\x02 \x01(\x0e\x32\x14.trypact.v1.Decision\"5\n\x0f\x44\x65liverResponse\x12\"\n\x06\x61nswer\x18\x01 \x01(\x0b\x32\x12.trypact.v1.Answer\"\xdb\x01\n\x11\x43\x61llStreamRequest\x12\x31\n\x05items\x18\x01 \x03(\x0b\x32\".trypact.v1.CallStreamRequest.Item\x1a\x92\x01\n\x04Item\x12(\n\toperation\x18\x01 \x01(\x0e\x32\x15.trypact.v1.Operation\x12$\n\x04\x63\x61ll\x18\x02 \x01(\x0b\x32\x16.trypact.v1.BranchCall\x12&\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0e\x32\x14.trypact.v1.Decision\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x03\"\xd0\x01\n\x12\x43\x61llStreamResponse\x12\x32\n\x05items\x18\x01 \x03(\x0b\x32#.trypact.v1.CallStreamResponse.Item\x1a\x85\x01\n\x04Item\x12\x0b\n\x03xid\x18\x01 \x01(\t\x12\x11\n\tbranch_id\x18\x02 \x01(\t\x12(\n\toperation\x18\x03 \x01(\x0e\x32\x15.trypact.v1.Operation\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\x05\x12\"\n\x06\x61nswer\x18\x05 \x01(\x0b\x32\x12.trypact.v1.Answer2\xe6\x02\n\x12ParticipantService\x12\x36\n\x03Try\x12\x16.trypact.v1.TryRequest\x1a\x17.trypact.v1.TryResponse\x12\x42\n\x07\x43onfirm\x12\x1a.trypact.v1.ConfirmRequest\x1a\x1b.trypact.v1.ConfirmResponse\x12?\n\x06\x43\x61ncel\x12\x19.trypact.v1.CancelRequest\x1a\x1a.trypact.v1.CancelResponse\x12\x42\n\x07\x44\x65liver\x12\x1a.trypact.v1.DeliverRequest\x1a\x1b.trypact.v1.DeliverResponse\x12O\n\nCallStream\x12\x1d.trypact.v1.CallStreamRequest\x1a\x1e.trypact.v1.CallStreamResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,33 +35,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BRANCHCALL_METADATAENTRY']._loaded_options = None
   _globals['_BRANCHCALL_METADATAENTRY']._serialized_options = b'8\001'
   _globals['_BRANCHCALL']._serialized_start=75
-  _globals['_BRANCHCALL']._serialized_end=356
-  _globals['_BRANCHCALL_METADATAENTRY']._serialized_start=309
-  _globals['_BRANCHCALL_METADATAENTRY']._serialized_end=356
-  _globals['_TRYREQUEST']._serialized_start=358
-  _globals['_TRYREQUEST']._serialized_end=408
-  _globals['_TRYRESPONSE']._serialized_start=410
-  _globals['_TRYRESPONSE']._serialized_end=459
-  _globals['_CONFIRMREQUEST']._serialized_start=461
-  _globals['_CONFIRMREQUEST']._serialized_end=515
-  _globals['_CONFIRMRESPONSE']._serialized_start=517
-  _globals['_CONFIRMRESPONSE']._serialized_end=570
-  _globals['_CANCELREQUEST']._serialized_start=572
-  _globals['_CANCELREQUEST']._serialized_end=625
-  _globals['_CANCELRESPONSE']._serialized_start=627
-  _globals['_CANCELRESPONSE']._serialized_end=679
-  _globals['_DELIVERREQUEST']._serialized_start=681
-  _globals['_DELIVERREQUEST']._serialized_end=775
-  _globals['_DELIVERRESPONSE']._serialized_start=777
-  _globals['_DELIVERRESPONSE']._serialized_end=830
-  _globals['_CALLSTREAMREQUEST']._serialized_start=833
-  _globals['_CALLSTREAMREQUEST']._serialized_end=1052
-  _globals['_CALLSTREAMREQUEST_ITEM']._serialized_start=906
-  _globals['_CALLSTREAMREQUEST_ITEM']._serialized_end=1052
-  _globals['_CALLSTREAMRESPONSE']._serialized_start=1055
-  _globals['_CALLSTREAMRESPONSE']._serialized_end=1263
-  _globals['_CALLSTREAMRESPONSE_ITEM']._serialized_start=1130
-  _globals['_CALLSTREAMRESPONSE_ITEM']._serialized_end=1263
-  _globals['_PARTICIPANTSERVICE']._serialized_start=1266
-  _globals['_PARTICIPANTSERVICE']._serialized_end=1624
+  _globals['_BRANCHCALL']._serialized_end=375
+  _globals['_BRANCHCALL_METADATAENTRY']._serialized_start=328
+  _globals['_BRANCHCALL_METADATAENTRY']._serialized_end=375
+  _globals['_TRYREQUEST']._serialized_start=377
+  _globals['_TRYREQUEST']._serialized_end=427
+  _globals['_TRYRESPONSE']._serialized_start=429
+  _globals['_TRYRESPONSE']._serialized_end=478
+  _globals['_CONFIRMREQUEST']._serialized_start=480
+  _globals['_CONFIRMREQUEST']._serialized_end=534
+  _globals['_CONFIRMRESPONSE']._serialized_start=536
+  _globals['_CONFIRMRESPONSE']._serialized_end=589
+  _globals['_CANCELREQUEST']._serialized_start=591
+  _globals['_CANCELREQUEST']._serialized_end=644
+  _globals['_CANCELRESPONSE']._serialized_start=646
+  _globals['_CANCELRESPONSE']._serialized_end=698
+  _globals['_DELIVERREQUEST']._serialized_start=700
+  _globals['_DELIVERREQUEST']._serialized_end=794
+  _globals['_DELIVERRESPONSE']._serialized_start=796
+  _globals['_DELIVERRESPONSE']._serialized_end=849
+  _globals['_CALLSTREAMREQUEST']._serialized_start=852
+  _globals['_CALLSTREAMREQUEST']._serialized_end=1071
+  _globals['_CALLSTREAMREQUEST_ITEM']._serialized_start=925
+  _globals['_CALLSTREAMREQUEST_ITEM']._serialized_end=1071
+  _globals['_CALLSTREAMRESPONSE']._serialized_start=1074
+  _globals['_CALLSTREAMRESPONSE']._serialized_end=1282
+  _globals['_CALLSTREAMRESPONSE_ITEM']._serialized_start=1149
+  _globals['_CALLSTREAMRESPONSE_ITEM']._serialized_end=1282
+  _globals['_PARTICIPANTSERVICE']._serialized_start=1285
+  _globals['_PARTICIPANTSERVICE']._serialized_end=1643
 # @@protoc_insertion_point(module_scope)

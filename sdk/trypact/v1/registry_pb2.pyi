@@ -81,8 +81,8 @@ class Action(_message.Message):
 
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The topics it subscribes to; requires the kind MESSAGE. Registering again without a topic ends
-        the subscription for new transactions.
+        """The topics it subscribes to; requires the kind MESSAGE and a scope `subscriber:` for each.
+        Registering again without a topic ends the subscription for new transactions.
         """
 
     def __init__(

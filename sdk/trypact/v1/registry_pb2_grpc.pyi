@@ -40,6 +40,7 @@ class RegistryServiceStub:
     Deregister: _grpc.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]
     """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
     ListParticipants: _grpc.UnaryUnaryMultiCallable[_registry_pb2.ListParticipantsRequest, _registry_pb2.ListParticipantsResponse]
+    """Without the scope `viewer`, it returns only the actions that the caller may name."""
 
 @_typing.type_check_only
 class RegistryServiceAsyncStub(RegistryServiceStub):
@@ -53,6 +54,7 @@ class RegistryServiceAsyncStub(RegistryServiceStub):
     Deregister: _aio.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]  # type: ignore[assignment]
     """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
     ListParticipants: _aio.UnaryUnaryMultiCallable[_registry_pb2.ListParticipantsRequest, _registry_pb2.ListParticipantsResponse]  # type: ignore[assignment]
+    """Without the scope `viewer`, it returns only the actions that the caller may name."""
 
 class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
     """The coordinator calls only registered participants and accepts only registered actions."""
@@ -86,6 +88,7 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _registry_pb2.ListParticipantsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_registry_pb2.ListParticipantsResponse, _abc.Awaitable[_registry_pb2.ListParticipantsResponse]]: ...
+    ) -> _typing.Union[_registry_pb2.ListParticipantsResponse, _abc.Awaitable[_registry_pb2.ListParticipantsResponse]]:
+        """Without the scope `viewer`, it returns only the actions that the caller may name."""
 
 def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -175,6 +175,8 @@ class _DecisionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Decision.Val
     DECISION_UNDECIDED: _Decision.ValueType  # 3
     DECISION_UNKNOWN: _Decision.ValueType  # 4
     """The coordinator has no transaction with this xid. This is not CANCEL: see GetDecision."""
+    DECISION_WITHHELD: _Decision.ValueType  # 5
+    """Only from GetDecisions: the caller is neither the initiator nor a participant."""
 
 class Decision(_Decision, metaclass=_DecisionEnumTypeWrapper):
     """The decision about a transaction. CONFIRM and CANCEL are immutable."""
@@ -185,6 +187,8 @@ DECISION_CANCEL: Decision.ValueType  # 2
 DECISION_UNDECIDED: Decision.ValueType  # 3
 DECISION_UNKNOWN: Decision.ValueType  # 4
 """The coordinator has no transaction with this xid. This is not CANCEL: see GetDecision."""
+DECISION_WITHHELD: Decision.ValueType  # 5
+"""Only from GetDecisions: the caller is neither the initiator nor a participant."""
 Global___Decision: _TypeAlias = Decision  # noqa: Y015
 
 class _Failure:

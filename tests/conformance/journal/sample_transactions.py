@@ -50,6 +50,7 @@ def created(
     labels: tuple[tuple[str, str], ...] = (),
     branches: tuple[BranchSpec, ...] = BRANCHES,
     interactive: bool = False,
+    initiator: str = "",
 ) -> Record:
     spec = Spec(
         xid=xid,
@@ -58,6 +59,7 @@ def created(
         fingerprint=b"\x00\xff" * 8,
         interactive=interactive,
         labels=labels,
+        initiator=initiator,
     )
     record = begin(spec, branches, at, epoch, POLICY).record
     assert record is not None
@@ -176,6 +178,8 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         labels=(("order", "17"), ("note", 'a "quoted\\" {value}, with NULL\0 and \n ü')),
         trace_parent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
         metadata=(("locale", "de"), ("tenant", "acme\0ü")),
+        initiator='o"r,d{er}\\',
+        secret="0f" * 16,
     )
     unreachable = (AnswerKind.UNKNOWN, Failure.UNREACHABLE)
     return Transaction(
@@ -195,6 +199,7 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         settled_at=T0 + 5,
         cancellation=Cancellation(CancelCause.GIVEN_UP, "gone", "ann", "a", 3, *unreachable),
         ended_calls=("pay", "pay/fee"),
+        former_participants=("mail",),
         timeline=(
             Entry(T0, EntryKind.BEGUN, detail="order.submit"),
             Entry(T0 + 4, EntryKind.ANSWERED, "a", Operation.TRY, *unreachable, "gone", "ann", 7),

@@ -417,12 +417,12 @@ async def test_prune_keeps_outcome_that_blocks_its_xid(journal: Journal) -> None
 
 async def test_decisions_describe_transactions_and_outcomes(journal: Journal) -> None:
     for xid, records in (("outcome", 3), ("trying", 1), ("confirming", 2), ("delivering", 2)):
-        first = created(xid)
+        first = created(xid, initiator='"shop"')
         for record in (first, decided(first), closed(decided(first)))[:records]:
             await store(journal, record)
     await store(journal, next_version(closed(decided(first)), version=3, due_at=T0 + 5))
     await journal.prune(T0 + SECOND, 10)
-    first = created('"closed"')
+    first = created('"closed"', initiator='"shop"')
     for record in (first, decided(first), closed(decided(first))):
         await store(journal, record)
     expected = {
@@ -434,7 +434,19 @@ async def test_decisions_describe_transactions_and_outcomes(journal: Journal) ->
     }
 
     assert await journal.decisions(["unknown"]) == {}
-    assert await journal.decisions([*expected, "unknown"]) == expected
+    participants = tuple(dict.fromkeys(b.spec.participant for b in first.transaction.branches))
+    assert await journal.decisions([*expected, "unknown"]) == {
+        xid: (status, '"shop"', participants) for xid, status in expected.items()
+    }
+
+
+async def test_search_finds_the_transactions_of_an_initiator(journal: Journal) -> None:
+    for xid, initiator in (("a", "shop"), ("b", "shop-2"), ("c", "")):
+        await store(journal, created(xid, initiator=initiator))
+
+    page = await journal.find(Query(initiator="shop"), "", 10)
+
+    assert [tx.xid for tx in page.transactions] == ["a"]
 
 
 async def test_xid_can_be_reused_after_its_outcome_is_deleted(journal: Journal) -> None:

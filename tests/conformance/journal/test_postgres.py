@@ -290,7 +290,7 @@ async def test_decisions_flush_lazy_records_of_another_coordinator(
         await journal.append([write(record)])
     written = await fetch_value(database, "SELECT pg_current_wal_insert_lsn()::text")
 
-    assert (await other.decisions(["x"]))["x"].closed
+    assert (await other.decisions(["x"]))["x"].status.closed
 
     assert await fetch_value(database, f"SELECT pg_current_wal_flush_lsn() >= '{written}'")
     await other.close()
@@ -413,7 +413,7 @@ async def test_xid_is_not_started_again_while_its_transaction_is_pruned(
     await other.open("other")
     locked = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     async with await AsyncConnection.connect(postgres_url) as blocking:
-        await blocking.execute("INSERT INTO outcomes VALUES ('x', 4, 0, '', '')")
+        await blocking.execute("INSERT INTO outcomes VALUES ('x', 4, 0, '', '', '', '')")
         pruning = asyncio.create_task(journal.prune(settled_at + 1, 9))
         while not await fetch_value(database, locked):
             assert not pruning.done()

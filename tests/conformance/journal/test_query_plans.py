@@ -42,7 +42,8 @@ WITH numbers AS (SELECT generate_series({{first}}, {{last}}) AS n), transactions
         {3 * T0}, false, false, ARRAY['order ' || n], ARRAY['inventory'], '', '', 7
     FROM numbers, unnest(ARRAY[{{due_at}}]::bigint[]) AS due_at
 ), outcomes AS (
-    INSERT INTO outcomes SELECT rpad(n::text, 128, '+'), 4, {3 * T0} + n, '', '' FROM numbers
+    INSERT INTO outcomes
+    SELECT rpad(n::text, 128, '+'), 4, {3 * T0} + n, '', '', '', '' FROM numbers
 ), audit AS (
     INSERT INTO audit
     SELECT 0, n, {3 * T0} + n, '', '', '', '', repeat('-', 900), '', '', '', '', '', '', ''

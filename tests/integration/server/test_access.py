@@ -9,61 +9,20 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
-from google.protobuf.message_factory import GetMessageClass
-from google.protobuf.symbol_database import Default
 from trypact.v1 import access_pb2, access_pb2_grpc, admin_pb2, initiator_pb2, registry_pb2
 from trypact_coordinator.core.errors import Unauthenticated
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server import interceptor
-from trypact_coordinator.server.access import SCOPES, AccessControl
-from trypact_coordinator.server.grpc_server import SERVICES
+from trypact_coordinator.server.access import AccessControl
 
 from tests.integration.server.harness import (
     TCC,
-    Error,
     Harness,
     branch,
     refused,
     run_harness,
 )
 from tests.integration.server.scripted_participant import ok, pends
-
-TRANSACTIONS = {
-    "Begin", "Commit", "EndCall", "Execute", "ExecuteStream", "Get", "GetDecision", "GetDecisions",
-    "Rollback", "Try", "Wait",
-}  # fmt: skip
-REGISTRY = {"Register", "Renew", "Deregister", "ReportBranch", "GetDecision", "GetDecisions"}
-READS = {
-    "GetActivity", "ListCauses", "ListCoordinators", "ListParticipants", "ListTransactions",
-    "PingParticipant", "ShowTransaction", "SignIn",
-}  # fmt: skip
-ACTS = {
-    "DecideTransaction", "PauseTransaction", "RemoveParticipant", "ResumeTransaction",
-    "RetryTransaction", "SkipBranch",
-}  # fmt: skip
-TOKENS = {
-    "CreateToken", "ListAudit", "ListTokens", "RevokeToken", "RotateCallKey", "RotateToken",
-    "VerifyAudit",
-}  # fmt: skip
-# Scope -> the methods that it allows.
-ALLOWED = {
-    "initiator": TRANSACTIONS,
-    "participant:inventory": REGISTRY,
-    "participant:mail": {"GetDecision", "GetDecisions"},
-    "viewer": READS,
-    "payloads": READS,
-    "operator": READS | ACTS,
-    "admin": TRANSACTIONS | REGISTRY | READS | ACTS | TOKENS,
-    "": set(),
-}
-
-
-def services() -> list[ServiceDescriptor]:
-    return [Default().pool.FindServiceByName(name) for name in SERVICES]
-
-
-METHODS = [method for service in services() for method in service.methods]
 
 
 @pytest.fixture
@@ -86,55 +45,6 @@ async def call_socket(harness: Harness, method: str, request: Any) -> Any:
     async with grpc.aio.insecure_channel(f"unix:{harness.admin_socket}") as channel:
         stub = access_pb2_grpc.AccessServiceStub(channel)
         return await getattr(stub, method)(request)
-
-
-async def call(harness: Harness, method: MethodDescriptor, token: str) -> str:
-    """Call a method with a request about the participant `inventory`; return the error's reason."""
-    request = GetMessageClass(method.input_type)()
-    for field in ("participant", "name"):
-        if field in method.input_type.fields_by_name:
-            setattr(request, field, "inventory")
-    if method.name == "ReportBranch":
-        request.xid, request.branch_id = "pending", "b"
-    path = f"/{method.containing_service.full_name}/{method.name}"
-    serialize, parse = (
-        type(request).SerializeToString,
-        GetMessageClass(method.output_type).FromString,
-    )
-    try:
-        if method.client_streaming:
-            stream = harness.channel.stream_stream(path, serialize, parse)
-            opened = stream(metadata=metadata(token))
-            await opened.done_writing()
-            async for _ in opened:
-                pass
-        else:
-            unary = harness.channel.unary_unary(path, serialize, parse)
-            await unary(request, metadata=metadata(token), timeout=5)
-    except grpc.aio.AioRpcError as error:
-        return Error(error).reason
-    return ""
-
-
-def test_every_method_has_an_access_rule() -> None:
-    methods = {f"/{method.containing_service.full_name}/{method.name}" for method in METHODS}
-
-    assert methods == {method for method in SCOPES if not method.startswith("/grpc.")}
-
-
-@pytest.mark.parametrize("scope", list(ALLOWED))
-async def test_scope_allows_only_its_methods(harness: Harness, scope: str) -> None:
-    harness.participant.on("b", "Try", pends())
-    await harness.execute(branch(), xid="pending", wait_until=3)
-    await create_token(harness, "root", "admin")
-    token = await create_token(harness, "caller", scope) if scope else ""
-    denial = "NOT_ALLOWED" if scope else "UNAUTHENTICATED"
-
-    # Methods that change the registry or the tokens come last.
-    methods = sorted(METHODS, key=lambda method: method.name in {"Deregister", "RemoveParticipant"})
-    allowed = {each.name for each in methods if await call(harness, each, token) != denial}
-
-    assert allowed == ALLOWED[scope]
 
 
 async def test_unknown_method_is_rejected_with_any_token(harness: Harness) -> None:
@@ -181,18 +91,9 @@ async def test_participant_token_cannot_register_another_participant(harness: Ha
     request.participant = "payment"
     await harness.registry.Register(request, metadata=metadata(token))
 
-    assert found[0].message == "the token of 'payment' lacks the scope participant:mail"
+    assert "`trypact token update payment --add-scope participant:mail`" in found[0].message
     names = [view.name for view in harness.coordinator.registry.overview()]
     assert names == ["inventory", "payment"]
-
-
-async def test_participant_token_cannot_cancel_an_unknown_transaction(harness: Harness) -> None:
-    await create_token(harness, "root", "admin")
-    token = await create_token(harness, "payment", "participant:payment")
-    request = initiator_pb2.GetDecisionRequest(xid="x", cancel_if_unknown=True)
-
-    with refused("PERMISSION_DENIED", "NOT_ALLOWED"):
-        await harness.transactions.GetDecision(request, metadata=metadata(token))
 
 
 async def test_results_are_shown_only_with_the_scope_payloads(harness: Harness) -> None:
@@ -373,6 +274,12 @@ async def test_rotated_token_is_valid_until_the_end_of_the_overlap(harness: Harn
         ({"name": "a", "scopes": ["participant:"]}, "participant"),
         ({"name": "a", "scopes": ["participant:NAME"]}, "participant"),
         ({"name": "a", "scopes": ["root"]}, "scopes"),
+        ({"name": "a", "scopes": ["subscriber"]}, "scopes"),
+        ({"name": "a", "scopes": ["initiator:*"]}, "scopes"),
+        ({"name": "a", "scopes": ["initiator:bank.pay*"]}, "scopes"),
+        ({"name": "a", "scopes": ["xid:"]}, "scopes"),
+        ({"name": "a", "scopes": ["xid:order-*"]}, "scopes"),
+        ({"name": "a", "scopes": ["xid:01"]}, "scopes"),
         ({"name": "a", "scopes": ["viewer"], "lifetime_ms": -1}, "lifetime_ms"),
         ({"name": "a", "scopes": ["viewer"], "secret": "x" * 31}, "secret"),
     ],

@@ -11,6 +11,7 @@ from google.rpc import status_pb2
 from grpc.aio import EOF  # type: ignore[attr-defined]
 from trypact.v1 import initiator_pb2, transaction_pb2
 from trypact.v1.transaction_pb2 import BranchState, Decision
+from trypact_coordinator.core.scopes import UNRESTRICTED
 from trypact_coordinator.server import execute_stream
 from trypact_coordinator.server.execute_stream import ExecuteStream
 
@@ -228,7 +229,7 @@ async def test_stream_pauses_reading_while_replies_are_unread(
             yield initiator_pb2.ExecuteStreamRequest(items=[Item(id=number)])
             await asyncio.sleep(0)
 
-    responses = ExecuteStream(harness.coordinator, {}).serve(requests())
+    responses = ExecuteStream(harness.coordinator, {}, UNRESTRICTED, print).serve(requests())
     read = [reply.id for reply in (await anext(responses)).items]
     for _ in range(100):
         await asyncio.sleep(0)
@@ -253,7 +254,9 @@ async def test_pending_request_does_not_reference_its_message(harness: Harness) 
         outcome = transaction_pb2.TransactionOutcome(xid=request.xid)
         return initiator_pb2.CommitResponse(outcome=outcome)
 
-    responses = ExecuteStream(harness.coordinator, {"commit": commit}).serve(requests())
+    responses = ExecuteStream(harness.coordinator, {"commit": commit}, UNRESTRICTED, print).serve(
+        requests()
+    )
 
     xids = [one.commit.outcome.xid async for each in responses for one in each.items]
     assert xids == ["mine"]

@@ -128,9 +128,9 @@ async def test_rejected_request_is_admitted_once(
     admitted: list[str] = []
     admit = Starter._admit
 
-    def counting(self: Starter, spec: Any, branches: Any) -> Any:
+    def counting(self: Starter, spec: Any, *others: Any) -> Any:
         admitted.append(spec.xid)
-        return admit(self, spec, branches)
+        return admit(self, spec, *others)
 
     monkeypatch.setattr(Starter, "_admit", counting)
     request = item(1, "stream", action="unknown.reserve")

@@ -110,12 +110,18 @@ def test_request_timeout_of_try_names_the_branch() -> None:
     script = Script([LATE, UNDECIDED], latency=30.0)
     rpc_client = script.rpc_client(30.0)
     with pytest.raises(errors.OutcomeUnknown) as caught:
-        script.run(rpc_client.call_for_branch(_rpc.TRY, REQUEST, "order-3"))
+        script.run(
+            rpc_client.call_for_branch(_rpc.TRY, REQUEST, initiator_pb2.GetRequest(xid="order-3"))
+        )
     assert "branch money (balance.freeze) has no answer yet" in str(caught.value)
 
     script = Script([RpcFailure("UNAVAILABLE", "connection refused")], latency=30.0)
     with pytest.raises(errors.OutcomeUnknown, match="connection refused"):
-        script.run(script.rpc_client(20.0).call_for_branch(_rpc.TRY, REQUEST, "order-3"))
+        script.run(
+            script.rpc_client(20.0).call_for_branch(
+                _rpc.TRY, REQUEST, initiator_pb2.GetRequest(xid="order-3")
+            )
+        )
 
 
 def test_request_timeout_returns_a_confirmed_outcome_that_is_not_settled(

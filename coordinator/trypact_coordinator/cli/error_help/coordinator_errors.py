@@ -51,10 +51,13 @@ COORDINATOR_ERRORS = {
     ),
     "NOT_ALLOWED": ErrorHelp(
         "caller",
-        "Use a token with the scope that the message names.",
-        "The token is valid, but lacks the scope for this method, or for this participant. "
-        "`trypact token list` shows the scopes of all tokens. The request had no effect.",
-        "the token of 'payment' lacks the scope participant:mail",
+        "Run the command in the message, or use the token of the transaction's owner.",
+        "The token is valid, but lacks a scope: for this method, this participant, an action, a "
+        "topic or a reserved xid. `trypact token list` shows the scopes of all tokens. Or the "
+        "transaction was started by a token with another name, and the caller has no secret to "
+        "join it. The request had no effect.",
+        "the token of 'payment' lacks the scope participant:mail; an administrator grants it with "
+        "`trypact token update payment --add-scope participant:mail`",
         "NotAllowed",
     ),
     "UNKNOWN_TOKEN": ErrorHelp(

@@ -5,7 +5,17 @@ from dataclasses import dataclass
 
 # Terms with these keys are filters of the admin API. All other keys are labels.
 FILTER_KEYS = frozenset(
-    {"state", "name", "participant", "stuck", "paused", "open", "older_than", "newer_than"}
+    {
+        "state",
+        "name",
+        "participant",
+        "initiator",
+        "stuck",
+        "paused",
+        "open",
+        "older_than",
+        "newer_than",
+    }
 )
 _TERM = re.compile(r'(?P<key>[\w.-]+)[=:](?P<value>"[^"]*"|\S+)|(?P<word>\S+)')
 

@@ -314,6 +314,8 @@ class PostgresJournal(SqlJournal):
                 "outcome_xid": text_array([row.xid for row in outcomes]),
                 "state": number_array([row.state for row in outcomes]),
                 "settled_at": number_array([row.settled_at for row in outcomes]),
+                "initiator": text_array([row.initiator for row in outcomes]),
+                "participants": text_array([row.participants for row in outcomes]),
                 "spec": [row.spec for row in outcomes],
                 "progress": [row.progress for row in outcomes],
             },
@@ -432,5 +434,6 @@ def _insert_columns(rows: Sequence[Row]) -> dict[str, Value]:
         **_columns("insert", rows),
         "insert_created_at": number_array([row.created_at for row in rows]),
         "insert_name": text_array([row.name for row in rows]),
+        "insert_initiator": text_array([row.initiator for row in rows]),
         "insert_labels": nested_text_array([row.labels for row in rows]),
     }

@@ -20,21 +20,23 @@ lease AS (
 inserted AS (
     INSERT INTO transactions (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
-        created_at, spec, name, participants, labels, shard
+        created_at, spec, name, initiator, participants, labels, shard
     )
     SELECT
         b.xid, b.version, b.epoch, b.write_id, b.state, b.due_at, b.settled_at, b.stuck, b.paused,
-        b.progress, b.created_at, b.spec, b.name, b.participants::text[], b.labels::text[],
+        b.progress, b.created_at, b.spec, b.name, b.initiator, b.participants::text[],
+        b.labels::text[],
         %(insert_shard)s::bigint
     FROM lease, unnest(
         %(insert_xid)s::text[], %(insert_version)s::bigint[], %(insert_epoch)s::bigint[],
         %(insert_write_id)s::bigint[], %(insert_state)s::smallint[], %(insert_due_at)s::bigint[],
         %(insert_settled_at)s::bigint[], %(insert_stuck)s::boolean[], %(insert_paused)s::boolean[],
         %(insert_progress)b::bytea[], %(insert_created_at)s::bigint[], %(insert_spec)b::bytea[],
-        %(insert_name)s::text[], %(insert_participants)s::text[], %(insert_labels)s::text[]
+        %(insert_name)s::text[], %(insert_initiator)s::text[], %(insert_participants)s::text[],
+        %(insert_labels)s::text[]
     ) AS b (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
-        created_at, spec, name, participants, labels
+        created_at, spec, name, initiator, participants, labels
     )
     WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid OFFSET 0)
     ON CONFLICT (xid) DO NOTHING
@@ -275,8 +277,10 @@ UNION ALL SELECT xid, spec, progress, NULL, NULL FROM outcomes WHERE xid = %(xid
 
 -- name: decisions
 WITH wanted AS (SELECT ARRAY(SELECT json_array_elements_text(%(xids)s::json)) AS xids)
-SELECT xid, state, due_at IS NULL FROM wanted, transactions WHERE xid = ANY (xids)
-UNION ALL SELECT xid, state, true FROM wanted, outcomes WHERE xid = ANY (xids);
+SELECT xid, state, due_at IS NULL, initiator, array_to_string(participants, ' ')
+FROM wanted, transactions WHERE xid = ANY (xids)
+UNION ALL SELECT xid, state, true, initiator, participants
+FROM wanted, outcomes WHERE xid = ANY (xids);
 
 -- name: read_flushed
 -- The lock is a write, without which the commit would flush nothing. Returns no row without a
@@ -393,10 +397,10 @@ SELECT created_at, xid, spec, progress FROM (
 WITH lease AS (
     SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 )
-INSERT INTO outcomes (xid, state, settled_at, spec, progress)
+INSERT INTO outcomes (xid, state, settled_at, initiator, participants, spec, progress)
 SELECT o.* FROM lease, unnest(
-    %(outcome_xid)s::text[], %(state)s::smallint[], %(settled_at)s::bigint[], %(spec)b::bytea[],
-    %(progress)b::bytea[]
+    %(outcome_xid)s::text[], %(state)s::smallint[], %(settled_at)s::bigint[], %(initiator)s::text[],
+    %(participants)s::text[], %(spec)b::bytea[], %(progress)b::bytea[]
 ) AS o
 ON CONFLICT (xid) DO NOTHING;
 
@@ -480,8 +484,8 @@ ORDER BY xid LIMIT 10;
 
 -- name: rows_after
 SELECT
-    xid, name, state, version, epoch, due_at, created_at, settled_at, stuck, paused, labels,
-    participants, spec, progress
+    xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, stuck, paused,
+    labels, participants, spec, progress
 FROM transactions WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
 -- name: share_lock
@@ -503,22 +507,24 @@ WHERE l.locktype = 'advisory' AND l.granted AND l.classid = %(key)s
     AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database());
 
 -- name: outcomes_after
-SELECT xid, state, settled_at, spec, progress FROM outcomes
+SELECT xid, state, settled_at, initiator, participants, spec, progress FROM outcomes
 WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
 -- name: copy_transaction
 INSERT INTO transactions (
     xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
-    labels, participants, spec, progress, shard
+    labels, participants, spec, progress, initiator, shard
 ) VALUES (
     %(xid)s, %(name)s, %(state)s, %(version)s, %(epoch)s, 0, %(due_at)s, %(created_at)s,
     %(settled_at)s, %(stuck)s, %(paused)s, %(labels)s::text[], %(participants)s::text[],
-    %(spec)s, %(progress)s, 0
+    %(spec)s, %(progress)s, %(initiator)s, 0
 );
 
 -- name: copy_outcome
-INSERT INTO outcomes (xid, state, settled_at, spec, progress)
-VALUES (%(xid)s, %(state)s, %(settled_at)s, %(spec)s, %(progress)s);
+INSERT INTO outcomes (xid, state, settled_at, initiator, participants, spec, progress)
+VALUES (
+    %(xid)s, %(state)s, %(settled_at)s, %(initiator)s, %(participants)s, %(spec)s, %(progress)s
+);
 
 -- name: copy_term
 -- Epochs of this database are not used again. The copied transactions are in shard 0.

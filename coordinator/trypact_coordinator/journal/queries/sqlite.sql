@@ -6,9 +6,10 @@
 -- name: create_batch_view
 CREATE TEMP VIEW batch (
     xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
-    participants, created_at, name, labels
+    participants, created_at, name, initiator, labels
 ) AS
-SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL;
+SELECT
+    NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL;
 
 -- name: create_check_term
 CREATE TEMP TRIGGER check_term INSTEAD OF INSERT ON batch WHEN NEW.xid IS NULL
@@ -22,12 +23,12 @@ CREATE TEMP TRIGGER insert_transaction INSTEAD OF INSERT ON batch WHEN NEW.versi
 BEGIN
     INSERT INTO transactions (
         xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
-        participants, created_at, name, labels
+        participants, created_at, name, initiator, labels
     )
     SELECT
         NEW.xid, NEW.version, NEW.epoch, NEW.write_id, NEW.state, NEW.due_at, NEW.settled_at,
         NEW.stuck, NEW.paused, NEW.progress, NEW.spec, NEW.participants, NEW.created_at, NEW.name,
-        NEW.labels
+        NEW.initiator, NEW.labels
     WHERE NOT EXISTS (SELECT 1 FROM outcomes WHERE xid = NEW.xid)
     ON CONFLICT (xid) DO NOTHING;
     INSERT INTO labels (label, created_at, xid)
@@ -83,9 +84,10 @@ SELECT xid, spec, progress FROM transactions WHERE xid = :xid
 UNION ALL SELECT xid, spec, progress FROM outcomes WHERE xid = :xid;
 
 -- name: decisions
-SELECT xid, state, due_at IS NULL FROM transactions
+SELECT xid, state, due_at IS NULL, initiator, participants FROM transactions
 WHERE xid IN (SELECT value FROM json_each(:xids))
-UNION ALL SELECT xid, state, true FROM outcomes WHERE xid IN (SELECT value FROM json_each(:xids));
+UNION ALL SELECT xid, state, true, initiator, participants FROM outcomes
+WHERE xid IN (SELECT value FROM json_each(:xids));
 
 -- name: in_flight
 SELECT xid, spec, progress FROM transactions INDEXED BY transactions_due
@@ -183,8 +185,8 @@ WHERE page.bytes_before < :bytes_max;
 DELETE FROM transactions WHERE xid = ? AND due_at IS NULL;
 
 -- name: save_outcome
-INSERT INTO outcomes (xid, state, settled_at, spec, progress) VALUES (?, ?, ?, ?, ?)
-ON CONFLICT DO NOTHING;
+INSERT INTO outcomes (xid, state, settled_at, initiator, participants, spec, progress)
+VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING;
 
 -- name: outcomes_before
 SELECT settled_at, xid FROM outcomes INDEXED BY outcomes_settled
@@ -215,26 +217,26 @@ VALUES (:version, :name, CAST(round((julianday('now') - 2440587.5) * 86400000) A
 
 -- name: rows_after
 SELECT
-    xid, name, state, version, epoch, due_at, created_at, settled_at, stuck, paused, labels,
-    participants, spec, progress
+    xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, stuck, paused,
+    labels, participants, spec, progress
 FROM transactions WHERE xid > :after ORDER BY xid LIMIT :limit;
 
 -- name: outcomes_after
-SELECT xid, state, settled_at, spec, progress FROM outcomes
+SELECT xid, state, settled_at, initiator, participants, spec, progress FROM outcomes
 WHERE xid > :after ORDER BY xid LIMIT :limit;
 
 -- name: copy_transaction
 INSERT INTO transactions (
     xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
-    labels, participants, spec, progress
+    labels, participants, spec, progress, initiator
 ) VALUES (
     :xid, :name, :state, :version, :epoch, 0, :due_at, :created_at, :settled_at, :stuck,
-    :paused, :labels, :participants, :spec, :progress
+    :paused, :labels, :participants, :spec, :progress, :initiator
 );
 
 -- name: copy_outcome
-INSERT INTO outcomes (xid, state, settled_at, spec, progress)
-VALUES (:xid, :state, :settled_at, :spec, :progress);
+INSERT INTO outcomes (xid, state, settled_at, initiator, participants, spec, progress)
+VALUES (:xid, :state, :settled_at, :initiator, :participants, :spec, :progress);
 
 -- name: copy_term
 UPDATE term SET epoch = :epoch, incarnation = :incarnation, batch = :batch, loss = :loss

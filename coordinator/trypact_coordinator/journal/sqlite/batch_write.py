@@ -63,7 +63,7 @@ def _statement(rows: int) -> str:
 
 
 def _term_values(epoch: int) -> tuple[_Value, ...]:
-    return (None, None, epoch, *[None] * 12)
+    return (None, None, epoch, *[None] * 13)
 
 
 def _row_values(row: Row) -> tuple[_Value, ...]:
@@ -82,5 +82,6 @@ def _row_values(row: Row) -> tuple[_Value, ...]:
         None if row.participants is None else f" {' '.join(row.participants)} ",
         row.created_at,
         row.name,
+        row.initiator,
         encode_labels(row.labels),
     )

@@ -4,6 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 
 from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
 from trypact_coordinator.runtime.active_transaction import Condition
 from trypact_coordinator.runtime.wait_conditions import require_same_content
@@ -14,19 +15,21 @@ class StartRequest(ABC):
 
     Args:
         xid: may be invalid until `parse` has returned.
+        rights: of the caller.
         xid_is_new: the initiator generated the xid for this request, so the journal cannot
             contain it.
     """
 
-    __slots__ = ("branches", "cancelled", "condition", "spec", "xid", "xid_is_new")
+    __slots__ = ("branches", "cancelled", "condition", "rights", "spec", "xid", "xid_is_new")
 
     spec: Spec
     branches: tuple[BranchSpec, ...]
     # The reply is sent when the transaction fulfils it.
     condition: Condition
 
-    def __init__(self, xid: str, xid_is_new: bool = False) -> None:
+    def __init__(self, xid: str, rights: Rights, xid_is_new: bool = False) -> None:
         self.xid = xid
+        self.rights = rights
         self.xid_is_new = xid_is_new
         self.cancelled = False
 
@@ -43,11 +46,12 @@ class StartRequest(ABC):
         """Send the transaction or the error to the initiator. Called once."""
 
     def on_result(self, result: Transaction | CoordinatorError) -> None:
-        """Reply, with an error if the transaction has other content than requested."""
+        """Reply, with an error if the transaction has another owner or other content."""
         if isinstance(result, Transaction):
             # Released, because a timer may reference the request for some time.
             branches, self.branches = self.branches, ()
             try:
+                self.rights.require_owner(result)
                 require_same_content(result, self.spec, branches)
             except CoordinatorError as error:
                 self.reply(error)
@@ -60,8 +64,10 @@ class LocalStartRequest(StartRequest):
 
     __slots__ = ("result",)
 
-    def __init__(self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition) -> None:
-        super().__init__(spec.xid)
+    def __init__(
+        self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition, rights: Rights
+    ) -> None:
+        super().__init__(spec.xid, rights)
         self.spec = spec
         self.branches = branches
         self.condition = condition

@@ -5,7 +5,7 @@ nothing has happened. So a rejection waits for a lookup in the journal, unless t
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from trypact_coordinator.core.errors import (
@@ -18,6 +18,7 @@ from trypact_coordinator.core.errors import (
     UnknownTopic,
 )
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.step import begin
 from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
@@ -53,6 +54,7 @@ class Starter:
         admission: detects overload.
         registry: has the participants and topics.
         registry_exchange: loads the registrations with other coordinators.
+        reserved_prefixes: returns the prefixes of xids that tokens have reserved.
         clock: the journal's time.
         policy: the core's durations and budgets.
         stats: counts rejections.
@@ -68,6 +70,7 @@ class Starter:
         admission: AdmissionController,
         registry: Registry,
         registry_exchange: RegistryExchange,
+        reserved_prefixes: Callable[[], tuple[str, ...]],
         clock: Clock,
         policy: Policy,
         stats: RuntimeStats,
@@ -79,6 +82,7 @@ class Starter:
         self._registry = registry
         self._xid_lookup = XidLookup(journal)
         self._registry_exchange = registry_exchange
+        self._reserved_prefixes = reserved_prefixes
         self._clock = clock
         self._policy = policy
         self._stats = stats
@@ -106,10 +110,10 @@ class Starter:
         self._reject_unless_stored(rejections)
 
     async def submit_and_wait(
-        self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition
+        self, spec: Spec, branches: tuple[BranchSpec, ...], condition: Condition, rights: Rights
     ) -> Transaction:
         """Start or join a transaction, and return it when it fulfils the condition."""
-        request = LocalStartRequest(spec, branches, condition)
+        request = LocalStartRequest(spec, branches, condition, rights)
         self.submit((request,))
         try:
             return await request.result
@@ -162,7 +166,9 @@ class Starter:
         if not _parse(request):
             return None
         try:
-            self._driver.open(request.xid, self._admit(request.spec, request.branches))
+            self._driver.open(
+                request.xid, self._admit(request.spec, request.branches, request.rights)
+            )
         except CoordinatorError as error:
             # Its traceback would reference the request, which will reference the error.
             return error.with_traceback(None)
@@ -172,10 +178,12 @@ class Starter:
         self._driver.watch(request.xid, request.condition, request.on_result)
         return None
 
-    def _admit(self, spec: Spec, branches: tuple[BranchSpec, ...]) -> StepResult:
+    def _admit(self, spec: Spec, branches: tuple[BranchSpec, ...], rights: Rights) -> StepResult:
         """Return the first step of a new transaction. Raises CoordinatorError to reject it."""
         if self.is_stopping:
             raise ShuttingDown
+        rights.require_xid(spec.xid, self._reserved_prefixes())
+        rights.require_branches(branches)
         self._admission.check_participants(branches)
         branches = self._registry.expand_topics(branches)
         try:

@@ -145,6 +145,7 @@ _KEYS: dict[str, tuple[str, _Parser]] = {
     "state": ("state", _state),
     "name": ("name", _text),
     "participant": ("participant", _text),
+    "initiator": ("initiator", _text),
     "stuck": ("stuck", _boolean),
     "paused": ("paused", _boolean),
     "open": ("open", _boolean),

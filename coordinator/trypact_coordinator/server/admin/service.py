@@ -24,8 +24,10 @@ from trypact_coordinator.core.events import (
     SkipCommand,
 )
 from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.scopes import PAYLOADS
 from trypact_coordinator.core.sentences import (
     cancel_reason,
+    entry_actor,
     entry_detail,
     entry_event,
     stuck_reason,
@@ -33,7 +35,6 @@ from trypact_coordinator.core.sentences import (
 from trypact_coordinator.core.transaction import Branch, Entry, Transaction
 from trypact_coordinator.ports import ROWS_IN_TURN, Query
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.tokens import PAYLOADS
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import current_caller
 from trypact_coordinator.server.admin.coordinator_status import CoordinatorStatus
@@ -358,6 +359,7 @@ def summary(tx: Transaction) -> admin_pb2.TransactionSummary:
     return admin_pb2.TransactionSummary(
         xid=tx.xid,
         name=tx.spec.name,
+        initiator=tx.spec.initiator,
         state=wire.number(tx.state),
         paused=tx.paused,
         stuck_reason=stuck_reason(tx),
@@ -427,5 +429,5 @@ def _timeline_entry(tx: Transaction, entry: Entry) -> admin_pb2.TimelineEntry:
         operation=wire.number(entry.operation),
         answer=wire.number(entry.answer),
         failure=wire.number(entry.failure),
-        actor=entry.actor,
+        actor=entry_actor(tx, entry),
     )

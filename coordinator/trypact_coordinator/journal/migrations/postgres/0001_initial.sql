@@ -25,6 +25,8 @@ CREATE TABLE term (
 CREATE TABLE transactions (
     xid text COLLATE "C" PRIMARY KEY CHECK (octet_length(xid) BETWEEN 1 AND 128),
     name text COLLATE "C" NOT NULL,
+    -- The name of the token that started it; "" without a token.
+    initiator text NOT NULL DEFAULT '',
     state smallint NOT NULL CHECK (state BETWEEN 1 AND 5),
     version bigint NOT NULL CHECK (version >= 1),
     epoch bigint NOT NULL CHECK (epoch >= 1),
@@ -77,6 +79,9 @@ CREATE TABLE outcomes (
     xid text COLLATE "C" PRIMARY KEY,
     state smallint NOT NULL,
     settled_at bigint NOT NULL,
+    initiator text NOT NULL,
+    -- Names, with spaces between them.
+    participants text NOT NULL,
     spec bytea NOT NULL,
     progress bytea NOT NULL
 );

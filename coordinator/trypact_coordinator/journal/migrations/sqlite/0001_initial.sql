@@ -21,6 +21,8 @@ CREATE TABLE term (
 CREATE TABLE transactions (
     xid TEXT NOT NULL PRIMARY KEY CHECK (length(xid) BETWEEN 1 AND 128),
     name TEXT NOT NULL,
+    -- The name of the token that started it; "" without a token.
+    initiator TEXT NOT NULL DEFAULT '',
     state INTEGER NOT NULL CHECK (state BETWEEN 1 AND 5),
     version INTEGER NOT NULL CHECK (version >= 1),
     epoch INTEGER NOT NULL CHECK (epoch >= 1),
@@ -78,6 +80,9 @@ CREATE TABLE outcomes (
     xid TEXT NOT NULL PRIMARY KEY,
     state INTEGER NOT NULL,
     settled_at INTEGER NOT NULL,
+    initiator TEXT NOT NULL,
+    -- Names, with spaces between them.
+    participants TEXT NOT NULL,
     spec BLOB NOT NULL,
     progress BLOB NOT NULL
 ) STRICT, WITHOUT ROWID;

@@ -1,0 +1,242 @@
+"""Scopes, and the rules that decide what a caller with these scopes may do with an object.
+
+`server/access.py` authenticates callers and decides which methods they may call. The rules here
+depend on the request: on its actions, its topics, its xid and the owner of its transaction.
+"""
+
+import shlex
+from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+from trypact.protocol.call_secrets import is_secret_of_call
+from trypact.protocol.limits import SCOPES_MAX, XID_BYTES_MAX
+
+from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded, NotAllowed
+from trypact_coordinator.core.transaction import BranchSpec, Transaction, participants_of
+from trypact_coordinator.core.validation import (
+    check_action,
+    check_id,
+    check_participant,
+    check_topic,
+)
+
+INITIATOR = "initiator"
+PARTICIPANT = "participant"
+SUBSCRIBER = "subscriber"
+XID = "xid"
+VIEWER = "viewer"
+OPERATOR = "operator"
+PAYLOADS = "payloads"
+ADMIN = "admin"
+# The forms of all scopes. A PATTERN is the name of an action or a topic, or its first words and .*
+SCOPES = (
+    INITIATOR,
+    f"{INITIATOR}:PATTERN",
+    f"{PARTICIPANT}:NAME",
+    f"{SUBSCRIBER}:PATTERN",
+    f"{XID}:PREFIX",
+    VIEWER,
+    OPERATOR,
+    PAYLOADS,
+    ADMIN,
+)
+
+
+class JoinedCall(NamedTuple):
+    """The incoming call of a service that joins a transaction, as the service presents it."""
+
+    id: str
+    secret: str = ""
+
+    def contains(self, branch_id: str) -> bool:
+        """Return whether a branch belongs to this call, or to one of its nested calls."""
+        return branch_id.startswith(f"{self.id}/")
+
+
+class Rights:
+    """The rights of one caller. All methods named `require...` raise NotAllowed.
+
+    Args:
+        name: of its token. It owns the transactions that were started under this name.
+        scopes: of its token; None for a caller that needs none, and to which no rule applies.
+        is_certificate: whether they come from a client certificate, which no command can change.
+    """
+
+    __slots__ = ("_granted", "_is_certificate", "_kinds", "is_unrestricted", "name")
+
+    def __init__(
+        self, name: str = "", scopes: Iterable[str] | None = None, *, is_certificate: bool = False
+    ) -> None:
+        self.name = name
+        self.is_unrestricted = scopes is None
+        self._is_certificate = is_certificate
+        granted = {ADMIN} if scopes is None else set(scopes)
+        if OPERATOR in granted or PAYLOADS in granted:
+            granted.add(VIEWER)
+        self._granted = frozenset(granted)
+        self._kinds = frozenset(scope.partition(":")[0] for scope in granted)
+
+    # ------------------------------------------------------------ scopes
+
+    def has(self, scope: str) -> bool:
+        """Return whether the caller has a scope. A kind, `participant`, stands for any name."""
+        return scope in self._granted or scope in self._kinds or ADMIN in self._granted
+
+    def require(self, *scopes: str) -> None:
+        """Require one of these scopes. The error names the first."""
+        if not any(map(self.has, scopes)):
+            raise self._lacks(scopes[0])
+
+    def may_name(self, name: str) -> bool:
+        """Return whether the caller's branches may name an action or a topic."""
+        return INITIATOR in self._granted or self._matches(INITIATOR, name)
+
+    def may_subscribe(self, topic: str) -> bool:
+        """Return whether the caller's actions may subscribe to a topic."""
+        return self._matches(SUBSCRIBER, topic)
+
+    def require_subscription(self, topic: str) -> None:
+        """Require the right to subscribe to a topic."""
+        if not self.may_subscribe(topic):
+            check_topic("topics", topic)
+            raise self._lacks(f"{SUBSCRIBER}:{topic}")
+
+    def require_branches(self, branches: Iterable[BranchSpec]) -> None:
+        """Require the right to name the action or the topic of each branch."""
+        for branch in branches:
+            if not self.may_name(branch.topic or branch.action):
+                # An invalid name must not become part of the command in the error.
+                if branch.topic:
+                    check_topic("topic", branch.topic)
+                else:
+                    check_action(branch.action)
+                raise self._lacks(f"{INITIATOR}:{branch.topic or branch.action}")
+
+    def require_xid(self, xid: str, reserved: tuple[str, ...]) -> None:
+        """Require the right to start or cancel a new xid: that to its longest reserved prefix."""
+        if xid.startswith(reserved):
+            self.require(f"{XID}:{max(filter(xid.startswith, reserved), key=len)}")
+
+    # ------------------------------------------------------------ transactions
+
+    def owns(self, tx: Transaction) -> bool:
+        """Return whether the caller may read, repeat and decide a transaction.
+
+        Even `admin` does not own the transactions of others, because only the commands of operators
+        are audited. A transaction that was started without a token belongs to all callers that
+        could have started it, so that a service can receive its first token at any time.
+        """
+        if tx.spec.initiator == self.name or self.is_unrestricted:
+            return True
+        specs = (branch.spec for branch in tx.branches)
+        return not tx.spec.initiator and all(self.may_name(s.topic or s.action) for s in specs)
+
+    def require_owner(self, tx: Transaction) -> None:
+        """Require that the caller owns a transaction."""
+        if self.owns(tx):
+            return
+        if not tx.spec.initiator:
+            self.require_branches(branch.spec for branch in tx.branches)
+        raise NotAllowed(
+            f"transaction {tx.xid} belongs to another initiator than {self.name!r}, and no scope "
+            "changes that. Use another xid, or the token of the service that started it"
+        )
+
+    def require_call(self, tx: Transaction, call: JoinedCall) -> None:
+        """Require that the caller has received a call of the transaction, or owns it."""
+        if tx.spec.initiator in ("", self.name) or self.is_unrestricted:
+            return
+        if not is_secret_of_call(call.secret, tx.spec.secret, call.id):
+            raise NotAllowed(
+                f"{self.name!r} lacks the secret of this call of transaction {tx.xid}. Pass on "
+                "all headers of the call, including `trypact-secret`"
+            )
+
+    def may_read_decision(self, initiator: str, participants: Collection[str]) -> bool:
+        """Return whether the caller may read the decision of a transaction.
+
+        An xid that was cancelled before it was started has neither initiator nor participants.
+        """
+        if initiator in ("", self.name) and (self.has(INITIATOR) or not participants):
+            return True
+        return self.has(VIEWER) or any(self.has(f"{PARTICIPANT}:{name}") for name in participants)
+
+    def require_decision(self, tx: Transaction) -> None:
+        """Require the right to read the decision of a transaction."""
+        if not self.may_read_decision(tx.spec.initiator, participants_of(tx)):
+            raise NotAllowed(
+                f"{self.name!r} is neither the initiator of transaction {tx.xid} nor the "
+                "participant of one of its branches"
+            )
+
+    def _matches(self, kind: str, name: str) -> bool:
+        if ADMIN in self._granted or f"{kind}:{name}" in self._granted:
+            return True
+        while name := name.rpartition(".")[0]:
+            if f"{kind}:{name}.*" in self._granted:
+                return True
+        return False
+
+    def _lacks(self, scope: str) -> NotAllowed:
+        scope = f"{PARTICIPANT}:NAME" if scope == PARTICIPANT else scope
+        if self._is_certificate:
+            return NotAllowed(
+                f"the certificate of {self.name!r} lacks the scope {scope}; issue one with a URI "
+                "for this scope, or use a token"
+            )
+        command = shlex.join(["trypact", "token", "update", self.name, "--add-scope", scope])
+        return NotAllowed(
+            f"the token of {self.name!r} lacks the scope {scope}; an administrator grants it with "
+            f"`{command}`"
+        )
+
+
+UNRESTRICTED = Rights()
+
+
+@lru_cache(maxsize=1024)
+def rights_of(name: str, scopes: tuple[str, ...], *, is_certificate: bool = False) -> Rights:
+    """Return the rights of a token. Cached, because each request needs them."""
+    return Rights(name, scopes, is_certificate=is_certificate)
+
+
+def reserved_prefixes(scopes: Iterable[str]) -> tuple[str, ...]:
+    """Return the prefixes of xids that these scopes reserve."""
+    parts = (scope.partition(":") for scope in scopes)
+    return tuple(sorted({prefix for kind, _, prefix in parts if kind == XID}))
+
+
+def check_scopes(scopes: Sequence[str]) -> None:
+    """Check the scopes of a token. Raises InvalidArgument or LimitExceeded."""
+    if not scopes:
+        raise InvalidArgument("scopes", "is empty", ", ".join(SCOPES))
+    if len(scopes) > SCOPES_MAX:
+        raise LimitExceeded("scopes", f"has {len(scopes)}", f"at most {SCOPES_MAX}")
+    for scope in scopes:
+        kind, colon, argument = scope.partition(":")
+        if colon and kind == PARTICIPANT:
+            check_participant(argument)
+        elif colon and kind in (INITIATOR, SUBSCRIBER):
+            _check_pattern(argument)
+        elif colon and kind == XID:
+            _check_prefix(argument)
+        elif scope not in SCOPES:
+            raise InvalidArgument("scopes", f"{scope!r} is not a scope", ", ".join(SCOPES))
+
+
+def _check_pattern(pattern: str) -> None:
+    try:
+        check_topic("scopes", pattern.removesuffix(".*"))
+    except InvalidArgument:
+        allowed = "an action or a topic, such as order.paid, or its first words and .*: order.*"
+        raise InvalidArgument("scopes", f"{pattern!r} is not a pattern", allowed) from None
+
+
+def _check_prefix(prefix: str) -> None:
+    check_id("scopes", prefix, XID_BYTES_MAX)
+    if prefix.endswith("*"):
+        raise InvalidArgument("scopes", f"the prefix {prefix!r} is a pattern", "text without *")
+    if prefix.startswith("0"):
+        why = f"the prefix {prefix!r} begins with 0, like the generated xids of all services"
+        raise InvalidArgument("scopes", why, "a prefix such as order-")

@@ -1,0 +1,324 @@
+"""Every RPC with every role: at the driving coordinator, through forwarding and on a stream.
+
+The requests refer to a transaction that `shop` has started with a branch of `inventory`. A
+denied request must leave that transaction, the participants and the tokens unchanged.
+"""
+
+import itertools
+from collections.abc import AsyncIterator, Callable
+from typing import Any, NamedTuple
+
+import grpc
+import pytest
+from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message_factory import GetMessageClass
+from google.protobuf.symbol_database import Default
+from google.rpc import error_details_pb2, status_pb2
+from trypact.protocol.call_secrets import derive_secret
+from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
+from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.server.access import SCOPES
+from trypact_coordinator.server.grpc_server import SERVICES
+
+from tests.integration.server.harness import MESSAGE, TCC, Error, Harness, branch, run_harness
+
+METHODS = {
+    method.name: method
+    for service in SERVICES
+    for method in Default().pool.FindServiceByName(service).methods
+}
+# The name of a token -> its scopes.
+ROLES = {
+    "shop": ["initiator:inventory.*", "initiator:order.paid", "xid:order-"],
+    "other": ["initiator"],
+    "narrow": ["initiator:mail.send"],
+    "inventory": ["participant:inventory", "subscriber:order.*"],
+    "mail": ["participant:mail"],
+    "viewer": ["viewer"],
+    "payloads": ["payloads"],
+    "operator": ["operator"],
+    "admin": ["admin"],
+}
+# The callers without a valid token. The revoked one had the name and the scopes of the owner.
+UNAUTHENTICATED = ("revoked", "anonymous")
+
+OWNER = {"shop"}
+ADMIN = {"admin"}
+BROAD = {"other"} | ADMIN
+INITIATORS = {"shop", "narrow"} | BROAD
+INVENTORY = {"inventory"} | ADMIN
+OPERATORS = {"operator"} | ADMIN
+VIEWERS = {"viewer", "payloads"} | OPERATORS
+
+
+class Cell(NamedTuple):
+    """The values that a request refers to."""
+
+    # An interactive transaction with the tried branch "b", and the secret of its call "sell".
+    xid: str
+    secret: str
+    # An xid without a transaction.
+    new: str
+    endpoint: str
+
+
+class Row(NamedTuple):
+    method: str
+    case: str
+    allowed: set[str]
+    fields: Callable[[Cell], dict[str, Any]] = lambda _: {}
+
+
+def begin(xid: str) -> dict[str, Any]:
+    return {"begin": {"xid": xid, "name": "test"}}
+
+
+def execute(xid: str, **fields: Any) -> dict[str, Any]:
+    return {**begin(xid), "branches": [branch(**fields)], "wait_until": 2}
+
+
+def try_(cell: Cell, branch_id: str, **fields: Any) -> dict[str, Any]:
+    return {"xid": cell.xid, "branch": branch(branch_id), **fields}
+
+
+def call(cell: Cell) -> dict[str, str]:
+    return {"call_id": "sell", "secret": cell.secret}
+
+
+def xid(cell: Cell) -> dict[str, Any]:
+    return {"xid": cell.xid}
+
+
+def command(cell: Cell) -> dict[str, Any]:
+    return {"xid": cell.xid, "reason": "a test"}
+
+
+def registration(cell: Cell, participant: str = "inventory", *topics: str) -> dict[str, Any]:
+    actions = [
+        registry_pb2.Action(verb="reserve", kinds=[TCC]),
+        registry_pb2.Action(verb="tell", kinds=[MESSAGE], topics=topics),
+    ]
+    instance = {"participant": participant, "instance": cell.new, "endpoint": cell.endpoint}
+    return {**instance, "actions": actions}
+
+
+TOPIC = {"kind": MESSAGE, "action": "", "topic": "order.paid"}
+FOREIGN = [branch("m", MESSAGE, action="mail.tell")]
+OK = {"branch_id": "b", "operation": 1, "answer": {"ok": {}}}
+ROWS = [
+    Row("Execute", "new", OWNER | BROAD, lambda c: execute(c.new)),
+    Row("Execute", "topic", OWNER | BROAD, lambda c: execute(c.new, **TOPIC)),
+    Row("Execute", "foreign action", BROAD, lambda c: execute(c.new, action="mail.reserve")),
+    Row("Execute", "reserved xid", OWNER | ADMIN, lambda c: execute(f"order-{c.new}")),
+    Row("Execute", "repeated", OWNER, lambda c: execute("executed")),
+    Row("Execute", "other content", OWNER, lambda c: execute("executed", payload=b"1")),
+    Row("ExecuteStream", "empty", INITIATORS),
+    Row("Begin", "new", INITIATORS, lambda c: begin(c.new)),
+    Row("Begin", "reserved xid", OWNER | ADMIN, lambda c: begin(f"order-{c.new}")),
+    Row("Begin", "repeated", OWNER, lambda c: begin(c.xid)),
+    Row("Try", "first", OWNER | BROAD, lambda c: try_(c, "c", **begin(c.new), xid=c.new)),
+    Row("Try", "further", OWNER, lambda c: try_(c, "c")),
+    Row("Try", "repeated", OWNER, lambda c: try_(c, "b")),
+    Row("Try", "repeated first", OWNER, lambda c: try_(c, "b", **begin(c.xid))),
+    Row(
+        "Try",
+        "foreign action",
+        set(),
+        lambda c: {**xid(c), "branch": branch("c", action="mail.reserve")},
+    ),
+    Row("Try", "foreign delivery", set(), lambda c: try_(c, "c", deliveries=FOREIGN)),
+    Row("Try", "joined", OWNER | BROAD, lambda c: try_(c, "sell/c", **call(c))),
+    Row("Try", "no secret", OWNER, lambda c: try_(c, "sell/c", call_id="sell")),
+    Row("Try", "other call", OWNER, lambda c: try_(c, "pay/c", call_id="pay", secret=c.secret)),
+    Row("EndCall", "joined", INITIATORS, lambda c: {**xid(c), **call(c)}),
+    Row("EndCall", "other call", OWNER, lambda c: {**xid(c), **call(c), "call_id": "pay"}),
+    Row("EndCall", "failed", INITIATORS, lambda c: {**xid(c), **call(c), "failure": "no"}),
+    Row("EndCall", "no secret", OWNER, lambda c: {**xid(c), "call_id": "sell", "failure": "no"}),
+    Row("Commit", "", OWNER, lambda c: {**xid(c), "branch_ids": ["b"]}),
+    Row(
+        "Commit", "foreign", set(), lambda c: {**xid(c), "branch_ids": ["b"], "deliveries": FOREIGN}
+    ),
+    Row("Rollback", "", OWNER, xid),
+    Row("Rollback", "foreign", set(), lambda c: {**xid(c), "deliveries": FOREIGN}),
+    Row("Get", "", OWNER, xid),
+    Row("Get", "joined", INITIATORS, lambda c: {**xid(c), **call(c)}),
+    Row("Get", "no secret", OWNER, lambda c: {**xid(c), "call_id": "sell"}),
+    Row("Wait", "", OWNER, lambda c: {**xid(c), "wait_until": 3}),
+    Row("GetDecision", "", OWNER | INVENTORY, xid),
+    Row("GetDecision", "unknown", INITIATORS | INVENTORY | {"mail"}, lambda c: {"xid": c.new}),
+    Row("GetDecision", "cancel", INITIATORS, lambda c: {"xid": c.new, "cancel_if_unknown": True}),
+    Row(
+        "GetDecision",
+        "cancel reserved",
+        OWNER | ADMIN,
+        lambda c: {"xid": f"order-{c.new}", "cancel_if_unknown": True},
+    ),
+    Row("GetDecisions", "", OWNER | INVENTORY, lambda c: {"xids": [c.xid]}),
+    Row("ReportBranch", "", INVENTORY, lambda c: {**xid(c), **OK}),
+    Row("ReportBranch", "unknown branch", INVENTORY, lambda c: {**xid(c), **OK, "branch_id": "x"}),
+    Row("Register", "", INVENTORY, lambda c: registration(c, "inventory", "order.paid")),
+    Row("Register", "foreign topic", ADMIN, lambda c: registration(c, "mail", "order.paid")),
+    Row("Renew", "", INVENTORY, lambda _: {"participant": "inventory", "instance": "2"}),
+    Row("Deregister", "", INVENTORY, lambda _: {"participant": "inventory", "instance": "2"}),
+    Row("ListParticipants", "", VIEWERS | INITIATORS),
+    Row("ListTransactions", "", VIEWERS),
+    Row("ShowTransaction", "", VIEWERS, xid),
+    Row(
+        "ShowTransaction",
+        "results",
+        {"payloads"} | ADMIN,
+        lambda c: {**xid(c), "include_results": True},
+    ),
+    Row("ListCauses", "", VIEWERS),
+    Row("GetActivity", "", VIEWERS),
+    Row("ListCoordinators", "", VIEWERS),
+    Row("PingParticipant", "", VIEWERS, lambda _: {"participant": "inventory"}),
+    Row("RetryTransaction", "", OPERATORS, command),
+    Row("PauseTransaction", "", OPERATORS, command),
+    Row("ResumeTransaction", "", OPERATORS, command),
+    Row("DecideTransaction", "", OPERATORS, lambda c: {**command(c), "decision": 2}),
+    Row("SkipBranch", "", OPERATORS, lambda c: {**command(c), "branch_id": "b"}),
+    Row("RemoveParticipant", "", OPERATORS, lambda _: {"participant": "inventory"}),
+    Row("CreateToken", "", ADMIN, lambda c: {"name": c.new, "scopes": ["admin"]}),
+    Row("ListTokens", "", ADMIN),
+    Row("UpdateToken", "", ADMIN, lambda _: {"name": "spare", "add_scopes": ["payloads"]}),
+    Row("RotateToken", "", ADMIN, lambda _: {"name": "spare"}),
+    Row("RevokeToken", "", ADMIN, lambda _: {"name": "spare"}),
+    Row("RotateCallKey", "", ADMIN, lambda _: {"participant": "mail"}),
+    Row("SignIn", "", VIEWERS),
+    Row("ListAudit", "", ADMIN),
+    Row("VerifyAudit", "", ADMIN),
+]
+# The methods whose requests ExecuteStream carries too, with the name of their field.
+IN_STREAM = {
+    field.message_type.name: field.name
+    for field in initiator_pb2.ExecuteStreamRequest.Item.DESCRIPTOR.oneofs_by_name["request"].fields
+}
+
+
+class Cluster:
+    """Two coordinators of one journal, with a token for each role."""
+
+    def __init__(self, driving: Harness, other: Harness) -> None:
+        self.driving, self.other = driving, other
+        self.tokens: dict[str, str] = {}
+        self._numbers = itertools.count()
+
+    async def start(self) -> None:
+        tokens = self.driving.coordinator.tokens
+        self.tokens["revoked"] = (await tokens.create("shop", ROLES["shop"], "test"))[1]
+        await tokens.revoke("shop")
+        for name, scopes in {**ROLES, "spare": ["viewer"]}.items():
+            self.tokens[name] = (await tokens.create(name, scopes, "test"))[1]
+        cell = Cell("", "", "1", self.driving.participant.endpoint)
+        await self.send("Register", "inventory", registration(cell, "inventory", "order.paid"))
+        await self.send("Execute", "shop", execute("executed"))
+        await self.other.coordinator.exchange()
+
+    async def new_cell(self) -> Cell:
+        xid, new = (f"x{next(self._numbers)}" for _ in range(2))
+        tried = await self.send("Try", "shop", {**begin(xid), "xid": xid, "branch": branch()})
+        secret = derive_secret(tried.secret, "sell")
+        return Cell(xid, secret, new, self.driving.participant.endpoint)
+
+    async def state(self, cell: Cell, route: str) -> object:
+        """Return everything that a denied request must not change."""
+        coordinator = (self.other if route == "forwarded" else self.driving).coordinator
+        tx = await self.driving.coordinator.get(cell.xid)
+        return (
+            (tx.state, tx.branches, tx.ended_calls, tx.paused),
+            await coordinator.decisions([cell.new, f"order-{cell.new}"]),
+            [(view.name, view.topics, view.live) for view in coordinator.registry.overview()],
+            [(token.id, token.scopes, token.revoked_at) for token in coordinator.tokens.overview()],
+        )
+
+    async def send(
+        self, name: str, role: str, fields: dict[str, Any], at: Harness | None = None
+    ) -> Any:
+        """Return the response of a method; for a stream, the list of its responses."""
+        method, channel = METHODS[name], (at or self.driving).channel
+        request = GetMessageClass(method.input_type)(**fields)
+        token = self.tokens.get(role)
+        metadata = (("authorization", f"Bearer {token}"),) if token else ()
+        parse = GetMessageClass(method.output_type).FromString
+        stub = (path_of(method), type(request).SerializeToString, parse)
+        if not method.client_streaming:
+            return await channel.unary_unary(*stub)(request, metadata=metadata)
+        return [each async for each in channel.stream_stream(*stub)([request], metadata=metadata)]
+
+    async def result(self, row: Row, role: str, cell: Cell, route: str) -> str:
+        """Return the reason of the error; "" for a success."""
+        fields = row.fields(cell)
+        try:
+            if route == "stream":
+                items = [{"id": 1, IN_STREAM[METHODS[row.method].input_type.name]: fields}]
+                (response,) = await self.send("ExecuteStream", role, {"items": items})
+                return reason_of(response.items[0].status)
+            at = self.other if route == "forwarded" else self.driving
+            response = await self.send(row.method, role, fields, at)
+        except grpc.aio.AioRpcError as error:
+            return Error(error).reason
+        withheld = initiator_pb2.GetDecisionResponse(decision=transaction_pb2.DECISION_WITHHELD)
+        return "NOT_ALLOWED" if withheld in getattr(response, "decisions", ()) else ""
+
+
+def path_of(method: MethodDescriptor) -> str:
+    return f"/{method.containing_service.full_name}/{method.name}"
+
+
+def reason_of(status: bytes) -> str:
+    info = error_details_pb2.ErrorInfo()
+    for detail in status_pb2.Status.FromString(status).details:
+        detail.Unpack(info)
+    return str(info.reason)
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    store = MemoryStore(shared=True)
+    async with (
+        run_harness(store, name="driving", registers=False) as driving,
+        run_harness(store, name="other", registers=False) as other,
+    ):
+        started = Cluster(driving, other)
+        await started.start()
+        yield started
+
+
+def test_every_method_has_an_access_rule_and_a_row() -> None:
+    assert set(map(path_of, METHODS.values())) == {m for m in SCOPES if not m.startswith("/grpc.")}
+    assert {row.method for row in ROWS} == set(METHODS)
+
+
+# The errors of allowed requests. They show that the request has passed the access control.
+ERRORS = {
+    ("Execute", "foreign action"): "UNKNOWN_PARTICIPANT",
+    ("Execute", "other content"): "XID_CONFLICT",
+    ("ReportBranch", "unknown branch"): "UNKNOWN_BRANCH",
+    ("SkipBranch", ""): "NOT_DECIDED",
+    ("RemoveParticipant", ""): "PARTICIPANT_IN_USE",
+}
+
+
+@pytest.mark.parametrize("route", ["direct", "forwarded", "stream"])
+async def test_request_is_allowed_only_for_its_roles(cluster: Cluster, route: str) -> None:
+    found, expected = {}, {}
+    cell = await cluster.new_cell()
+    for row in ROWS:
+        if route == "stream" and METHODS[row.method].input_type.name not in IN_STREAM:
+            continue
+        before = await cluster.state(cell, route)
+        for role in (*UNAUTHENTICATED, *(name for name in ROLES if name not in row.allowed)):
+            key = row.method, row.case, role
+            expected[key] = "UNAUTHENTICATED" if role in UNAUTHENTICATED else "NOT_ALLOWED"
+            found[key] = await cluster.result(row, role, cell, route)
+        assert await cluster.state(cell, route) == before, row
+        for role in sorted(row.allowed):
+            key = row.method, row.case, role
+            expected[key] = ERRORS.get((row.method, row.case), "")
+            found[key] = await cluster.result(row, role, cell, route)
+            if await cluster.state(cell, route) != before:
+                cell = await cluster.new_cell()
+                before = await cluster.state(cell, route)
+
+    assert {key: reason for key, reason in found.items() if reason != expected[key]} == {}
