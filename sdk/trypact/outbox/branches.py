@@ -19,13 +19,14 @@ from trypact.errors import (
     ParticipantUnavailable,
     TransactionCancelled,
     TrypactError,
+    Unauthenticated,
 )
 from trypact.outbox.message import TRANSACTION_TOPIC, Message
 from trypact.outbox.publisher import Delivered, Failed, PublishResult, Sent, Unknown
 from trypact.outbox.transactions import start_transaction
 
-# Errors of the coordinator or the connection, whatever the message.
-_UNKNOWN_RESULT = (CoordinatorUnavailable, OutcomeUnknown, Overloaded, CoordinatorFault)
+# Errors of the coordinator, the connection or the token, whatever the message.
+_UNKNOWN_RESULT = (CoordinatorUnavailable, OutcomeUnknown, Overloaded, CoordinatorFault, Unauthenticated)
 _BRANCH_ID = "message"
 
 

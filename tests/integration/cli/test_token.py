@@ -38,7 +38,10 @@ async def test_token_commands_need_no_token_on_the_coordinators_host(tmp_path: P
         allowed = await run("tx", "list", server=server, token=admin.out.strip())
         assert (without.code, unprivileged.code, allowed.code) == (3, 3, 0)
         assert "TRYPACT_TOKEN" in without.error
-        assert "lacks the scope viewer" in unprivileged.error
+        assert "`trypact token update shop --add-scope viewer`" in unprivileged.error
+        updated = await run("token", "update", "shop", "--add-scope", "viewer", server=server)
+        assert updated.out == "shop: initiator, viewer\n"
+        assert (await run("tx", "list", server=server, token=service.out.strip())).code == 0
 
         assert (await run("token", "revoke", "ada", server=server)).code == 0
         assert (await run("tx", "list", server=server, token=admin.out.strip())).code == 3
