@@ -233,10 +233,11 @@ class ListTransactionsRequest(_message.Message):
     """From the previous response; empty for the first page."""
     filter: _builtins.str
     """Terms that must all hold: `state=TRYING`, `name="order.submit"`, `label.order="17"`,
-    `participant=inventory`, `stuck=true`, `paused=true`, `open=true`, `older_than=1h`,
-    `newer_than=1h`, joined by AND. `text="17"` finds the transaction with this xid, and those
-    with a label of this value. `waiting=false` omits transactions that only wait for a time, a
-    report or their initiator. Its pages can have fewer transactions than `page_size`.
+    `participant=inventory`, `initiator=shop`, `stuck=true`, `paused=true`, `open=true`,
+    `older_than=1h`, `newer_than=1h`, joined by AND. `text="17"` finds the transaction with this
+    xid, and those with a label of this value. `waiting=false` omits transactions that only wait
+    for a time, a report or their initiator. Its pages can have fewer transactions than
+    `page_size`.
     """
     def __init__(
         self,
