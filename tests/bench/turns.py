@@ -16,6 +16,7 @@ import httpx
 from trypact.v1 import access_pb2, access_pb2_grpc
 
 from tests.bench.client import LoadSpec
+from tests.bench.closed_loop_client import PARTICIPANTS
 from tests.bench.plan import STARTUP_SECONDS, Plan, Step
 from tests.bench.processes import Processes, path_of, temporary_folder
 from tests.bench.results import BenchmarkResults, Table
@@ -92,9 +93,10 @@ def _coordinator(processes: Processes, *arguments: str) -> Iterator[tuple[Server
 
 
 def _create_token(socket: str) -> str:
-    """Create a token for initiators. Callers without one are still accepted."""
+    """Create a token with narrow scopes. Callers without one are still accepted."""
+    scopes = ["xid:order-", *(f"initiator:{name}.*" for name in PARTICIPANTS)]
     with grpc.insecure_channel(socket) as channel:
-        request = access_pb2.CreateTokenRequest(name="bench", scopes=["initiator"])
+        request = access_pb2.CreateTokenRequest(name="bench", scopes=scopes)
         response = access_pb2_grpc.AccessServiceStub(channel).CreateToken(request, timeout=10)
         return str(response.secret)
 

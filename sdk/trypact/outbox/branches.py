@@ -26,7 +26,13 @@ from trypact.outbox.publisher import Delivered, Failed, PublishResult, Sent, Unk
 from trypact.outbox.transactions import start_transaction
 
 # Errors of the coordinator, the connection or the token, whatever the message.
-_UNKNOWN_RESULT = (CoordinatorUnavailable, OutcomeUnknown, Overloaded, CoordinatorFault, Unauthenticated)
+_UNKNOWN_RESULT = (
+    CoordinatorUnavailable,
+    OutcomeUnknown,
+    Overloaded,
+    CoordinatorFault,
+    Unauthenticated,
+)
 _BRANCH_ID = "message"
 
 

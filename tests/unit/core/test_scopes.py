@@ -58,7 +58,10 @@ def test_secret_of_a_call_is_valid_for_it_and_its_nested_calls() -> None:
     # printf sell | openssl dgst -sha256 -hmac key
     assert secret == "81017662a8ffa836db93e87e95b5d659"
     calls = ("sell", "sell/fee", "sell-2", "pay", "pay/sell", "")
-    assert [call for call in calls if is_secret_of_call(secret, "key", call)] == ["sell", "sell/fee"]
+    assert [call for call in calls if is_secret_of_call(secret, "key", call)] == [
+        "sell",
+        "sell/fee",
+    ]
     assert derive_secret(secret, "fee") == derive_secret("key", "sell/fee")
     assert not is_secret_of_call(derive_secret(secret, "fee"), "key", "sell")
     assert not is_secret_of_call("", "", "sell")
