@@ -238,6 +238,13 @@ class Backlog(msgspec.Struct, frozen=True, gc=False):
     stuck: int
 
 
+class Credential(msgspec.Struct, frozen=True, gc=False):
+    """The token or client certificate with which an instance has registered; empty for neither."""
+
+    token_id: str = ""
+    name: str = ""
+
+
 class Instance(msgspec.Struct, frozen=True, gc=False):
     """A registered process of a participant: one row of the registry."""
 
@@ -252,12 +259,18 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     topics: tuple[tuple[str, str], ...] = ()
     # (verb, milliseconds) of each action with a timeout of its own.
     call_timeouts_ms: tuple[tuple[str, int], ...] = ()
-    # Authenticates the coordinator's calls; the same for all instances of the participant.
-    call_key: str = ""
+    # All are sent with each call, and the instance accepts one of them. The last is the current
+    # key, which the participant's instances with the same credential share.
+    call_keys: tuple[str, ...] = ()
+    # Until then the instance receives the previous key, because a coordinator may lack the last.
+    previous_key_until: int = 0
     # When its process registered.
     registered_at: int = 0
     # Distinguishes processes with this name, and sorts by their start; "" if it is unknown.
     process_id: str = ""
+    credential: Credential = Credential()
+    # Whether it could register only because tokens were optional.
+    is_anonymous: bool = False
 
     @property
     def key(self) -> str:
@@ -621,8 +634,8 @@ class Endpoint(NamedTuple):
 
     # A gRPC target.
     address: str
-    # Sent with each call. The participant rejects calls without it.
-    call_key: str = ""
+    # Sent with each call. The participant rejects calls without its own key.
+    call_keys: tuple[str, ...] = ()
     # The number of registrations of the instance. A process that restarts gets a new connection,
     # because the old one may be in back-off and would reject calls.
     registrations: int = 0
@@ -654,6 +667,10 @@ class Transport(Protocol):
 
     async def check_endpoint(self, address: str) -> None:
         """Raise InvalidArgument unless an instance may register this address."""
+        ...
+
+    def disconnect(self, endpoint: Endpoint) -> None:
+        """Close the connection to an endpoint; its calls in flight are soon answered Unknown."""
         ...
 
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:

@@ -269,7 +269,7 @@ class Settings:
     heartbeat_timeout_ms: int = _setting(
         _duration,
         _RUNTIME.heartbeat_timeout_ms,
-        "Time without heartbeat after which an instance gets no new tcc or saga branches.",
+        "Time without heartbeat after which an instance gets no calls.",
     )
     participant_concurrency: int = _setting(
         _count,

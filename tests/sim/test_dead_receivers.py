@@ -33,7 +33,7 @@ ORDER = (
     BranchSpec("stock", Kind.TCC, "stock.reserve"),
     BranchSpec("points", Kind.MESSAGE, "points.add"),
 )
-STOCK = Instance("stock", "1", "stock", (("reserve", (Kind.TCC,)),), 0, call_key="key")
+STOCK = Instance("stock", "1", "stock", (("reserve", (Kind.TCC,)),), 0, call_keys=("key",))
 POINTS = Instance("points", "1", "points", (("add", (Kind.MESSAGE,)),), 0)
 
 

@@ -155,6 +155,7 @@ def participant_view(participant: registry_pb2.Participant) -> dict[str, Any]:
                 "endpoint": row.endpoint,
                 "state": enum_name(registry_pb2.InstanceState, row.state, "INSTANCE_STATE_"),
                 "renewed_at": instant(row, "renewed_at"),
+                "registered_by": row.registered_by,
             }
             for row in participant.instances
         ],

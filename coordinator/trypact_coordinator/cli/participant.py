@@ -60,9 +60,13 @@ def _live(row: Any, now: int) -> str:
     states = [one.state for one in row.instances]
     if live := states.count(registry_pb2.INSTANCE_STATE_LIVE):
         return str(live)
-    deregistered = all(state == registry_pb2.INSTANCE_STATE_DRAINING for state in states)
+    why = "lapsed"
+    if set(states) == {registry_pb2.INSTANCE_STATE_DRAINING}:
+        why = "deregistered"
+    elif set(states) == {registry_pb2.INSTANCE_STATE_REVOKED}:
+        why = "revoked"
     last = max((views.micros(one, "renewed_at") for one in row.instances), default=0)
-    return f"0, {'deregistered' if deregistered else 'lapsed'}, last heartbeat {ago(last, now)}"
+    return f"0, {why}, last heartbeat {ago(last, now)}"
 
 
 def _lapsed(row: Any) -> str:
@@ -86,7 +90,9 @@ def _instances(row: Any, now: int) -> str:
     from trypact_coordinator.cli import json_output as views
 
     return ", ".join(
-        f"{one.instance} at {one.endpoint}, renewed {ago(views.micros(one, 'renewed_at'), now)}"
+        f"{one.instance} at {one.endpoint}"
+        + (f" by {one.registered_by}" if one.registered_by else "")
+        + f", renewed {ago(views.micros(one, 'renewed_at'), now)}"
         for one in row.instances
     )
 
@@ -158,23 +164,29 @@ def orphans(name: str, server: str, timeout: int) -> None:
 
 @participant.command()
 @click.argument("name")
+@click.option("--instance", default="", metavar="ID", help="Remove only this instance.")
 @remote_options
-def remove(name: str, server: str, timeout: int) -> None:
-    """Remove a participant that is no longer used.
+def remove(name: str, instance: str, server: str, timeout: int) -> None:
+    """Remove a participant that is no longer used, or one of its instances.
 
     Only a participant without live instances and open transactions can be removed. Its
     subscriptions to topics end, at other coordinators within 3 s. If it registers again, it is a
     participant as before.
+
+    An instance can be removed at any time, and the last instance removes its participant. If it
+    still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`
+    shows the instances.
     """
     from trypact.v1 import admin_pb2
 
+    removed = f"{name}, instance {instance}" if instance else name
     with connected(server, timeout) as remote:
         remote.call(
             remote.admin().RemoveParticipant,
-            admin_pb2.RemoveParticipantRequest(participant=name),
-            f"participant {name} was not removed",
+            admin_pb2.RemoveParticipantRequest(participant=name, instance=instance),
+            f"participant {removed} was not removed",
         )
-    click.echo(f"{name}: removed")
+    click.echo(f"{removed}: removed")
 
 
 @participant.command("rotate-key")
@@ -184,7 +196,7 @@ def rotate_key(name: str, server: str, timeout: int) -> None:
     """Replace the key with which the coordinator calls a participant.
 
     Needed if a copy of the journal was stolen, which contains the key. The participant receives the
-    new one with its next heartbeat. Calls are rejected until then, and retried.
+    new key with its first heartbeat after 5 s, and no call fails.
     """
     from trypact.v1 import access_pb2
 

@@ -193,6 +193,7 @@ class Rights:
 
 
 UNRESTRICTED = Rights()
+NO_RIGHTS = Rights("", ())
 
 
 @lru_cache(maxsize=1024)

@@ -8,7 +8,7 @@ NotAllowed if the caller lacks a right to the transaction, or to something that 
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import TypeVar
 
 import msgspec
@@ -179,21 +179,13 @@ class Coordinator:
         self._transport = transport
         self._load = load = Load()
         self._retry_on_reconnect = RetryOnReconnect(self.find, self.run_operator_command, clock.now)
-        on_reconnect = self._retry_on_reconnect.on_reconnect
         self._registry_exchange = RegistryExchange(
             self._exchange_registrations,
             min(settings.heartbeat_interval_ms, settings.registry_exchange_interval_ms) / 1000,
             self._on_fatal,
         )
-        self.registry = Registry(
-            journal.objects,
-            journal.find,
-            clock,
-            settings,
-            on_reconnect,
-            self._registry_exchange.request,
-        )
-        self.tokens = Tokens(journal.objects, clock)
+        self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
+        self.registry = self._create_registry(settings)
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
@@ -220,6 +212,18 @@ class Coordinator:
     def secret(self) -> str:
         """A random text that only the coordinators of the journal have; "" before the start."""
         return self.term.incarnation if self.term else ""
+
+    def _create_registry(self, settings: RuntimeSettings) -> Registry:
+        return Registry(
+            self._journal.objects,
+            self._journal.find,
+            self.clock,
+            settings,
+            self._retry_on_reconnect.on_reconnect,
+            self._registry_exchange.request,
+            self.tokens,
+            self._on_instances_removed,
+        )
 
     def _create_dispatcher(self, settings: RuntimeSettings) -> Dispatcher:
         return Dispatcher(
@@ -326,6 +330,7 @@ class Coordinator:
         self.pruner.start()
         instances = await self.registry.load()
         await self.tokens.load()
+        self.registry.apply_tokens()
         if cluster := self._journal.cluster:
             await self._read_database_status(cluster)
         self.history.start(term, term_id, instances)
@@ -400,18 +405,46 @@ class Coordinator:
         self.registry.postpone_expiry(round(outage_s * SECOND))
 
     async def _exchange_registrations(self) -> None:
-        """Exchange participants, heartbeats and tokens with the other coordinators."""
+        """Exchange participants, heartbeats and tokens, and remove revoked instances."""
+        # Tokens expire even while the journal is unavailable.
+        self.registry.apply_tokens()
         if cluster := self._journal.cluster:
-            for removed in await self.registry.exchange(cluster):
-                self._dispatcher.remove(removed)
+            await self.registry.exchange(cluster)
             last_at, self._exchanged_at = self._exchanged_at, self.clock.elapsed()
             if self._exchanged_at - last_at > self._exchange_gap_s:
                 # The other coordinators may not have saved their heartbeats yet.
                 self._postpone_expiry(self._exchanged_at - last_at)
             await self.tokens.load()
+            self.registry.apply_tokens()
             await self._read_database_status(cluster)
             coordinators = sum(1 for member in self.membership.members if member.name)
             self._dispatcher.share_concurrency(max(coordinators, 1))
+        await self.registry.remove_revoked(self._audit_revoked)
+
+    def _on_tokens_changed(self) -> None:
+        self.registry.apply_tokens()
+        self._registry_exchange.request()
+
+    def _on_instances_removed(self, participant: str) -> None:
+        self._dispatcher.on_instances_removed(participant)
+        if self.registry.live_addresses(participant):
+            self._retry_on_reconnect.on_reconnect(participant)
+
+    async def _audit_revoked(self, instance: Instance) -> None:
+        name = instance.credential.name
+        why = f"the token of {name!r} has lost its right" if name else "tokens are required"
+        detail = f"{instance.instance} at {instance.endpoint}: {why}"
+        log.warning("revoked instance removed", participant=instance.participant, why=detail)
+        await self._journal.audit.write(
+            AuditEntry(
+                at=self.clock.now(),
+                actor="coordinator",
+                command="remove instance",
+                target=instance.participant,
+                detail=detail,
+                client="coordinator",
+            )
+        )
 
     def _observe_time(self, database_time: int) -> None:
         if step := self.clock.observe(database_time):
@@ -738,16 +771,22 @@ class Coordinator:
         """Return the state of a participant's queue."""
         return self._dispatcher.queue_status(participant)
 
-    async def register(self, instance: Instance) -> tuple[str, str]:
+    async def register(
+        self, instance: Instance, audit: AuditEntry | None = None
+    ) -> tuple[str, str]:
         """Register an instance durably and call it back; return its name, and a warning or "".
 
         Without the call, an address that only the participant can reach would be noticed when its
-        first transactions time out. Raises InvalidArgument or LimitExceeded.
+        first transactions time out. `audit` is written if the endpoint is new. Raises
+        InvalidArgument, LimitExceeded or NotAllowed.
         """
         await self._transport.check_endpoint(instance.endpoint)
+        instance = await self.registry.with_own_name(instance)
         holder = self.registry.holder_of_name(instance)
         instance, renamed = await with_free_name(instance, holder, self._transport)
-        warning = "; ".join(filter(None, (renamed, await self.registry.register(instance))))
+        write_audit = partial(self.audit.write, audit) if audit else None
+        differs = await self.registry.register(instance, write_audit)
+        warning = "; ".join(filter(None, (renamed, differs)))
         failed = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
         # The health service is optional.
         if failed is None or failed.failure is Failure.NO_HANDLER:
@@ -779,7 +818,13 @@ class Coordinator:
 
         async with self.audit.command(audit):
             await self.registry.remove(name, has_open_transactions, audit)
-        self._dispatcher.remove(name)
+
+    async def remove_instance(
+        self, participant: str, instance: str, audit: AuditEntry | None = None
+    ) -> None:
+        """Remove one instance from the registry. Raises UnknownParticipant."""
+        async with self.audit.command(audit):
+            await self.registry.remove_instance(participant, instance, audit)
 
     async def ping(self, participant: str, timeout_ms: int = PING_TIMEOUT_MS) -> list[PingResult]:
         """Check the health of all instances of a participant. Raises UnknownParticipant."""

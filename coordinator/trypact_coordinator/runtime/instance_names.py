@@ -31,8 +31,7 @@ async def with_free_name(
     """
     if holder is None or not await _is_running(holder, instance, transport):
         return instance, ""
-    suffix = f"-{instance.process_id[-_SUFFIX_CHARACTERS:]}"
-    name = instance.instance[: limits.INSTANCE_BYTES_MAX - len(suffix)] + suffix
+    name = with_suffix(instance, instance.process_id).instance
     warning = (
         f"the live process at {holder.endpoint} has the instance name {instance.instance!r} too, "
         f"so the process at {instance.endpoint} is registered as {name!r}. Give each process its "
@@ -40,6 +39,13 @@ async def with_free_name(
     )
     log.warning("an instance name is used twice", participant=instance.participant, why=warning)
     return replace(instance, instance=name), warning
+
+
+def with_suffix(instance: Instance, text: str) -> Instance:
+    """Return an instance whose name ends with the last characters of a text."""
+    suffix = f"-{text[-_SUFFIX_CHARACTERS:]}"
+    name = instance.instance[: limits.INSTANCE_BYTES_MAX - len(suffix)] + suffix
+    return replace(instance, instance=name)
 
 
 async def _is_running(holder: Instance, instance: Instance, transport: Transport) -> bool:

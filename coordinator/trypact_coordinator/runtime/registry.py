@@ -5,13 +5,18 @@ the coordinator. After a restart every registered instance counts as renewed.
 
 An instance registers with one coordinator and sends its heartbeats there. Coordinators of the same
 journal exchange both; see `Registry.exchange`.
+
+An instance belongs to the credential that registered it, and so does its call key. Each coordinator
+compares its instances with the current tokens: an instance whose credential has lost its right is
+*revoked*, gets no calls, and is then removed from the journal.
 """
 
 import asyncio
 import difflib
+import hashlib
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import msgspec
 import structlog
@@ -25,12 +30,14 @@ from trypact_coordinator.core.errors import (
     JournalError,
     KindNotServed,
     LimitExceeded,
+    NotAllowed,
     ParticipantInUse,
     ParticipantUnavailable,
     UnknownAction,
     UnknownParticipant,
 )
 from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.scopes import NO_RIGHTS, PARTICIPANT, Rights, rights_of
 from trypact_coordinator.core.topics import fan_out
 from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
 from trypact_coordinator.core.validation import (
@@ -42,6 +49,7 @@ from trypact_coordinator.core.validation import (
 from trypact_coordinator.ports import (
     Clock,
     Cluster,
+    Credential,
     Endpoint,
     Heartbeat,
     Instance,
@@ -51,12 +59,17 @@ from trypact_coordinator.ports import (
     Query,
 )
 from trypact_coordinator.runtime.dispatch.dispatcher import Route
+from trypact_coordinator.runtime.instance_names import with_suffix
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 
 # The number of open transactions that are searched for removed actions.
 _SEARCHED_MAX = 1_000
+# Calls carry so many earlier keys too, because an instance may have missed several rotations.
+_EARLIER_KEYS_MAX = 3
+_NO_CREDENTIAL = Credential()
 
 
 class ParticipantView(msgspec.Struct, frozen=True):
@@ -74,16 +87,21 @@ class ParticipantView(msgspec.Struct, frozen=True):
     orphaned_xids: tuple[str, ...] = ()
     # The longest time since a live instance began a complete run of fence cleanup.
     cleanup_lag_ms: int = 0
+    # The names of the instances whose credential has lost its right.
+    revoked: frozenset[str] = frozenset()
 
 
 class _Participant:
     """The instances of one participant, and the actions and topics that it serves.
 
-    These are those of the latest registration that is not deregistered, so that a rollback of a
-    release also removes the actions it added.
+    These are those of the latest registration that is neither revoked nor deregistered, so that a
+    rollback of a release also removes the actions it added.
     """
 
-    def __init__(self, heartbeat_timeout_us: int) -> None:
+    def __init__(self, heartbeat_timeout_us: int, tokens: Tokens) -> None:
+        self._tokens = tokens
+        # The names of the instances whose credential has lost its right.
+        self.revoked: set[str] = set()
         # In the order of their registration.
         self.instances: dict[str, Instance] = {}
         self.kinds_of: dict[str, tuple[Kind, ...]] = {}
@@ -98,10 +116,8 @@ class _Participant:
         self.reporting: set[str] = set()
         # The number of registrations of each instance since the coordinator has started.
         self.registrations: Counter[str] = Counter()
-        # Endpoints that refused a connection, until the next heartbeat of their instance.
-        self._unreachable: set[Endpoint] = set()
-        # Sent with each call to the participant.
-        self.call_key = ""
+        # (address, registrations) of endpoints that refused a connection, until a heartbeat.
+        self._unreachable: set[tuple[str, int]] = set()
         self._heartbeat_timeout_us = heartbeat_timeout_us
         # A cache of the endpoints of the live instances, valid until `_live_until`.
         self._live: list[Endpoint] = []
@@ -109,7 +125,42 @@ class _Participant:
         self._next_index = 0
 
     def is_live(self, instance: Instance, now: int) -> bool:
-        return not instance.draining and now < instance.renewed_at + self._heartbeat_timeout_us
+        return not instance.draining and self._may_be_called(instance, now)
+
+    def _may_be_called(self, instance: Instance, now: int) -> bool:
+        has_lapsed = now >= instance.renewed_at + self._heartbeat_timeout_us
+        return not has_lapsed and instance.instance not in self.revoked
+
+    def valid(self) -> list[Instance]:
+        """Return the instances that are not revoked, in the order of their registration."""
+        return [each for each in self.instances.values() if each.instance not in self.revoked]
+
+    def removable(self) -> list[str]:
+        """Return the names of the revoked instances that are no longer needed.
+
+        The last instances remain while they are expected to register with a new token. Otherwise
+        their subscriptions would end, and the messages of this time would never be delivered.
+        """
+        if len(self.revoked) < len(self.instances):
+            return sorted(self.revoked)
+        return [name for name, each in self.instances.items() if self._rights(each) is NO_RIGHTS]
+
+    def _rights(self, instance: Instance) -> Rights:
+        """Return an instance's rights; if it is revoked, those with which it can register again."""
+        if instance.instance not in self.revoked:
+            return self._tokens.rights_of(instance)
+        later = (rights_of(each.name, each.scopes) for each in self._tokens.successors(instance))
+        return next((rights for rights in later if _may_register(rights, instance)), NO_RIGHTS)
+
+    def has_address(self, address: str) -> bool:
+        return any(instance.endpoint == address for instance in self.valid())
+
+    def current_key(self, credential: Credential) -> str:
+        """Return the call key of the instances with a credential; a new key if there are none."""
+        same = [each for each in self.valid() if each.credential == credential and each.call_keys]
+        if not same:
+            return _new_call_key()
+        return max(same, key=lambda each: each.previous_key_until).call_keys[-1]
 
     @property
     def is_deregistered(self) -> bool:
@@ -140,11 +191,16 @@ class _Participant:
     def next_endpoint(self, now: int) -> Endpoint | None:
         """Return the endpoint for the next call, round-robin.
 
-        An instance is used without a heartbeat or a connection only if there is no other.
+        A deregistered or unreachable instance is used only if there is no other. A lapsed instance
+        is never used, because another process may have its address by now.
         """
-        endpoints = self.live(now) or self._endpoints(self.instances.values())
+        endpoints = self.live(now) or self._endpoints(
+            [each for each in self.instances.values() if self._may_be_called(each, now)]
+        )
         if self._unreachable:
-            reachable = [each for each in endpoints if each not in self._unreachable]
+            reachable = [
+                e for e in endpoints if (e.address, e.registrations) not in self._unreachable
+            ]
             endpoints = reachable or endpoints
         if not endpoints:
             return None
@@ -153,45 +209,57 @@ class _Participant:
 
     def on_unreachable(self, endpoint: Endpoint) -> None:
         """Avoid an endpoint until the next heartbeat of its instance."""
-        known = self._endpoints(self.instances.values())
-        self._unreachable = (self._unreachable | {endpoint}).intersection(known)
+        known = {(i.endpoint, self.registrations[name]) for name, i in self.instances.items()}
+        self._unreachable = {*self._unreachable, (endpoint.address, endpoint.registrations)} & known
 
-    def _endpoints(self, instances: Iterable[Instance]) -> list[Endpoint]:
-        return [self._endpoint(instance) for instance in instances]
-
-    def _endpoint(self, instance: Instance) -> Endpoint:
-        registrations = self.registrations[instance.instance]
-        return Endpoint(instance.endpoint, self.call_key, registrations)
+    def _endpoints(self, instances: Sequence[Instance]) -> list[Endpoint]:
+        # Instances behind a load balancer share an address, and any of them may receive a call.
+        keys: dict[str, set[str]] = {}
+        for each in instances:
+            keys.setdefault(each.endpoint, set()).update(each.call_keys)
+        return [
+            Endpoint(i.endpoint, tuple(sorted(keys[i.endpoint])), self.registrations[i.instance])
+            for i in instances
+        ]
 
     def remove(self, instance: str) -> None:
         self.instances.pop(instance, None)
         self.heartbeats.pop(instance, None)
         self.registrations.pop(instance, None)
         self.reporting.discard(instance)
-        self._update()
+        self.update()
 
     def put(self, instance: Instance, *, registers: bool) -> None:
         if registers:
             self.instances.pop(instance.instance, None)
             self.registrations[instance.instance] += 1
         self.instances[instance.instance] = instance
-        self._update()
-        self._unreachable.discard(self._endpoint(instance))
+        self.update()
+        self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))
 
-    def _update(self) -> None:
-        """Update what depends on all instances."""
-        # If two coordinators have registered the first instances at the same time, their keys
-        # differ. All coordinators then use the same one, which both instances receive.
-        self.call_key = self.instances[min(self.instances)].call_key if self.instances else ""
+    def update(self) -> None:
+        """Update what depends on all instances and on their tokens."""
+        self.revoked = {
+            name
+            for name, each in self.instances.items()
+            if not _may_register(self._tokens.rights_of(each), each)
+        }
         self._live_until = 0
         # Only new transactions are checked against these. Open branches are routed by participant,
         # even if a newer release has removed their action.
-        instances = list(self.instances.values())
+        instances = self.valid() or list(self.instances.values())
         if not instances:
             return
         latest = ([i for i in instances if not i.draining] or instances)[-1]
         self.kinds_of = dict(latest.actions)
-        self.topics = dict(latest.topics)
+        self.topics = {
+            topic: verb
+            for topic, verb in latest.topics
+            if any(
+                (topic, verb) in each.topics and self._rights(each).may_subscribe(topic)
+                for each in instances
+            )
+        }
         self.call_timeouts_ms = dict(latest.call_timeouts_ms)
 
 
@@ -207,6 +275,8 @@ class Registry:
             heartbeats arrive again after a timeout.
         request_exchange: called after a late heartbeat, so that other coordinators do not reject
             requests for the instance.
+        tokens: decide which instances are revoked.
+        on_removed: called with a participant's name when instances are revoked or removed.
     """
 
     def __init__(
@@ -217,7 +287,11 @@ class Registry:
         settings: RuntimeSettings,
         on_reconnect: Callable[[str], None],
         request_exchange: Callable[[], None] = lambda: None,
+        tokens: Tokens | None = None,
+        on_removed: Callable[[str], None] = lambda participant: None,
     ) -> None:
+        self._tokens = tokens or Tokens(objects, clock)
+        self._on_removed = on_removed
         self._request_exchange = request_exchange
         self._objects = objects
         self._find = find
@@ -252,10 +326,10 @@ class Registry:
             self._put(replace(instance, renewed_at=renewed_at), registers=True)
         return instances
 
-    async def exchange(self, cluster: Cluster) -> Sequence[str]:
+    async def exchange(self, cluster: Cluster) -> None:
         """Save the heartbeats that were received here, and load what other coordinators have saved.
 
-        Returns the participants that another coordinator has removed. Raises JournalError.
+        Raises JournalError.
         """
         async with self._changing:
             received, self._received = self._received, {}
@@ -272,9 +346,8 @@ class Registry:
             for key, heartbeat in heartbeats.items():
                 if unchanged := self._row(*key):
                     self._merge(unchanged, heartbeat)
-            if not changes.is_complete:
-                return []
-            return self._remove_all_but({(i.participant, i.instance) for i in changes.instances})
+            if changes.is_complete:
+                self._remove_all_but(changes.instances, list(self._participants))
 
     def _in_own_time(self, changes: InstanceChanges) -> dict[tuple[str, str], Heartbeat]:
         """Return the heartbeats by participant and instance, with a recent time for new ones.
@@ -314,33 +387,68 @@ class Registry:
         if participant.is_live(instance, now) and (is_new or not was_live):
             self._on_reconnect(stored.participant)
 
-    def _remove_all_but(self, stored: Set[tuple[str, str]]) -> list[str]:
-        """Remove instances that are not stored; return the participants without instances."""
-        removed = []
-        for name, participant in list(self._participants.items()):
-            missing = [each for each in participant.instances if (name, each) not in stored]
-            if not missing:
-                continue
-            self._take(name)
-            for instance in missing:
-                participant.remove(instance)
-            if participant.instances:
-                self._add(name, participant)
-            else:
-                removed.append(name)
-        return removed
+    async def _refresh(self, name: str) -> dict[str, Instance]:
+        """Load and return a participant's rows, which another coordinator may just have changed."""
+        stored = [each for each in await self._objects.all(Instance) if each.participant == name]
+        for instance in sorted(stored, key=lambda i: i.registered_at):
+            self._merge(instance, None)
+        self._remove_all_but(stored, [name] if name in self._participants else [])
+        return {each.instance: each for each in stored}
 
-    async def register(self, instance: Instance) -> str:
+    def _remove_all_but(self, stored: Iterable[Instance], participants: Iterable[str]) -> None:
+        """Remove the instances of these participants that are not stored."""
+        kept = {(each.participant, each.instance) for each in stored}
+        for name in participants:
+            if missing := [i for i in self._participants[name].instances if (name, i) not in kept]:
+                self._remove(name, missing)
+
+    def _remove(self, name: str, instances: Iterable[str]) -> None:
+        """Remove instances from memory, and their participant with the last of them."""
+        participant = self._participants[name]
+        self._take(name)
+        for instance in instances:
+            participant.remove(instance)
+        if participant.instances:
+            self._add(name, participant)
+        self._on_removed(name)
+
+    async def with_own_name(self, instance: Instance) -> Instance:
+        """Return an instance under a name that belongs to no other credential.
+
+        The name is the same at each registration, so that a restart replaces its predecessor.
+        """
+        async with self._changing:
+            await self._refresh(instance.participant)
+        while self._is_foreign(instance):
+            digest = hashlib.sha256(f"{instance.credential.name} {instance.instance}".encode())
+            instance = with_suffix(instance, digest.hexdigest())
+        return instance
+
+    def _is_foreign(self, instance: Instance) -> bool:
+        """Return whether the name of a new instance belongs to another credential."""
+        row = self._row(instance.participant, instance.instance)
+        if row is None or row.instance in self._participants[row.participant].revoked:
+            return False
+        return not self._tokens.owns(instance.credential, row)
+
+    async def register(
+        self, instance: Instance, audit: Callable[[], Awaitable[None]] | None = None
+    ) -> str:
         """Register an instance durably; return a warning, or "".
 
-        Raises InvalidArgument or LimitExceeded.
+        `audit` is called first, unless a credential with this name has registered the endpoint
+        before. Raises InvalidArgument, LimitExceeded or NotAllowed.
         """
         _check(instance)
         async with self._changing:
-            return await self._register(instance)
+            return await self._register(instance, audit)
 
-    async def _register(self, instance: Instance) -> str:
+    async def _register(
+        self, instance: Instance, audit: Callable[[], Awaitable[None]] | None
+    ) -> str:
         known = self._participants.get(instance.participant)
+        if self._is_foreign(instance):
+            raise NotAllowed(f"the instance {instance.instance!r} belongs to another token")
         if known is None and len(self._participants) >= limits.PARTICIPANTS_MAX:
             raise LimitExceeded(
                 "participant",
@@ -353,14 +461,19 @@ class Registry:
             and instance.instance not in known.instances
             and len(known.instances) >= limits.INSTANCES_MAX
         ):
-            await self._make_room(known)
-        instance = replace(
-            instance,
-            renewed_at=self._clock.now(),
-            registered_at=self._clock.now(),
-            draining=False,
-            call_key=(known.call_key if known else "") or _new_call_key(),
-        )
+            await self._make_room(known, instance.credential)
+        # The valid instances at this endpoint, by name.
+        earlier = {
+            each.instance: each
+            for each in (known.valid() if known else ())
+            if each.endpoint == instance.endpoint
+        }
+        if audit and instance.credential.name not in [i.credential.name for i in earlier.values()]:
+            await audit()
+        now = self._clock.now()
+        instance = replace(instance, renewed_at=now, registered_at=now, draining=False)
+        key = known.current_key(instance.credential) if known else _new_call_key()
+        instance = self._with_key(instance, key, earlier.get(instance.instance))
         await self._objects.save(instance)
         served_before = dict(known.kinds_of) if known else {}
         self._put(instance, registers=True)
@@ -369,6 +482,16 @@ class Registry:
         removed = _kinds(served_before) - _kinds(dict(instance.actions))
         warnings = (self._warning(instance), await self._warn_of_open_branches(instance, removed))
         return "; ".join(filter(None, warnings))
+
+    def _with_key(self, instance: Instance, key: str, previous: Instance | None) -> Instance:
+        """Return an instance with its current key, and with the keys of its previous row."""
+        if previous is None:
+            return replace(instance, call_keys=(key,))
+        keys, until = previous.call_keys, previous.previous_key_until
+        if keys[-1:] != (key,):
+            keys = (*keys[-_EARLIER_KEYS_MAX:], key)
+            until = self._clock.now() + 2 * self._exchange_interval_us
+        return replace(instance, call_keys=keys, previous_key_until=until)
 
     async def _warn_of_open_branches(
         self, instance: Instance, removed: set[tuple[str, Kind]]
@@ -426,6 +549,7 @@ class Registry:
         orphaned_xids: tuple[str, ...] = (),
         cleanup_lag_ms: int = 0,
         process_id: str = "",
+        credential: Credential = _NO_CREDENTIAL,
     ) -> bool:
         """Process a heartbeat; return False if the instance must register first.
 
@@ -436,8 +560,10 @@ class Registry:
             orphaned_xids: transactions with a reservation that no Confirm or Cancel will end.
             cleanup_lag_ms: the time since its last complete run of fence cleanup began.
             process_id: of the sender, which must register again if another process has its name.
+            credential: of the sender. With a rotated token it must register again too, because a
+                holder of the old token may have changed the registration.
         """
-        row = self._row(participant, instance)
+        row = self._own_row(participant, instance, credential)
         if row is None or row.draining or process_id not in ("", row.process_id):
             return False
         now = self._clock.now()
@@ -475,23 +601,63 @@ class Registry:
             return None
         return row if self._participants[row.participant].is_live(row, self._clock.now()) else None
 
-    async def deregister(self, participant: str, instance: str, process_id: str = "") -> None:
-        """Drain an instance: it is not live, and gets calls only if no other instance is.
+    async def deregister(
+        self,
+        participant: str,
+        instance: str,
+        process_id: str = "",
+        credential: Credential = _NO_CREDENTIAL,
+    ) -> None:
+        """Drain an instance: until it lapses, it gets calls only if no other instance is live.
 
-        Does nothing if another process has taken the name.
+        Does nothing if the name belongs to another process or credential.
         """
         async with self._changing:
+            await self._refresh(participant)
             row = self._row(participant, instance)
-            if row is not None and process_id:
-                # That process may have registered with another coordinator just now.
-                for stored in await self._objects.all(Instance):
-                    if stored.key == row.key:
-                        self._merge(stored, None)
-                row = self._row(participant, instance)
-            if row is not None and process_id in ("", row.process_id):
+            if row and process_id in ("", row.process_id) and self._tokens.owns(credential, row):
                 row = replace(row, draining=True)
                 await self._objects.save(row)
                 self._put(row, registers=False)
+
+    def apply_tokens(self) -> None:
+        """Revoke the instances whose credential has lost its right; this needs no journal."""
+        for name, participant in list(self._participants.items()):
+            self._take(name)
+            participant.update()
+            self._add(name, participant)
+            if participant.revoked:
+                self._on_removed(name)
+
+    async def remove_revoked(self, audit: Callable[[Instance], Awaitable[None]]) -> None:
+        """Remove revoked instances from the journal, and call `audit` for each of them."""
+        for name in [name for name, each in self._participants.items() if each.removable()]:
+            async with self._changing:
+                stored = await self._refresh(name)
+                # After the instances, so that their tokens are not older than they are.
+                await self._tokens.load()
+                self.apply_tokens()
+                known = self._participants.get(name)
+                for row in [stored[each] for each in known.removable()] if known else ():
+                    # Another coordinator may remove it too, or register it with a new token.
+                    if await self._objects.compare_and_set(row, None):
+                        self._remove(name, [row.instance])
+                        await audit(row)
+
+    async def remove_instance(
+        self, participant: str, instance: str, audit: AuditEntry | None = None
+    ) -> None:
+        """Remove one instance, even if it is live. Raises UnknownParticipant."""
+        async with self._changing:
+            stored = await self._refresh(participant)
+            if instance not in stored:
+                raise UnknownParticipant(
+                    f"no instance {instance!r} of {participant!r} is registered; registered: "
+                    f"{_listed(stored)}"
+                )
+            await self._objects.delete(stored[instance], audit)
+            self._remove(participant, [instance])
+            log.info("instance removed", participant=participant, instance=instance)
 
     async def remove(
         self,
@@ -527,6 +693,7 @@ class Registry:
             except BaseException:
                 self._add(name, participant)
                 raise
+            self._on_removed(name)
             log.info("participant removed", participant=name)
 
     def expand_topics(
@@ -573,7 +740,9 @@ class Registry:
 
     def _unavailable(self, spec: BranchSpec, participant: _Participant) -> ParticipantUnavailable:
         # The operator must look for a crash in one case, and at the deployment in the other.
-        if participant.is_deregistered:
+        if not participant.valid():
+            why = f"no instance of {spec.participant!r} has registered with a valid token"
+        elif participant.is_deregistered:
             why = f"every instance of {spec.participant!r} is deregistered"
         else:
             timeout_ms = self._heartbeat_timeout_us // MILLISECOND
@@ -595,27 +764,32 @@ class Registry:
         )
 
     async def rotate_call_key(self, name: str, audit: AuditEntry | None = None) -> None:
-        """Replace the call key of a participant. Raises UnknownParticipant.
+        """Replace the call keys of a participant. Raises UnknownParticipant.
 
-        Its instances receive the new key with their next heartbeat. Until then they reject calls,
-        which are retried.
+        Its instances receive their new key with a heartbeat, once all coordinators send it.
         """
         async with self._changing:
+            await self._refresh(name)
             participant = self._participants.get(name)
             if participant is None:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
-            call_key = _new_call_key()
+            keys = {each.credential: _new_call_key() for each in participant.instances.values()}
             for instance in list(participant.instances.values()):
-                row = replace(instance, call_key=call_key)
+                row = self._with_key(instance, keys[instance.credential], instance)
                 await self._objects.save(row, audit)
                 audit = None
                 self._put(row, registers=False)
             log.info("call key rotated", participant=name)
 
-    def call_key(self, participant: str) -> str:
-        """Return the key that authenticates calls to a participant; "" if it is unregistered."""
-        known = self._participants.get(participant)
-        return known.call_key if known else ""
+    def call_key(
+        self, participant: str, instance: str, credential: Credential = _NO_CREDENTIAL
+    ) -> str:
+        """Return the key with which an instance accepts calls; "" if it is not the caller's."""
+        row = self._own_row(participant, instance, credential)
+        if row is None or not row.call_keys:
+            return ""
+        is_changing = self._clock.now() < row.previous_key_until
+        return row.call_keys[-2:][0] if is_changing else row.call_keys[-1]
 
     def route(self, participant: str) -> Route | None:
         """Return the route of a participant, valid until it is removed; None if unregistered."""
@@ -647,6 +821,7 @@ class Registry:
                     default=0,
                 ),
                 orphaned_xids=participant.live_orphaned_xids(now),
+                revoked=frozenset(participant.revoked),
                 cleanup_lag_ms=max(
                     (each.cleanup_lag_ms for each in participant.live_heartbeats(now)), default=0
                 ),
@@ -658,9 +833,16 @@ class Registry:
         known = self._participants.get(participant)
         return known.instances.get(instance) if known else None
 
+    def _own_row(self, participant: str, instance: str, credential: Credential) -> Instance | None:
+        """Return an instance if it has registered with a credential, and is not revoked."""
+        row = self._row(participant, instance)
+        if row is None or instance in self._participants[participant].revoked:
+            return None
+        return row if row.credential == credential else None
+
     def _put(self, instance: Instance, *, registers: bool) -> None:
         name = instance.participant
-        participant = self._take(name) or _Participant(self._heartbeat_timeout_us)
+        participant = self._take(name) or _Participant(self._heartbeat_timeout_us, self._tokens)
         participant.put(instance, registers=registers)
         self._add(name, participant)
 
@@ -679,13 +861,26 @@ class Registry:
         for verb, timeout_ms in participant.call_timeouts_ms.items():
             self.action_timeouts_ms[f"{name}.{verb}"] = timeout_ms
 
-    async def _make_room(self, participant: _Participant) -> None:
-        """Remove the instance with the oldest heartbeat. Raises LimitExceeded if all are live."""
-        oldest = min(participant.instances.values(), key=lambda i: (not i.draining, i.renewed_at))
-        if participant.is_live(oldest, self._clock.now()):
+    async def _make_room(self, participant: _Participant, credential: Credential) -> None:
+        """Remove an instance that is not live, if possible of a credential with the same name.
+
+        The latest instance of each other credential remains. Raises LimitExceeded.
+        """
+        now = self._clock.now()
+        latest = {i.credential: i for i in participant.valid() if i.credential != credential}
+        unused = [
+            each
+            for each in participant.instances.values()
+            if not participant.is_live(each, now) and each is not latest.get(each.credential)
+        ]
+        if not unused:
             raise LimitExceeded("instance", "exceeds the limit", f"at most {limits.INSTANCES_MAX}")
+        oldest = min(
+            unused,
+            key=lambda i: (i.credential.name != credential.name, not i.draining, i.renewed_at),
+        )
         await self._objects.delete(oldest)
-        participant.remove(oldest.instance)
+        self._remove(oldest.participant, [oldest.instance])
 
 
 def _log_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
@@ -704,6 +899,10 @@ def _log_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
             participant=heartbeat.participant,
             remedy=f"see `trypact participant orphans {heartbeat.participant}`",
         )
+
+
+def _may_register(rights: Rights, instance: Instance) -> bool:
+    return rights.has(f"{PARTICIPANT}:{instance.participant}")
 
 
 def _new_call_key() -> str:

@@ -42,7 +42,7 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     registry_exchange_interval_ms: int = 2_500
 
     # Participants send heartbeats at this interval. After `heartbeat_timeout_ms` without one, an
-    # instance gets no new tcc or saga branches.
+    # instance gets no calls.
     heartbeat_interval_ms: int = 5_000
     heartbeat_timeout_ms: int = 15_000
 

@@ -7,7 +7,7 @@ and finding it by its hash leaks nothing to a caller that measures time.
 import asyncio
 import hashlib
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 
 import structlog
@@ -21,9 +21,18 @@ from trypact_coordinator.core.errors import (
     UnknownToken,
 )
 from trypact_coordinator.core.policy import MILLISECOND
-from trypact_coordinator.core.scopes import ADMIN, check_scopes, reserved_prefixes
+from trypact_coordinator.core.scopes import (
+    ADMIN,
+    NO_RIGHTS,
+    PARTICIPANT,
+    UNRESTRICTED,
+    Rights,
+    check_scopes,
+    reserved_prefixes,
+    rights_of,
+)
 from trypact_coordinator.core.validation import check_id
-from trypact_coordinator.ports import Clock, ObjectStore, Token
+from trypact_coordinator.ports import Clock, Credential, Instance, ObjectStore, Token
 
 log = structlog.get_logger(__name__)
 
@@ -37,9 +46,14 @@ class Tokens:
     Args:
         objects: stores the tokens.
         clock: the journal's time.
+        on_change: called when this coordinator has changed a token.
     """
 
-    def __init__(self, objects: ObjectStore, clock: Clock) -> None:
+    def __init__(
+        self, objects: ObjectStore, clock: Clock, on_change: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_change = on_change
+        self._by_id: dict[str, Token] = {}
         self._objects = objects
         self._clock = clock
         self._by_hash: dict[bytes, Token] = {}
@@ -95,6 +109,38 @@ class Tokens:
         """Return whether a token is valid, and still has the same scopes."""
         return self.is_valid(token) and self._by_hash.get(token.hash, token).scopes == token.scopes
 
+    def rights_of(self, instance: Instance) -> Rights:
+        """Return the rights that the credential of an instance has now."""
+        if instance.is_anonymous and self.are_required:
+            return NO_RIGHTS
+        token = self._by_id.get(instance.credential.token_id)
+        if token is None:
+            # Not a token, or one that another coordinator has just created.
+            return UNRESTRICTED
+        return rights_of(token.name, token.scopes) if self.is_valid(token) else NO_RIGHTS
+
+    def successors(self, instance: Instance) -> list[Token]:
+        """Return the valid tokens with which an instance is expected to register again.
+
+        These are the later tokens with the name of its token. For an anonymous instance, they are
+        the tokens of its participant.
+        """
+        valid = list(filter(self.is_valid, self._by_id.values()))
+        if instance.is_anonymous:
+            return [
+                each for each in valid if f"{PARTICIPANT}:{instance.participant}" in each.scopes
+            ]
+        old = self._by_id.get(instance.credential.token_id)
+        return [t for t in valid if old and t.name == old.name and t.created_at > old.created_at]
+
+    def owns(self, credential: Credential, instance: Instance) -> bool:
+        """Return whether a caller may replace or deregister an instance."""
+        return (
+            credential == instance.credential
+            or instance.is_anonymous
+            or any(token.id == credential.token_id for token in self.successors(instance))
+        )
+
     async def create(
         self,
         name: str,
@@ -141,6 +187,7 @@ class Tokens:
                 valid = self._require(name)
                 old = next((token for token in valid if token.scopes != scopes), None)
                 if old is None:
+                    self._on_change()
                     return valid[-1]
                 # Another coordinator may revoke it meanwhile, which must not be undone.
                 await self._objects.compare_and_set(old, replace(old, scopes=scopes), audit)
@@ -233,9 +280,10 @@ class Tokens:
     async def _save(self, token: Token, audit: AuditEntry | None = None) -> None:
         await self._objects.save(token, audit)
         self._add(token)
+        self._on_change()
 
     def _add(self, token: Token) -> None:
-        self._by_hash[token.hash] = token
+        self._by_hash[token.hash] = self._by_id[token.id] = token
         self._reserved_prefixes = None
         self.are_required = self.are_required or ADMIN in token.scopes
 

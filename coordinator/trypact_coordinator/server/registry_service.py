@@ -2,14 +2,16 @@
 
 # ruff: noqa: N802 - gRPC names the methods
 
+from msgspec.structs import replace
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
 from trypact_coordinator.core.scopes import VIEWER, Rights
-from trypact_coordinator.ports import Instance
+from trypact_coordinator.ports import Credential, Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.registry import ParticipantView
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import current_caller
+from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 
 
 class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
@@ -24,17 +26,30 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     ) -> registry_pb2.RegisterResponse:
         """Register an instance and its actions in the journal, and call its endpoint back."""
         current_caller().require_participant(request.participant)
-        instance = wire.instance_of(request, self._coordinator.clock.now())
+        caller = current_caller()
+        instance = replace(
+            wire.instance_of(request, self._coordinator.clock.now()),
+            credential=_credential(),
+            is_anonymous=caller.token is None and not caller.uses_socket,
+        )
         for topic, _ in instance.topics:
-            current_caller().rights.require_subscription(topic)
-        name, warning = await self._coordinator.register(instance)
+            caller.rights.require_subscription(topic)
+        entry = audit_entry(
+            self._coordinator,
+            context,
+            "register endpoint",
+            request.participant,
+            actor=UNAUTHENTICATED if instance.is_anonymous else "",
+            detail=f"{request.instance} at {request.endpoint}",
+        )
+        name, warning = await self._coordinator.register(instance, entry)
         request.instance = name
         return registry_pb2.RegisterResponse(
             heartbeat_interval_ms=self._registry.heartbeat_interval_ms,
             instance=name,
             warning=warning,
             journal_position=await self._exchange_position(request),
-            call_key=self._registry.call_key(request.participant),
+            call_key=self._registry.call_key(request.participant, name, _credential()),
         )
 
     async def Renew(
@@ -49,13 +64,15 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             tuple(request.orphaned_xids),
             request.cleanup_lag_ms,
             request.process_id,
+            _credential(),
         )
         position = await self._exchange_position(request)
+        call_key = self._registry.call_key(request.participant, request.instance, _credential())
         return registry_pb2.RenewResponse(
             known=known,
             now_us=self._coordinator.clock.now(),
             journal_position=position,
-            call_key=self._registry.call_key(request.participant) if known else "",
+            call_key=call_key if known else "",
         )
 
     async def _exchange_position(
@@ -70,9 +87,11 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     async def Deregister(
         self, request: registry_pb2.DeregisterRequest, context: object
     ) -> registry_pb2.DeregisterResponse:
-        """Deregister an instance. It still receives calls of open transactions."""
+        """Deregister an instance. It may receive calls of open transactions until it lapses."""
         current_caller().require_participant(request.participant)
-        await self._registry.deregister(request.participant, request.instance, request.process_id)
+        await self._registry.deregister(
+            request.participant, request.instance, request.process_id, _credential()
+        )
         return registry_pb2.DeregisterResponse()
 
     async def ListParticipants(
@@ -103,7 +122,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
                 )
                 for verb, kinds in view.actions
             ],
-            instances=[_instance(row, row.instance in view.live) for row in view.instances],
+            instances=[_instance(row, view) for row in view.instances],
             breaker=wire.number(queue.breaker),
             calls_in_flight=queue.in_flight,
             calls_queued=queue.queued,
@@ -121,10 +140,20 @@ def _actions_for(rights: Rights, view: ParticipantView) -> registry_pb2.Particip
     return registry_pb2.Participant(name=view.name, actions=actions)
 
 
-def _instance(row: Instance, live: bool) -> registry_pb2.Instance:
-    if row.draining:
+def _credential() -> Credential:
+    """Return the credential that has given the current caller its rights."""
+    caller = current_caller()
+    if caller.token is None or caller.uses_socket:
+        return Credential()
+    return Credential(caller.token.id, caller.token.name)
+
+
+def _instance(row: Instance, view: ParticipantView) -> registry_pb2.Instance:
+    if row.instance in view.revoked:
+        state = registry_pb2.INSTANCE_STATE_REVOKED
+    elif row.draining:
         state = registry_pb2.INSTANCE_STATE_DRAINING
-    elif live:
+    elif row.instance in view.live:
         state = registry_pb2.INSTANCE_STATE_LIVE
     else:
         state = registry_pb2.INSTANCE_STATE_LAPSED
@@ -133,4 +162,5 @@ def _instance(row: Instance, live: bool) -> registry_pb2.Instance:
         endpoint=row.endpoint,
         state=state,
         renewed_at=wire.timestamp(row.renewed_at),
+        registered_by=row.credential.name,
     )

@@ -109,6 +109,13 @@ class GrpcTransport:
                 why = f"{address!r} is not permitted; {PARTICIPANT.remedy(error.fault)}"
                 raise InvalidArgument("endpoint", why) from None
 
+    def disconnect(self, endpoint: Endpoint) -> None:
+        """Close the connection to an endpoint; its calls in flight are soon answered Unknown."""
+        if (connection := self._connections.pop(endpoint, None)) is not None:
+            closing = asyncio.get_running_loop().create_task(connection.close())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
+
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Call the health service at an address; return the error, or None if it serves."""
         if self._closed:
@@ -158,10 +165,7 @@ class GrpcTransport:
             if not len(each)
         ]
         if idle:
-            connection = self._connections.pop(min(idle)[1])
-            closing = asyncio.get_running_loop().create_task(connection.close())
-            self._closing.add(closing)
-            closing.add_done_callback(self._closing.discard)
+            self.disconnect(min(idle)[1])
 
 
 class ParticipantConnection:

@@ -26,14 +26,15 @@ class LoopbackTransport:
 
     def __init__(self, endpoints: Mapping[str, EndpointHandler]) -> None:
         self._endpoints = endpoints
-        self._pending: set[_PendingCall] = set()
+        # In the order of their start, so that simulations are deterministic.
+        self._pending: dict[_PendingCall, None] = {}
         # References to the coroutines, which may continue after their timeout.
         self._running: set[asyncio.Task[Answer]] = set()
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
         """Send a call; `done` gets exactly one answer, in a later turn of the event loop."""
         loop = asyncio.get_running_loop()
-        pending = _PendingCall(self._pending, call, done)
+        pending = _PendingCall(self._pending, call, endpoint, done)
         serve = self._endpoints.get(endpoint.address)
         if serve is None:
             loop.call_soon(pending.answer, _nothing_serves(endpoint.address))
@@ -46,6 +47,13 @@ class LoopbackTransport:
 
     async def check_endpoint(self, address: str) -> None:
         """Permit every address."""
+
+    def disconnect(self, endpoint: Endpoint) -> None:
+        """Answer the pending calls of an endpoint with Unknown."""
+        for pending in self._pending:
+            if pending.endpoint == endpoint:
+                closed = Unknown("the connection was closed")
+                asyncio.get_running_loop().call_soon(pending.answer, closed)
 
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Return an error unless the endpoint exists."""
@@ -60,13 +68,20 @@ class LoopbackTransport:
 class _PendingCall:
     """A call without an answer."""
 
-    def __init__(self, all_pending: "set[_PendingCall]", call: Call, done: AnswerCallback) -> None:
+    def __init__(
+        self,
+        all_pending: "dict[_PendingCall, None]",
+        call: Call,
+        endpoint: Endpoint,
+        done: AnswerCallback,
+    ) -> None:
+        self.endpoint = endpoint
         self._all_pending = all_pending
         self._call = call
         self._done = done
         self._timed_out = False
         self.timer: asyncio.TimerHandle | None = None
-        all_pending.add(self)
+        all_pending[self] = None
 
     def time_out(self) -> None:
         """Answer the call with Unknown. Its endpoint may still return a result."""
@@ -79,7 +94,7 @@ class _PendingCall:
             if self._timed_out and isinstance(answer, Ok | Refused):
                 self._done(self._call, LateAnswer(answer))
             return
-        self._all_pending.discard(self)
+        del self._all_pending[self]
         if self.timer is not None:
             self.timer.cancel()
         self._done(self._call, answer)

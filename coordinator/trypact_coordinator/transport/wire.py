@@ -38,7 +38,7 @@ _OK = Ok()
 
 def metadata_for(endpoint: Endpoint) -> Metadata:
     """Return the metadata of all calls to an endpoint."""
-    return ((CALL_KEY, endpoint.call_key),) if endpoint.call_key else ()
+    return ((CALL_KEY, " ".join(endpoint.call_keys)),) if endpoint.call_keys else ()
 
 
 def write_call(body: participant_pb2.BranchCall, call: Call) -> None:

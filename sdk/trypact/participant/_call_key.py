@@ -41,15 +41,15 @@ class CallKey:
             self._is_known.set()
 
     def set(self, key: str) -> None:
-        """Accept only calls with this key from now on."""
+        """Accept only calls with this key from now on; no calls if it is empty."""
         self._key = key.encode()
         self._is_known.set()
 
     def matches(self, presented: bytes) -> bool:
-        """Return whether a call with this key is accepted."""
+        """Return whether a call with these keys, which spaces separate, is accepted."""
         if not self._is_required:
             return True
-        return bool(self._key) and hmac.compare_digest(self._key, presented)
+        return any(hmac.compare_digest(self._key, key) for key in presented.split())
 
     async def authenticate(
         self, context: Any, requests: AsyncIterable[object] | None = None

@@ -22,7 +22,7 @@ from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.protocol.channels import AsyncChannel, ConnectionFailed, Connector
 from trypact.protocol.ids import uuid7
 from trypact.protocol.limits import CLOCK_DIFFERENCE_MS_MAX
-from trypact.protocol.metadata import TLS_PREFIX, token_metadata
+from trypact.protocol.metadata import TLS_PREFIX, Metadata, token_metadata
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
 logger = logging.getLogger("trypact.participant")
@@ -35,6 +35,7 @@ BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 3.0
 # Pings between the heartbeats find a silent connection before a heartbeat waits for it.
 _IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
+_DENIALS = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 
 class Registration:
@@ -49,7 +50,8 @@ class Registration:
         request: the registration.
         sleep: waits for the given number of seconds.
         clock: is updated by each heartbeat.
-        on_call_key: called with the call key in each response.
+        on_call_key: called with the call key in each response, and with "" when the token that
+            has received the key is rejected.
         local_family: for a server that listens on all addresses of this family: replace the
             endpoint's host with the address from which this machine reaches the coordinator.
     """
@@ -72,6 +74,9 @@ class Registration:
         self._local_family = local_family
         self._clock = clock or CoordinatorClock()
         self._on_call_key = on_call_key
+        # The token of the last request, and that of the request that has received the call key.
+        self._token: Metadata = ()
+        self._token_of_key: Metadata | None = None
         self._clocks_differ = False
         self._orphaned_xids: Sequence[str] = ()
         self._cleanup_began_at: float | None = None
@@ -147,11 +152,25 @@ class Registration:
             except Exception as error:  # any error; the next attempt may succeed
                 failures += 1
                 self._log_error(error)
+                self._discard_revoked_key(error)
                 await self._use_next_route(error)
                 rounds, untried = divmod(failures, len(self._routes))
                 if not untried:
                     ceiling = min(BACKOFF_CAP_S, BACKOFF_BASE_S * 2 ** min(rounds, 16))
                     await self._sleep(ceiling * random.uniform(0.5, 1.0))  # noqa: S311
+
+    def _set_call_key(self, key: str) -> None:
+        self._token_of_key = self._token
+        self._on_call_key(key)
+
+    def _discard_revoked_key(self, error: Exception) -> None:
+        """Stop accepting the call key of a rejected token, because a thief may have both.
+
+        The key remains if another token is rejected, such as that of a half-written file.
+        """
+        is_denied = isinstance(error, grpc.aio.AioRpcError) and error.code() in _DENIALS
+        if is_denied and self._token == self._token_of_key:
+            self._on_call_key("")
 
     async def _use_next_route(self, error: Exception) -> None:
         """Connect to the next address.
@@ -182,11 +201,12 @@ class Registration:
                 port = self._request.endpoint.rpartition(":")[2]
                 has_tls = self._request.endpoint.startswith(TLS_PREFIX)
                 self._request.endpoint = f"{TLS_PREFIX if has_tls else ''}{host}:{port}"
+        self._token = token_metadata()
         reply = await self._stub.Register(
-            self._request, timeout=RPC_TIMEOUT_S, metadata=token_metadata()
+            self._request, timeout=RPC_TIMEOUT_S, metadata=self._token
         )
         self._request.instance = reply.instance
-        self._on_call_key(reply.call_key)
+        self._set_call_key(reply.call_key)
         self._store_position(reply.journal_position)
         # Measures the difference of the clocks, and reports it to the coordinator.
         for _ in range(2):
@@ -212,12 +232,13 @@ class Registration:
             request.cleanup_lag_ms = round(lag_s * 1000)
         sent_at_us = now_us()
         timeout = RPC_TIMEOUT_S if len(self._routes) == 1 else FAILOVER_TIMEOUT_S
-        reply = await self._stub.Renew(request, timeout=timeout, metadata=token_metadata())
+        self._token = token_metadata()
+        reply = await self._stub.Renew(request, timeout=timeout, metadata=self._token)
         self._clock.observe(sent_at_us, reply.now_us)
         self._check_clock()
         self._store_position(reply.journal_position)
         if reply.known:
-            self._on_call_key(reply.call_key)
+            self._set_call_key(reply.call_key)
         return bool(reply.known)
 
     def _check_clock(self) -> None:

@@ -124,8 +124,8 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RotateCallKey(self, request, context):
-        """Creates a new call key for a participant; see RegisterResponse.call_key. Its instances receive
-        the key with their next heartbeat, and reject calls until then.
+        """Replaces the call keys of a participant; see RegisterResponse.call_key. Its instances receive
+        their new key with the first heartbeat after 5 s, and no call fails.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

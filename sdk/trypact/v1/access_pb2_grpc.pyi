@@ -45,8 +45,8 @@ class AccessServiceStub:
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _access_pb2.RevokeTokenResponse]
     """Revokes all tokens with a name. Streams that were opened with them end within 5 s."""
     RotateCallKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.RotateCallKeyRequest, _access_pb2.RotateCallKeyResponse]
-    """Creates a new call key for a participant; see RegisterResponse.call_key. Its instances receive
-    the key with their next heartbeat, and reject calls until then.
+    """Replaces the call keys of a participant; see RegisterResponse.call_key. Its instances receive
+    their new key with the first heartbeat after 5 s, and no call fails.
     """
     SignIn: _grpc.UnaryUnaryMultiCallable[_access_pb2.SignInRequest, _access_pb2.SignInResponse]
     """Records that a person has signed in with the token of the call, and describes the token. A
@@ -74,8 +74,8 @@ class AccessServiceAsyncStub(AccessServiceStub):
     RevokeToken: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeTokenRequest, _access_pb2.RevokeTokenResponse]  # type: ignore[assignment]
     """Revokes all tokens with a name. Streams that were opened with them end within 5 s."""
     RotateCallKey: _aio.UnaryUnaryMultiCallable[_access_pb2.RotateCallKeyRequest, _access_pb2.RotateCallKeyResponse]  # type: ignore[assignment]
-    """Creates a new call key for a participant; see RegisterResponse.call_key. Its instances receive
-    the key with their next heartbeat, and reject calls until then.
+    """Replaces the call keys of a participant; see RegisterResponse.call_key. Its instances receive
+    their new key with the first heartbeat after 5 s, and no call fails.
     """
     SignIn: _aio.UnaryUnaryMultiCallable[_access_pb2.SignInRequest, _access_pb2.SignInResponse]  # type: ignore[assignment]
     """Records that a person has signed in with the token of the call, and describes the token. A
@@ -136,8 +136,8 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.RotateCallKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.RotateCallKeyResponse, _abc.Awaitable[_access_pb2.RotateCallKeyResponse]]:
-        """Creates a new call key for a participant; see RegisterResponse.call_key. Its instances receive
-        the key with their next heartbeat, and reject calls until then.
+        """Replaces the call keys of a participant; see RegisterResponse.call_key. Its instances receive
+        their new key with the first heartbeat after 5 s, and no call fails.
         """
 
     @_abc_1.abstractmethod

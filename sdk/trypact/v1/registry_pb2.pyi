@@ -32,6 +32,8 @@ class _InstanceStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Instanc
     INSTANCE_STATE_LAPSED: _InstanceState.ValueType  # 2
     """Its heartbeat is overdue."""
     INSTANCE_STATE_DRAINING: _InstanceState.ValueType  # 3
+    INSTANCE_STATE_REVOKED: _InstanceState.ValueType  # 4
+    """Its token has lost the right to register it. It gets no calls."""
 
 class InstanceState(_InstanceState, metaclass=_InstanceStateEnumTypeWrapper): ...
 
@@ -40,6 +42,8 @@ INSTANCE_STATE_LIVE: InstanceState.ValueType  # 1
 INSTANCE_STATE_LAPSED: InstanceState.ValueType  # 2
 """Its heartbeat is overdue."""
 INSTANCE_STATE_DRAINING: InstanceState.ValueType  # 3
+INSTANCE_STATE_REVOKED: InstanceState.ValueType  # 4
+"""Its token has lost the right to register it. It gets no calls."""
 Global___InstanceState: _TypeAlias = InstanceState  # noqa: Y015
 
 class _CircuitState:
@@ -200,12 +204,13 @@ class RegisterResponse(_message.Message):
     """
     call_key: _builtins.str
     """The coordinator sends this key with each call to the participant, as the gRPC metadata
-    `trypact-call-key`. The participant must reject all other calls with UNAUTHENTICATED. All its
-    instances have the same key.
+    `trypact-call-key`, which is a list of keys with spaces between them. The participant must
+    reject a call with UNAUTHENTICATED unless the list contains its key. Instances with the same
+    token have the same key.
     """
     instance: _builtins.str
     """The instance name for all further requests. It differs from the requested name if that belongs
-    to a live process with another `process_id`.
+    to another token, or to a live process with another `process_id`.
     """
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition: ...
@@ -285,7 +290,9 @@ class RenewResponse(_message.Message):
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
     CALL_KEY_FIELD_NUMBER: _builtins.int
     known: _builtins.bool
-    """False if the instance is not registered. It must then register again."""
+    """False if the instance is not registered with the token of this call. It must then
+    register again.
+    """
     now_us: _builtins.int
     """The coordinator's time in microseconds since 1970-01-01T00:00Z. `BranchCall.not_after_us` and
     `Answer.Ok.expires_at_us` are instants of this clock.
@@ -374,9 +381,12 @@ class Instance(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     RENEWED_AT_FIELD_NUMBER: _builtins.int
+    REGISTERED_BY_FIELD_NUMBER: _builtins.int
     instance: _builtins.str
     endpoint: _builtins.str
     state: Global___InstanceState.ValueType
+    registered_by: _builtins.str
+    """The name of its token or certificate; empty without one."""
     @_builtins.property
     def renewed_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -386,10 +396,11 @@ class Instance(_message.Message):
         endpoint: _builtins.str = ...,
         state: Global___InstanceState.ValueType = ...,
         renewed_at: _timestamp_pb2.Timestamp | None = ...,
+        registered_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "instance", b"instance", "renewed_at", b"renewed_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "instance", b"instance", "registered_by", b"registered_by", "renewed_at", b"renewed_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

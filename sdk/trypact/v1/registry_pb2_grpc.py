@@ -69,7 +69,7 @@ class RegistryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Sends a heartbeat. An instance without heartbeats gets no new tcc or saga branches.
+        """Sends a heartbeat. An instance without heartbeats gets no calls.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

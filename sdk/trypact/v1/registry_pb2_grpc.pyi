@@ -36,7 +36,7 @@ class RegistryServiceStub:
     Register: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RegisterRequest, _registry_pb2.RegisterResponse]
     """Registers an instance of a participant in the journal. Idempotent."""
     Renew: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RenewRequest, _registry_pb2.RenewResponse]
-    """Sends a heartbeat. An instance without heartbeats gets no new tcc or saga branches."""
+    """Sends a heartbeat. An instance without heartbeats gets no calls."""
     Deregister: _grpc.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]
     """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
     ListParticipants: _grpc.UnaryUnaryMultiCallable[_registry_pb2.ListParticipantsRequest, _registry_pb2.ListParticipantsResponse]
@@ -50,7 +50,7 @@ class RegistryServiceAsyncStub(RegistryServiceStub):
     Register: _aio.UnaryUnaryMultiCallable[_registry_pb2.RegisterRequest, _registry_pb2.RegisterResponse]  # type: ignore[assignment]
     """Registers an instance of a participant in the journal. Idempotent."""
     Renew: _aio.UnaryUnaryMultiCallable[_registry_pb2.RenewRequest, _registry_pb2.RenewResponse]  # type: ignore[assignment]
-    """Sends a heartbeat. An instance without heartbeats gets no new tcc or saga branches."""
+    """Sends a heartbeat. An instance without heartbeats gets no calls."""
     Deregister: _aio.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]  # type: ignore[assignment]
     """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
     ListParticipants: _aio.UnaryUnaryMultiCallable[_registry_pb2.ListParticipantsRequest, _registry_pb2.ListParticipantsResponse]  # type: ignore[assignment]
@@ -73,7 +73,7 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _registry_pb2.RenewRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_registry_pb2.RenewResponse, _abc.Awaitable[_registry_pb2.RenewResponse]]:
-        """Sends a heartbeat. An instance without heartbeats gets no new tcc or saga branches."""
+        """Sends a heartbeat. An instance without heartbeats gets no calls."""
 
     @_abc_1.abstractmethod
     def Deregister(

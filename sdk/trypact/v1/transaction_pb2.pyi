@@ -221,7 +221,7 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     FAILURE_OVERLOADED: _Failure.ValueType  # 11
     """The participant returned RETRY with `overloaded`."""
     FAILURE_NO_INSTANCE: _Failure.ValueType  # 12
-    """The call was not sent, because no instance of the participant is registered."""
+    """The call was not sent, because no instance of the participant is live."""
     FAILURE_QUEUE_FULL: _Failure.ValueType  # 13
     """The call was not sent, because the coordinator's queue for the participant is too long."""
     FAILURE_NAME_NOT_RESOLVED: _Failure.ValueType  # 14
@@ -268,7 +268,7 @@ FAILURE_INVALID_ANSWER: Failure.ValueType  # 10
 FAILURE_OVERLOADED: Failure.ValueType  # 11
 """The participant returned RETRY with `overloaded`."""
 FAILURE_NO_INSTANCE: Failure.ValueType  # 12
-"""The call was not sent, because no instance of the participant is registered."""
+"""The call was not sent, because no instance of the participant is live."""
 FAILURE_QUEUE_FULL: Failure.ValueType  # 13
 """The call was not sent, because the coordinator's queue for the participant is too long."""
 FAILURE_NAME_NOT_RESOLVED: Failure.ValueType  # 14

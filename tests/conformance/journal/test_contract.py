@@ -521,7 +521,7 @@ def instance(participant: str, name: str, renewed_at: int = T0, draining: bool =
         (("reserve", (Kind.TCC, Kind.SAGA)), ("send", (Kind.NOTICE,))),
         renewed_at,
         draining,
-        call_key=f"key of {participant}",
+        call_keys=(f"key of {participant}",),
     )
 
 

@@ -82,15 +82,16 @@ const operations = {
   },
 };
 
-// The coordinator sends this key with each call. It is null before the registration, and undefined
-// if the participant runs without a coordinator, for tests.
-let callKey = coordinator ? null : undefined;
+// The coordinator sends this key with each call. It is null before the registration. Without a
+// coordinator, as in tests, it is not checked.
+let callKey = null;
 // Resolves when Register has ended. The first call can arrive before its response with the key.
 let registration = Promise.resolve();
 
 function serve(name) {
   const handle = ({ request: { call }, metadata }, answer) => {
-    if (metadata.get("trypact-call-key")[0] !== callKey) {
+    const keys = metadata.get("trypact-call-key")[0]?.split(" ") ?? [];
+    if (coordinator && !keys.includes(callKey)) {
       return answer({ code: grpc.status.UNAUTHENTICATED, details: "the call key is wrong" });
     }
     if (name === "Try" && Date.now() * 1000 > call.not_after_us) {
@@ -119,6 +120,7 @@ function register(endpoint) {
   registry.Register({ ...instance, endpoint, actions }, options, (error, reply) => {
     if (!error) {
       callKey = reply.call_key;
+      instance.instance = reply.instance;
       console.log(`stalls is registered with the coordinator, ${free} free`);
     }
     ended();

@@ -33,6 +33,10 @@ def endpoint_of(world: World, participant: str = "bank") -> str:
     return view.instances[0].endpoint
 
 
+def keys_of(world: World) -> list[tuple[str, ...]]:
+    return [row.call_keys for view in registry_of(world).overview() for row in view.instances]
+
+
 async def call(endpoint: str, method: str, key: str | None) -> None:
     """Call a method of a participant as a stranger. Raises AioRpcError."""
     body = participant_pb2.BranchCall(
@@ -122,11 +126,12 @@ async def test_participant_cannot_redirect_its_calls_to_another_one(
 async def test_call_key_is_the_same_after_a_restart_of_the_coordinator(
     world: World, client: trypact.Client
 ) -> None:
-    before = registry_of(world).call_key("bank")
+    before = keys_of(world)
+    assert all(before)
     await world.stop()
     await world.start()
 
-    assert registry_of(world).call_key("bank") == before
+    assert keys_of(world) == before
     outcome = await client.execute("order", [trypact.tcc("bank.freeze", {"amount": 1})])
     assert outcome.state is trypact.State.CONFIRMED
 

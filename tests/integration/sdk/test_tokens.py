@@ -58,7 +58,6 @@ async def test_client_reads_a_replaced_token_file(
     monkeypatch.setattr(metadata, "TOKEN_FILE_SECONDS", 1e-9)
     file = tmp_path / "token"
     monkeypatch.setenv("TRYPACT_TOKEN_FILE", str(file))
-    await create_token(world, "root", "admin")
     async with trypact.Client(world.endpoint) as client:
         with pytest.raises(InvalidRequest, match=r"TRYPACT_TOKEN_FILE: .*No such file"):
             await client.execute("order", [FREEZE])

@@ -24,6 +24,7 @@ from trypact_coordinator.runtime.cluster import readiness
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.server import wire
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.transport.grpc import GrpcTransport
 
@@ -70,19 +71,7 @@ class Harness:
     async def register(
         self, endpoint: str, participant: str = "inventory", call_timeout_ms: int = 0
     ) -> None:
-        await self.registry.Register(
-            registry_pb2.RegisterRequest(
-                participant=participant,
-                instance=f"{participant}-1",
-                endpoint=endpoint,
-                actions=[
-                    registry_pb2.Action(
-                        verb="reserve", kinds=[TCC, SAGA], call_timeout_ms=call_timeout_ms
-                    ),
-                    registry_pb2.Action(verb="tell", kinds=[MESSAGE, NOTICE]),
-                ],
-            )
-        )
+        await self.registry.Register(registration(endpoint, participant, call_timeout_ms))
 
     async def shorten_call_timeout(self) -> None:
         """Make calls of `inventory.reserve` time out soon. On a busy machine, any of them may."""
@@ -111,6 +100,20 @@ class Harness:
     ) -> transaction_pb2.BranchOutcome:
         request = initiator_pb2.TransactionServiceTryRequest(xid=xid, branch=branch)
         return (await self.transactions.Try(request)).branch
+
+
+def registration(
+    endpoint: str, participant: str = "inventory", call_timeout_ms: int = 0
+) -> registry_pb2.RegisterRequest:
+    return registry_pb2.RegisterRequest(
+        participant=participant,
+        instance=f"{participant}-1",
+        endpoint=endpoint,
+        actions=[
+            registry_pb2.Action(verb="reserve", kinds=[TCC, SAGA], call_timeout_ms=call_timeout_ms),
+            registry_pb2.Action(verb="tell", kinds=[MESSAGE, NOTICE]),
+        ],
+    )
 
 
 def hold_journal(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
@@ -176,7 +179,8 @@ async def run_harness(
         _running.append(harness)
         try:
             if registers:
-                await harness.register(participant.endpoint)
+                # With the administrator's rights, so that it remains when tokens become required.
+                await coordinator.register(wire.instance_of(registration(participant.endpoint), 0))
             yield harness
         finally:
             _running.remove(harness)

@@ -57,6 +57,9 @@ class HandTransport:
     async def check_endpoint(self, address: str) -> None:
         """Permit every address."""
 
+    def disconnect(self, endpoint: Endpoint) -> None:
+        pass
+
     async def ping(self, address: str, timeout_ms: int) -> None:
         return None
 

@@ -497,7 +497,7 @@ async def test_requests_for_unknown_xid_raise_unknown_transaction(shop: Shop) ->
 
 async def test_idle_transaction_is_evicted_and_reloaded_by_sweeper() -> None:
     policy = Policy(stuck_retry_interval_ms=30_000)
-    shop = Shop(replace(SETTINGS, sweep_every_ms=1), policy)
+    shop = Shop(replace(SETTINGS, sweep_every_ms=1, heartbeat_timeout_ms=60_000), policy)
     await shop.open()
     run = shop.execute("x", STOCK, until=WaitUntil.DECIDED)
     await shop.answer(Ok())

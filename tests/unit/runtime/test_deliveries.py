@@ -71,7 +71,7 @@ async def test_every_request_accepts_deliveries_without_a_live_receiver(
     await shop.answer(Ok())
     await trying
     await coordinator.commit("try", CommitRequested((), ("stock", "sms")), WaitUntil.DECIDED)
-    await shop.answer(Ok(), calls=2)
+    await shop.answer(Ok(), calls=2 if is_deregistered else 1)
     for xid in ("commit", "rollback"):
         await coordinator.begin(spec_of(xid, interactive=True))
     await coordinator.commit("commit", CommitRequested((delivery,)), WaitUntil.DECIDED)
@@ -79,7 +79,10 @@ async def test_every_request_accepts_deliveries_without_a_live_receiver(
     await shop.execute("execute", delivery)
 
     delivered = [call.xid for call in shop.transport.sent if call.branch == delivery]
-    assert delivered == ["try", "commit", "rollback", "execute"]
+    # A lapsed receiver gets no calls.
+    assert delivered == (["try", "commit", "rollback", "execute"] if is_deregistered else [])
+    for xid in ("try", "commit", "rollback", "execute"):
+        assert (await coordinator.get(xid)).branch("sms") is not None
     with pytest.raises(UnknownAction, match="did you mean 'send'"):
         await shop.execute("misspelt", replace(delivery, action="sms.sent"))
 

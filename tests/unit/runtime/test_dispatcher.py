@@ -40,6 +40,9 @@ class Route:
         self.endpoints.append(self.endpoints.pop(0))
         return Endpoint(self.endpoints[-1])
 
+    def has_address(self, address: str) -> bool:
+        return address in self.endpoints
+
     def on_unreachable(self, endpoint: Endpoint) -> None:
         self.unreachable.append(endpoint.address)
 
@@ -407,7 +410,7 @@ def test_call_to_unregistered_participant_is_retried() -> None:
     bench.dispatch(Operation.CONFIRM, "b", "ghost.act")
     bench.run_deferred()
     assert bench.answers[0].answer == Retry(
-        0, "no instance of the participant is registered", Failure.NO_INSTANCE
+        0, "no instance of the participant is live", Failure.NO_INSTANCE
     )
 
 

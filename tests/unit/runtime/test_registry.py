@@ -222,44 +222,15 @@ async def test_route_avoids_unreachable_instance_until_its_heartbeat() -> None:
         endpoints = [route.next_endpoint(SECOND) for _ in range(4)]
         return {endpoint.address for endpoint in endpoints if endpoint}
 
-    one, two = (Endpoint(name, registry.call_key("inventory"), 1) for name in ("one", "two"))
+    one, two = (
+        Endpoint(name, (registry.call_key("inventory", name),), 1) for name in ("one", "two")
+    )
     route.on_unreachable(one)
     assert routed() == {"two"}
     route.on_unreachable(two)
     assert routed() == {"one", "two"}
     await registry.renew("inventory", "one")
     assert routed() == {"one"}
-
-
-# ---------------------------------------------------------------- the call key
-
-
-async def test_registry_gives_all_instances_of_a_participant_one_call_key(
-    fixture: RegistryFixture,
-) -> None:
-    registry = fixture.registry
-    key = registry.call_key("inventory")
-    await registry.register(Instance("coupon", "1", "127.0.0.1:2", (("use", (Kind.TCC,)),), 0))
-
-    (_, inventory) = registry.overview()
-    assert [instance.call_key for instance in inventory.instances] == [key, key]
-    assert len({key, registry.call_key("coupon"), registry.call_key("unknown")}) == 3
-
-
-async def test_registry_rotates_the_call_key_of_all_instances(fixture: RegistryFixture) -> None:
-    registry = fixture.registry
-    before = registry.call_key("inventory")
-    await registry.rotate_call_key("inventory")
-
-    after = registry.call_key("inventory")
-    (view,) = registry.overview()
-    assert [instance.call_key for instance in view.instances] == [after, after]
-    assert after != before
-    route = registry.route("inventory")
-    assert route is not None
-    assert route.next_endpoint(fixture.clock.now()) == Endpoint("127.0.0.1:1", after, 1)
-    with pytest.raises(UnknownParticipant):
-        await registry.rotate_call_key("coupon")
 
 
 # ---------------------------------------------------------------- instances that differ

@@ -109,20 +109,26 @@ async def test_deregistration_and_removal_are_exchanged(coordinators: Coordinato
         return False
 
     await coordinators.first.remove("inventory", has_open)
-    assert await coordinators.second.exchange(coordinators.journal.cluster) == ["inventory"]
+    await coordinators.exchange()
     assert coordinators.second.overview() == ()
 
 
-async def test_coordinators_agree_on_the_key_of_instances_registered_at_the_same_time(
+async def test_calls_to_a_shared_address_have_the_keys_of_all_its_instances(
     coordinators: Coordinators,
 ) -> None:
     await coordinators.first.register(ONE)
     await coordinators.second.register(replace(ONE, instance="two"))
-    assert coordinators.first.call_key("inventory") != coordinators.second.call_key("inventory")
+    keys = {
+        coordinators.first.call_key("inventory", "one"),
+        coordinators.second.call_key("inventory", "two"),
+    }
 
     await coordinators.exchange()
 
-    assert coordinators.first.call_key("inventory") == coordinators.second.call_key("inventory")
+    route = coordinators.first.route("inventory")
+    assert route is not None
+    assert len(keys) == 2
+    assert [set(each.call_keys) for each in route.live(coordinators.clock.now())] == [keys, keys]
 
 
 @pytest.mark.parametrize("turns", range(5))

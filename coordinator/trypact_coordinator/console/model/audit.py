@@ -11,7 +11,7 @@ from trypact_coordinator.message_fields import audit_row_name, micros
 from trypact_coordinator.text import csv_text
 
 _OF_TRANSACTIONS = {command.name for command in COMMANDS.values()} | {"read results"}
-_OF_PARTICIPANTS = {"remove participant", "rotate call key"}
+_OF_PARTICIPANTS = {"register endpoint", "remove instance", "remove participant", "rotate call key"}
 
 
 def target_address(row: access_pb2.AuditRow) -> str:

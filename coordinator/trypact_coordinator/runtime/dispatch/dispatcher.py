@@ -36,11 +36,15 @@ class Route(Protocol):
     """The endpoints of one participant."""
 
     def next_endpoint(self, now: int) -> Endpoint | None:
-        """Return the endpoint for the next call; None if no instance is registered."""
+        """Return the endpoint for the next call; None if no instance may be called."""
         ...
 
     def live(self, now: int) -> Sequence[Endpoint]:
         """Return the endpoints of the instances that send heartbeats."""
+        ...
+
+    def has_address(self, address: str) -> bool:
+        """Return whether an instance with a valid credential is registered at an address."""
         ...
 
     def on_unreachable(self, endpoint: Endpoint) -> None:
@@ -74,7 +78,9 @@ BACKLOG_DEFERRAL_MS = 10_000
 # The answers to calls that are not sent.
 _QUEUE_FULL = Retry(0, "the participant's queue is full", Failure.QUEUE_FULL)
 _QUEUE_TIMEOUT = Retry(0, "the call timed out in the participant's queue", Failure.QUEUE_FULL)
-_NO_INSTANCE = Retry(0, "no instance of the participant is registered", Failure.NO_INSTANCE)
+_NO_INSTANCE = Retry(0, "no instance of the participant is live", Failure.NO_INSTANCE)
+# Replaces each answer of an instance after its removal.
+_REMOVED = Unknown("the instance was removed during the call", Failure.UNREACHABLE)
 
 # Receives the xid and the answer of each call.
 AnswerHandler = Callable[[str, Answered], None]
@@ -173,6 +179,7 @@ class InstanceCalls:
         self.worked_at = 0
         # 0 unless a call has ended with a timeout or an overload since then.
         self.avoided_until = 0
+        self.is_removed = False
 
     def is_avoided(self, now: int) -> bool:
         """Whether the instance may be hung, and is not due for a call that shows it."""
@@ -306,13 +313,23 @@ class Dispatcher:
             for name, each in self._participants.items()
         }
 
-    def remove(self, participant: str) -> None:
-        """Remove the queues of a participant that was removed from the registry."""
-        removed = self._participants.pop(participant, None)
-        if removed is not None:
-            for action in [a for a, queue in self._queues.items() if queue.participant is removed]:
-                del self._queues[action]
-        self._stats.attempts.pop(participant, None)
+    def on_instances_removed(self, name: str) -> None:
+        """End the calls to a participant's removed instances, so that they are retried.
+
+        Also removes the empty queues of a participant that is no longer registered.
+        """
+        participant = self._participant(name)
+        route = participant.route = self._routes.route(name)
+        for queue in participant.queues:
+            for endpoint in list(queue.instances):
+                if route is None or not route.has_address(endpoint.address):
+                    queue.instances.pop(endpoint).is_removed = True
+                    self._transport.disconnect(endpoint)
+        if route is None and not participant.queued:
+            del self._participants[name], self._stats.attempts[name]
+            self._queues = {
+                a: q for a, q in self._queues.items() if q.participant is not participant
+            }
 
     def _participant(self, name: str) -> ParticipantQueue:
         participant = self._participants.get(name)
@@ -418,23 +435,27 @@ class Dispatcher:
         self, instance: InstanceCalls, call: Call, answer: Answer | LateAnswer
     ) -> None:
         """Process the answer of a call that was sent."""
-        if isinstance(answer, LateAnswer):
-            # The call is not in flight any more.
-            late = Answered(call.branch.id, call.operation, call.attempt, answer.answer)
-            self._on_answer(call.xid, late)
-            return
         participant = instance.queue.participant
+        if isinstance(answer, LateAnswer):
+            # The call is not in flight any more, so `instance` may not be marked as removed.
+            if participant.route and participant.route.has_address(instance.endpoint.address):
+                late = Answered(call.branch.id, call.operation, call.attempt, answer.answer)
+                self._on_answer(call.xid, late)
+            return
         participant.in_flight -= 1
         instance.in_flight -= 1
         if _is_retry(call):
             participant.retries_in_flight -= 1
             instance.retries_in_flight -= 1
+        if instance.is_removed:
+            answer = _REMOVED
+        else:
+            self._update_limits(instance, answer)
         if type(answer) is Ok:
             participant.attempts[call.operation, Ok] += 1
         else:
             has_failed = type(answer) is Refused and answer.failed
             participant.attempts[call.operation, FAILED if has_failed else type(answer)] += 1
-        self._update_limits(instance, answer)
         self._on_answer(call.xid, Answered(call.branch.id, call.operation, call.attempt, answer))
         if participant.queued:
             self._send_queued(participant)

@@ -309,9 +309,16 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def RemoveParticipant(
         self, request: admin_pb2.RemoveParticipantRequest, context: object
     ) -> admin_pb2.RemoveParticipantResponse:
-        """Remove a participant without live instances and open transactions."""
-        entry = audit_entry(self._coordinator, context, "remove participant", request.participant)
-        await self._coordinator.remove_participant(request.participant, entry)
+        """Remove one instance, or a participant without live instances and open transactions."""
+        coordinator, name = self._coordinator, request.participant
+        if request.instance:
+            entry = audit_entry(
+                coordinator, context, "remove instance", name, detail=request.instance
+            )
+            await coordinator.remove_instance(name, request.instance, entry)
+        else:
+            entry = audit_entry(coordinator, context, "remove participant", name)
+            await coordinator.remove_participant(name, entry)
         return admin_pb2.RemoveParticipantResponse()
 
 
