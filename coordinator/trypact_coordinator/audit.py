@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
@@ -102,10 +103,12 @@ class AuditQuery(msgspec.Struct, frozen=True, gc=False):
     until: int = (1 << 63) - 1
 
 
-def parse_hashes(texts: str) -> list[AuditHash]:
+# Writing and verifying parse the same few hashes several times.
+@lru_cache(maxsize=4 * RECENT_ROWS)
+def parse_hashes(texts: str) -> tuple[AuditHash, ...]:
     """Return the valid hashes among those that are separated by spaces."""
     matches = filter(None, map(_HASH.fullmatch, texts.split(" ")))
-    return [AuditHash(int(each[1]), int(each[2]), int(each[3]), each[0]) for each in matches]
+    return tuple(AuditHash(int(each[1]), int(each[2]), int(each[3]), each[0]) for each in matches)
 
 
 def hash_of(chain: int, number: int, entry: AuditEntry, previous_hashes: str) -> str:
@@ -267,17 +270,18 @@ class AuditVerifier:
         """Check a row of the log."""
         self.rows += 1
         self.last = self.last or row
-        self.resolve(row)
-        if is_intact(row):
+        if self.resolve(row):
             self.unresolved.update(parse_hashes(row.previous_hashes))
             if row.number > 1 and not previous_in_chain(row):
                 self.report(row.chain, row.number - 1, "was inserted: the next row skips it")
 
-    def resolve(self, row: AuditRow) -> None:
-        """Accept a row for its hash, and report it if its content has another hash."""
+    def resolve(self, row: AuditRow) -> bool:
+        """Accept a row for its hash; return whether its content matches, and report it if not."""
         self.unresolved.difference_update(parse_hashes(row.hash))
-        if not is_intact(row):
-            self.report(row.chain, row.number, "was changed: its hash does not match")
+        if is_intact(row):
+            return True
+        self.report(row.chain, row.number, "was changed: its hash does not match")
+        return False
 
     def report(self, chain: int, number: int, why: str) -> None:
         """Add a problem, unless the row has one already."""

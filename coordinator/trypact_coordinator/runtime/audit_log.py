@@ -51,7 +51,7 @@ INTERVAL_SECONDS = 60.0
 # The commands on further targets in an interval are not limited.
 _TARGETS_MAX = 10_000
 # The rows that are verified at a time, which takes the event loop a few milliseconds.
-_PAGE_SIZE = 500
+_PAGE_SIZE = 200
 _END = ((1 << 63) - 1, 0, 0)
 # Another coordinator's clock may be ahead by this time when it prunes.
 _CLOCK_SKEW_US = SECOND
@@ -128,22 +128,15 @@ class AuditLog:
 
     # ------------------------------------------------------------ writing
 
-    def admit(self, entry: AuditEntry) -> None:
-        """Count a call that must have its own entry, before the call has any effect.
+    async def write(self, entry: AuditEntry) -> None:
+        """Write the entry of a call that must not proceed without it.
 
-        Raises Overloaded if the caller has made too many calls with this command.
+        Raises Overloaded if the caller has made too many calls with this command, or JournalError.
         """
         interval = self._current_interval()
         key = interval.caller_of(entry), entry.command
         self._require_below_limit(interval.admitted[key], entry, "each caller")
         interval.admitted[key] += 1
-
-    async def write(self, entry: AuditEntry) -> None:
-        """Write the entry of a call that must not proceed without it.
-
-        Raises Overloaded (see `admit`) or JournalError.
-        """
-        self.admit(entry)
         await self._storage.write(entry)
 
     async def write_or_count(self, entry: AuditEntry) -> None:
