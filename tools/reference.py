@@ -71,8 +71,8 @@ LIMIT_DESCRIPTIONS = {
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",
     "REASON_BYTES_MAX": "The reason of a refusal, a rollback or an operator's command",
     "ACTOR_BYTES_MAX": "The name of an operator",
-    "AUDITED_CALLS_MAX": "Reads of results, or the same command on the same target, of one caller "
-    "in a minute",
+    "AUDITED_CALLS_MAX": "Reads of results, new endpoints, or the same command on the same target, "
+    "of one caller in a minute",
     "AUDITED_CALLS_WITHOUT_EFFECT_MAX": "Denied or refused calls, commands without an effect, or "
     "sign-ins of one caller in a minute that get their own row in the audit log",
     "AUDIT_ADDRESSES_MAX": "Addresses of callers without a token that get their own limits for the "

@@ -130,7 +130,8 @@ async def test_audit_has_few_rows_when_one_caller_repeats_each_kind_of_call(
     monkeypatch.setattr(audit_log, "AUDITED_CALLS_MAX", 3)
     monkeypatch.setattr(audit_log, "AUDITED_CALLS_WITHOUT_EFFECT_MAX", 3)
     await create_token(harness, "root", "admin")
-    _, secret = await harness.coordinator.tokens.create("eve", ["operator", "payloads"], "test")
+    scopes = ["operator", "payloads", "participant:mail"]
+    _, secret = await harness.coordinator.tokens.create("eve", scopes, "test")
     eve, admin = metadata(secret), harness.admin
     access = access_pb2_grpc.AccessServiceStub(harness.channel)
 
@@ -138,11 +139,18 @@ async def test_audit_has_few_rows_when_one_caller_repeats_each_kind_of_call(
         of_x = {"xid": "x", "reason": str(number)}
         unknown = admin_pb2.PauseTransactionRequest(xid=f"y{number}", reason="why")
         show = admin_pb2.ShowTransactionRequest(xid="x", include_results=True)
+        register = registry_pb2.RegisterRequest(
+            participant="mail",
+            instance=str(number),
+            endpoint=f"127.0.0.{number + 1}:1",
+            actions=[registry_pb2.Action(verb="send", kinds=[TCC])],
+        )
         calls: list[tuple[Any, Any, Any]] = [
             (admin.PauseTransaction, admin_pb2.PauseTransactionRequest(**of_x), eve),
             (admin.ResumeTransaction, admin_pb2.ResumeTransactionRequest(**of_x), eve),
             (admin.PauseTransaction, unknown, eve),
             (admin.ShowTransaction, show, eve),
+            (harness.registry.Register, register, eve),
             (access.SignIn, access_pb2.SignInRequest(), eve),
             (access.ListTokens, access_pb2.ListTokensRequest(), eve),
             (access.SignIn, access_pb2.SignInRequest(), metadata(f"guess-{number}")),
@@ -153,8 +161,8 @@ async def test_audit_has_few_rows_when_one_caller_repeats_each_kind_of_call(
     await harness.coordinator.audit.close()
 
     assert Counter((entry.actor, entry.result) for entry in entries(store)[1:]) == {
-        # Three pauses, resumptions and reads, a sign-in, and the count of the other sign-ins.
-        ("eve", "done"): 11,
+        # Three pauses, resumptions, reads and endpoints, a sign-in, and the count of the others.
+        ("eve", "done"): 14,
         ("eve", "refused"): 4,
         ("eve", "denied"): 2,
         ("unauthenticated", "denied"): 2,

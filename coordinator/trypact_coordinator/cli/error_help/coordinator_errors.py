@@ -236,8 +236,8 @@ COORDINATOR_ERRORS = {
         "The coordinator's queues or a participant's queue are too long, or too many transactions "
         "are in memory. The coordinator then rejects new transactions. The status has a "
         "google.rpc.RetryInfo with the delay. Existing transactions continue, and requests for "
-        "them are never rejected. An operator also gets this error after too many reads of "
-        "results, or repetitions of one command, because each has a row in the audit log.",
+        "them are never rejected. A caller also gets this error after too many reads of results, "
+        "new endpoints or repetitions of one command, because each has a row in the audit log.",
         "The coordinator is overloaded. The transaction was not started; retry after 100 ms.",
         "Overloaded",
     ),
