@@ -176,6 +176,11 @@ class AlreadyCancelled(CallerError):
 
     reason = "ALREADY_CANCELLED"
 
+    def __init__(self, message: str = "", concealed: str = "") -> None:
+        super().__init__(message)
+        # The message for callers that may not see what an endpoint returned.
+        self.concealed = concealed or str(self)
+
 
 class NotDecided(CallerError):
     """The transaction is not decided yet, and this is only possible after the decision."""

@@ -3,9 +3,11 @@
 The journal stores only the facts, and no code reads these sentences, so their wording can change.
 """
 
+from msgspec.structs import replace
 from trypact.protocol.limits import REASON_BYTES_MAX
 from trypact.protocol.text import shorten
 
+from trypact_coordinator.core.errors import AlreadyCancelled
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
     AnswerKind,
@@ -13,15 +15,40 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Entry,
     EntryKind,
+    Failure,
     Transaction,
 )
 
+# The failures that neither a closed port nor a foreign server can cause.
+_SHOWN_FAILURES = frozenset(
+    {
+        None,
+        Failure.HANDLER_FAILED,
+        Failure.DATABASE_UNAVAILABLE,
+        Failure.TRY_TOO_LATE,
+        Failure.OVERLOADED,
+        Failure.NO_INSTANCE,
+        Failure.QUEUE_FULL,
+    }
+)
+CONCEALED = "no valid answer; `trypact tx show` names the cause, with the scope viewer"
 
-def cancel_reason(tx: Transaction) -> str:
-    """Return why a transaction was cancelled; "" if it was not."""
+
+def concealed(reason: str, failure: Failure | None) -> str:
+    """Return the reason of a failed call for a caller that may not see what an endpoint returned.
+
+    A participant chooses its endpoint, so it could scan the coordinator's network with the errors.
+    """
+    return reason if failure in _SHOWN_FAILURES else CONCEALED
+
+
+def cancel_reason(tx: Transaction, *, conceals: bool = False) -> str:
+    """Return why a transaction was cancelled; "" if it was not. See `concealed` for `conceals`."""
     why = tx.cancellation
     if why is None:
         return ""
+    if conceals:
+        why = replace(why, detail=concealed(why.detail, why.failure))
     match why.cause:
         case CancelCause.REFUSED | CancelCause.FAILED:
             return why.detail
@@ -45,9 +72,12 @@ def cancel_reason(tx: Transaction) -> str:
             return shorten(f"the deadline passed{last_error}", REASON_BYTES_MAX)
 
 
-def already_cancelled(tx: Transaction) -> str:
-    """Return the message of AlreadyCancelled."""
-    return f"transaction {tx.xid} is cancelled: {cancel_reason(tx)}"
+def already_cancelled(tx: Transaction, suffix: str = "") -> AlreadyCancelled:
+    """Return the error for a request that a cancelled transaction rejects."""
+    start = f"transaction {tx.xid} is cancelled: "
+    return AlreadyCancelled(
+        start + cancel_reason(tx) + suffix, start + cancel_reason(tx, conceals=True) + suffix
+    )
 
 
 def stuck_reason(tx: Transaction) -> str:

@@ -190,7 +190,7 @@ def _call_ended(draft: Draft, event: CallEnded) -> None:
 def _commit_requested(draft: Draft, event: CommitRequested) -> None:
     tx = draft.tx
     if tx.decision is Decision.CANCEL:
-        raise AlreadyCancelled(already_cancelled(tx))
+        raise already_cancelled(tx)
     _require_admissible(tx, not_yet_admitted(draft.branches, event.deliveries))
     added = [as_submitted(spec).id for spec in event.deliveries]
     _require_same_branches(draft, "", event.branch_ids, event.call_ids, added)
@@ -210,7 +210,7 @@ def _require_admissible(tx: Transaction, new: Sequence[BranchSpec]) -> None:
     """Raise unless a run can continue the transaction with these new branches."""
     if tx.decision is Decision.CANCEL:
         if new:
-            raise AlreadyCancelled(already_cancelled(tx))
+            raise already_cancelled(tx)
     elif tx.decided and tx.pruned:
         raise AlreadyConfirmed(
             f"transaction {tx.xid} is confirmed; its branches and their results were removed after "
@@ -266,7 +266,7 @@ def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
     tx = draft.tx
     if tx.decision is Decision.CANCEL:
         if not_yet_admitted(draft.branches, event.deliveries):
-            raise AlreadyCancelled(f"{already_cancelled(tx)}, without these deliveries")
+            raise already_cancelled(tx, ", without these deliveries")
         return
     if tx.decision is Decision.CONFIRM:
         raise AlreadyConfirmed
@@ -279,7 +279,7 @@ def _require_undecided(tx: Transaction) -> None:
     if tx.decision is Decision.CONFIRM:
         raise AlreadyConfirmed
     if tx.decision is Decision.CANCEL:
-        raise AlreadyCancelled(already_cancelled(tx))
+        raise already_cancelled(tx)
 
 
 def _require_cancellable(tx: Transaction) -> None:

@@ -25,7 +25,6 @@ from trypact.protocol.limits import (
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
-    AlreadyCancelled,
     CoordinatorError,
     InvalidArgument,
     JournalError,
@@ -206,6 +205,7 @@ class Coordinator:
         self._renewing: asyncio.Task[None] | None = None
         self._exchanging: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
+        self._callbacks: set[asyncio.Task[str]] = set()
         self.starter = self._create_starter()
 
     @property
@@ -362,6 +362,7 @@ class Coordinator:
         self._driver.fail_all(ShuttingDown())
         await self._retry_on_reconnect.close()
         await self.starter.close()
+        await asyncio.gather(*map(_cancel, self._callbacks))
         await self._transport.close()
         await self.writer.close()
         await self.tokens.close()
@@ -574,7 +575,7 @@ class Coordinator:
         if tx.decision is Decision.CANCEL and not (
             tx.refused_branch_id == branch.id or registered.tried
         ):
-            raise AlreadyCancelled(already_cancelled(tx))
+            raise already_cancelled(tx)
         return registered
 
     async def end_call(
@@ -772,25 +773,40 @@ class Coordinator:
         return self._dispatcher.queue_status(participant)
 
     async def register(
-        self, instance: Instance, audit: AuditEntry | None = None
+        self, instance: Instance, audit: AuditEntry | None = None, *, conceals: bool = False
     ) -> tuple[str, str]:
         """Register an instance durably and call it back; return its name, and a warning or "".
 
         Without the call, an address that only the participant can reach would be noticed when its
-        first transactions time out. `audit` is written if the endpoint is new. Raises
-        InvalidArgument, LimitExceeded or NotAllowed.
+        first transactions time out. With `conceals`, the call follows in the background, so that
+        neither the result nor the duration shows what listens at an endpoint.
+
+        `audit` is written if the endpoint is new. Raises InvalidArgument, LimitExceeded or
+        NotAllowed.
         """
         await self._transport.check_endpoint(instance.endpoint)
         instance = await self.registry.with_own_name(instance)
         holder = self.registry.holder_of_name(instance)
-        instance, renamed = await with_free_name(instance, holder, self._transport)
+        instance, renamed = await with_free_name(
+            instance, holder, None if conceals else self._transport
+        )
         write_audit = partial(self.audit.write, audit) if audit else None
         differs = await self.registry.register(instance, write_audit)
         warning = "; ".join(filter(None, (renamed, differs)))
+        if conceals:
+            calling = asyncio.create_task(self._call_back(instance))
+            self._callbacks.add(calling)
+            calling.add_done_callback(self._callbacks.discard)
+            return instance.instance, warning
+        unreachable = await self._call_back(instance)
+        return instance.instance, "; ".join(filter(None, (unreachable, warning)))
+
+    async def _call_back(self, instance: Instance) -> str:
+        """Return and log a warning if a new instance cannot be called."""
         failed = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
         # The health service is optional.
         if failed is None or failed.failure is Failure.NO_HANDLER:
-            return instance.instance, warning
+            return ""
         remedy = connection_faults.PARTICIPANT.remedy(
             CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE)
         )
@@ -802,11 +818,10 @@ class Coordinator:
             why=failed.error,
             remedy=remedy,
         )
-        unreachable = (
+        return (
             f"the coordinator cannot call {instance.participant!r} at {instance.endpoint}: "
             f"{failed.error}. Transactions that call it will fail; {remedy}"
         )
-        return instance.instance, "; ".join(filter(None, (unreachable, warning)))
 
     async def remove_participant(self, name: str, audit: AuditEntry | None = None) -> None:
         """Remove a participant from the registry. Raises UnknownParticipant or ParticipantInUse."""
@@ -870,7 +885,7 @@ def _check_joining(
         raise InvalidArgument("branch.id", f"does not begin with the call id: {call.id}/")
 
 
-async def _cancel(task: asyncio.Task[None] | None) -> None:
+async def _cancel(task: asyncio.Task[object] | None) -> None:
     if task is not None:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

@@ -20,14 +20,15 @@ log = structlog.get_logger(__name__)
 
 
 async def with_free_name(
-    instance: Instance, holder: Instance | None, transport: Transport
+    instance: Instance, holder: Instance | None, transport: Transport | None
 ) -> tuple[Instance, str]:
     """Return the instance to register, and a warning if its name was changed.
 
     Args:
         instance: as requested.
         holder: the live registration of another process with this name.
-        transport: checks whether that process still runs.
+        transport: checks whether that process still runs. With None, an earlier process loses the
+            name, and receives another one with its next heartbeat.
     """
     if holder is None or not await _is_running(holder, instance, transport):
         return instance, ""
@@ -48,11 +49,11 @@ def with_suffix(instance: Instance, text: str) -> Instance:
     return replace(instance, instance=name)
 
 
-async def _is_running(holder: Instance, instance: Instance, transport: Transport) -> bool:
+async def _is_running(holder: Instance, instance: Instance, transport: Transport | None) -> bool:
     if holder.process_id > instance.process_id:
         # It has started later, so it is not a predecessor.
         return True
-    if holder.endpoint == instance.endpoint:
+    if transport is None or holder.endpoint == instance.endpoint:
         return False
     failed = await transport.ping(holder.endpoint, _PING_TIMEOUT_MS)
     # The health service is optional.

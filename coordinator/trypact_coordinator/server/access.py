@@ -123,6 +123,11 @@ class Caller(NamedTuple):
         is_certificate = self.token.id == _CERTIFICATE
         return rights_of(self.token.name, self.token.scopes, is_certificate=is_certificate)
 
+    @property
+    def sees_causes(self) -> bool:
+        """Whether the caller may see why a call to an endpoint has failed."""
+        return self.has_any((VIEWER,))
+
     def has_any(self, scopes: Iterable[str]) -> bool:
         """Return whether the caller has one of these scopes."""
         return any(map(self.rights.has, scopes))

@@ -14,12 +14,14 @@ from google.rpc import code_pb2, error_details_pb2, status_pb2
 from trypact.protocol.text import shorten
 
 from trypact_coordinator.core.errors import (
+    AlreadyCancelled,
     CoordinatorError,
     HeldElsewhere,
     InvalidArgument,
     InvariantViolated,
     Overloaded,
 )
+from trypact_coordinator.server.access import current_caller
 
 DOMAIN = "trypact"
 EXECUTE_STREAM = "/trypact.v1.TransactionService/ExecuteStream"
@@ -42,7 +44,10 @@ class RelayedError(Exception):
 
 def status_of(error: CoordinatorError) -> status_pb2.Status:
     """Return the google.rpc.Status of a coordinator error."""
-    message = shorten(str(error), MESSAGE_BYTES_MAX)
+    message = str(error)
+    if isinstance(error, AlreadyCancelled) and not current_caller().sees_causes:
+        message = error.concealed
+    message = shorten(message, MESSAGE_BYTES_MAX)
     status = status_pb2.Status(code=code_pb2.Code.Value(error.status), message=message)
     _add(status, error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN))
     if isinstance(error, InvalidArgument):

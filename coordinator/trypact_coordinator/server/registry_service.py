@@ -42,12 +42,14 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             actor=UNAUTHENTICATED if instance.is_anonymous else "",
             detail=f"{request.instance} at {request.endpoint}",
         )
-        name, warning = await self._coordinator.register(instance, entry)
+        conceals = not caller.sees_causes
+        name, warning = await self._coordinator.register(instance, entry, conceals=conceals)
         request.instance = name
         return registry_pb2.RegisterResponse(
             heartbeat_interval_ms=self._registry.heartbeat_interval_ms,
             instance=name,
             warning=warning,
+            pings_later=conceals,
             journal_position=await self._exchange_position(request),
             call_key=self._registry.call_key(request.participant, name, _credential()),
         )

@@ -16,7 +16,7 @@ from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, Ok, Refused
 from trypact_coordinator.core.scopes import JoinedCall
-from trypact_coordinator.core.sentences import cancel_reason
+from trypact_coordinator.core.sentences import cancel_reason, concealed
 from trypact_coordinator.core.transaction import (
     NEVER,
     Branch,
@@ -32,6 +32,7 @@ from trypact_coordinator.core.validation import check_id, check_size, check_xid,
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.cluster.history_check import JournalPosition
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.server.access import current_caller
 
 _EnumT = TypeVar("_EnumT", bound=Enum)
 
@@ -294,7 +295,7 @@ def write_outcome(outcome: Any, tx: Transaction) -> None:
     outcome.state = tx.state
     outcome.decision = tx.decision
     if tx.cancellation is not None:
-        outcome.reason = cancel_reason(tx)
+        outcome.reason = cancel_reason(tx, conceals=not current_caller().sees_causes)
         outcome.refused_branch_id = tx.refused_branch_id
         outcome.failed_branch_id = tx.failed_branch_id
     add = outcome.branches.add
@@ -311,4 +312,5 @@ def _write_branch(outcome: Any, branch: Branch) -> None:
     if branch.result:
         outcome.result = branch.result
     if branch.reason:
-        outcome.reason = branch.reason
+        is_shown = current_caller().sees_causes
+        outcome.reason = branch.reason if is_shown else concealed(branch.reason, branch.failure)

@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.channels import AsyncChannel, Connector, Options, ping_options
 from trypact.protocol.connection_faults import PARTICIPANT, Fault
-from trypact.protocol.metadata import TLS_PREFIX
+from trypact.protocol.metadata import PING, TLS_PREFIX
 
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown
@@ -130,7 +130,9 @@ class GrpcTransport:
                 check = channel.unary_unary(
                     "/grpc.health.v1.Health/Check", None, health_pb2.HealthCheckResponse.FromString
                 )
-                response = await check(b"", timeout=times_out_at - loop.time())
+                response = await check(
+                    b"", timeout=times_out_at - loop.time(), metadata=((PING, "1"),)
+                )
         except Exception as error:  # a gRPC status, NoTarget, or an unreadable file of TLS
             return wire.from_exception(error)
         if response.status == health_pb2.HealthCheckResponse.SERVING:

@@ -33,6 +33,8 @@ FAILOVER_TIMEOUT_S = 2.0
 DEREGISTER_TIMEOUT_S = 1.0
 BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 3.0
+# The coordinator's ping after a registration has a timeout of 2 s.
+PING_WAIT_S = 5.0
 # Pings between the heartbeats find a silent connection before a heartbeat waits for it.
 _IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
 _DENIALS = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
@@ -88,6 +90,9 @@ class Registration:
         self.registered = asyncio.Event()
         # The last error, which is logged once and not at every attempt.
         self._last_error = ""
+        self._is_pinged = False
+        # Logs that the coordinator's ping has not arrived.
+        self._ping_timer: asyncio.TimerHandle | None = None
 
     @property
     def endpoint(self) -> str:
@@ -108,6 +113,10 @@ class Registration:
         """Report a run of fence cleanup from the next heartbeat on, by the event loop's time."""
         self._cleanup_began_at, self._orphaned_xids = began_at, orphaned_xids
 
+    def on_ping(self) -> None:
+        """Record that a coordinator has reached the instance."""
+        self._is_pinged = True
+
     def start(self) -> None:
         """Start a background task that registers the instance."""
         self._connect()
@@ -118,6 +127,8 @@ class Registration:
         if self._task is None or self._channel is None:
             return
         self._task.cancel()
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
         if self.registered.is_set():
@@ -206,6 +217,8 @@ class Registration:
             self._request, timeout=RPC_TIMEOUT_S, metadata=self._token
         )
         self._request.instance = reply.instance
+        if reply.pings_later and self._ping_timer is None:
+            self._ping_timer = asyncio.get_running_loop().call_later(PING_WAIT_S, self._check_ping)
         self._set_call_key(reply.call_key)
         self._store_position(reply.journal_position)
         # Measures the difference of the clocks, and reports it to the coordinator.
@@ -240,6 +253,16 @@ class Registration:
         if reply.known:
             self._set_call_key(reply.call_key)
         return bool(reply.known)
+
+    def _check_ping(self) -> None:
+        if not self._is_pinged:
+            logger.warning(
+                "the coordinator has not reached %s at %s, so transactions that call it may fail; "
+                "the coordinator's log and `trypact participant ping %s` name the cause",
+                self._request.participant,
+                self._request.endpoint,
+                self._request.participant,
+            )
 
     def _check_clock(self) -> None:
         """Log once when the clocks begin to differ."""

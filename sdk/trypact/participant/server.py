@@ -45,7 +45,7 @@ from trypact.participant._handlers import HandlerNotFound
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
-from trypact.protocol.metadata import TLS_PREFIX
+from trypact.protocol.metadata import PING, TLS_PREFIX
 from trypact.protocol.text import shorten
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
@@ -104,6 +104,19 @@ class ServedParticipant(CallHandler, Protocol):
         ...
 
 
+class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc,name-defined]
+    """The health service, which reports the checks of a coordinator."""
+
+    def __init__(self, on_ping: Callable[[], None]) -> None:
+        super().__init__()
+        self._on_ping = on_ping
+
+    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802
+        if any(key == PING for key, _ in context.invocation_metadata() or ()):
+            self._on_ping()
+        return await super().Check(request, context)
+
+
 class ParticipantServer:
     """A running participant, inside `async with participant.serve(...)`.
 
@@ -137,7 +150,7 @@ class ParticipantServer:
         self._add_services = services
         self._endpoint = ""
         self._certificate = _certificate(participant.name)
-        self._health: Any = health.aio.HealthServicer()  # type: ignore[attr-defined]
+        self._health: Any = _HealthServicer(self._on_ping)
         self._executor: HandlerExecutor | None = None
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
@@ -210,6 +223,10 @@ class ParticipantServer:
             )
             self._registration.start()
             self._cleanup = self._start_cleanup(self._coordinator, self._registration, clock)
+
+    def _on_ping(self) -> None:
+        if self._registration is not None:
+            self._registration.on_ping()
 
     def _start_cleanup(
         self, coordinator: str, registration: Registration, clock: CoordinatorClock

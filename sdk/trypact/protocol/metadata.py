@@ -9,6 +9,8 @@ from typing import Any
 
 # Authenticates the coordinator in its calls to a participant; see RegisterResponse.call_key.
 CALL_KEY = "trypact-call-key"
+# Marks the health checks of a coordinator; see RegisterResponse.pings_later.
+PING = "trypact-ping"
 # Authenticates callers of the coordinator: `authorization: Bearer TOKEN`.
 AUTHORIZATION = "authorization"
 BEARER = "Bearer "

@@ -196,6 +196,7 @@ class RegisterResponse(_message.Message):
     JOURNAL_POSITION_FIELD_NUMBER: _builtins.int
     CALL_KEY_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
+    PINGS_LATER_FIELD_NUMBER: _builtins.int
     heartbeat_interval_ms: _builtins.int
     """The maximum interval between heartbeats."""
     warning: _builtins.str
@@ -212,6 +213,11 @@ class RegisterResponse(_message.Message):
     """The instance name for all further requests. It differs from the requested name if that belongs
     to another token, or to a live process with another `process_id`.
     """
+    pings_later: _builtins.bool
+    """The coordinator calls the instance's health service with the metadata `trypact-ping`. Unless
+    the token has the scope `viewer`, it does so in the background and only logs a failure. The
+    participant should then log a warning if no such call arrives.
+    """
     @_builtins.property
     def journal_position(self) -> Global___JournalPosition: ...
     def __init__(
@@ -222,10 +228,11 @@ class RegisterResponse(_message.Message):
         journal_position: Global___JournalPosition | None = ...,
         call_key: _builtins.str = ...,
         instance: _builtins.str = ...,
+        pings_later: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["journal_position", b"journal_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_key", b"call_key", "heartbeat_interval_ms", b"heartbeat_interval_ms", "instance", b"instance", "journal_position", b"journal_position", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_key", b"call_key", "heartbeat_interval_ms", b"heartbeat_interval_ms", "instance", b"instance", "journal_position", b"journal_position", "pings_later", b"pings_later", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

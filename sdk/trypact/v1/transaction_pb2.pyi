@@ -377,7 +377,9 @@ class BranchOutcome(_message.Message):
     result: _builtins.bytes
     """The result of Try or Deliver."""
     reason: _builtins.str
-    """The reason of a refusal, or the last error."""
+    """The reason of a refusal, or the last error. Without the scope `viewer`, all errors of the
+    connection and all gRPC statuses have the same text.
+    """
     def __init__(
         self,
         *,
