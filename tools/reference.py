@@ -100,6 +100,12 @@ LIMIT_DESCRIPTIONS = {
     "INSTANCES_MAX": "Instances of one participant",
     "PARTICIPANTS_MAX": "Participants of one coordinator",
     "ACTIONS_MAX": "Actions of one participant",
+    "REGISTRATIONS_BURST_MAX": "Registrations and deregistrations of one participant with tokens, "
+    "at one coordinator in quick succession",
+    "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
+    "FAST_RETRIES_MAX": "Failed calls of an operation after which the shortest delay of a RETRY "
+    "answer grows by 10 ms with each failure, up to 1 s",
+    "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach one participant",
     "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations that a participant reports",
     "TOKENS_MAX": "Tokens that are neither revoked nor expired",
     "SCOPES_MAX": "Scopes of one token",

@@ -30,6 +30,7 @@ from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import Installation, Journal
 from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.ids import Uuid7
@@ -39,6 +40,7 @@ from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.supervisor import ConsoleProcess
 from trypact_coordinator.settings import OFF, Settings
+from trypact_coordinator.text import one_line
 from trypact_coordinator.transport.grpc import GrpcTransport
 
 if TYPE_CHECKING:
@@ -94,6 +96,7 @@ class _Process(NamedTuple):
     # Each term opens and closes it.
     journal: Journal
     http: "HttpServer | None"
+    damping: FlapDamping
 
 
 @contextlib.asynccontextmanager
@@ -115,7 +118,7 @@ async def _process(settings: Settings) -> AsyncIterator[_Process]:
     try:
         if http is not None:
             await http.start()
-        yield _Process(settings, certificate, journal, http)
+        yield _Process(settings, certificate, journal, http, FlapDamping())
     finally:
         if http is not None:
             await http.stop()
@@ -124,7 +127,7 @@ async def _process(settings: Settings) -> AsyncIterator[_Process]:
 @contextlib.asynccontextmanager
 async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIterator[RunningServer]:
     """Run a term. `unreachable` names the participants that the previous term could not reach."""
-    settings, certificate, journal, http = process
+    settings, certificate, journal, http, damping = process
     server = Server(
         settings.listen,
         insecure=settings.insecure,
@@ -144,7 +147,7 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
         if settings.insecure and certificate is None and not coordinator.tokens.are_required:
             log.warning("callers need no token", remedy="see `trypact token create --help`")
         _warn_without_authority(journal, certificate)
-        await server.open(await _installation_of(journal), unreachable)
+        await server.open(await _installation_of(journal), unreachable, damping)
         if http is not None:
             await http.open(coordinator)
         if console is not None:
@@ -393,6 +396,11 @@ def run(main: Coroutine[Any, Any, _ResultT]) -> _ResultT:
         return runner.run(main)
 
 
+def _without_control_characters(_logger: object, _method: str, event: Any) -> Any:
+    """Prevent that text of a participant adds lines to the log, or controls the terminal."""
+    return {key: one_line(each) if isinstance(each, str) else each for key, each in event.items()}
+
+
 def configure_logging(level: str) -> None:
     """Log to stderr, as JSON lines or, in a terminal, as text."""
     renderer: Any = structlog.processors.JSONRenderer()
@@ -405,7 +413,7 @@ def configure_logging(level: str) -> None:
     if sys.stderr.isatty():
         # With rich, tracebacks would show local variables, such as tokens and payloads.
         console = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback)
-        processors = [*shared, console]
+        processors = [*shared, _without_control_characters, console]
     else:
         processors = [*shared, format_error, renderer]
     structlog.configure(

@@ -705,7 +705,8 @@ class RetryLater(HandlerAnswer):
     """Makes the coordinator retry the call later. The handler's database changes are rolled back.
 
     Args:
-        after: seconds until the retry, at most an hour; 0 for the coordinator's back-off.
+        after: seconds until the retry, at most an hour; 0 for the coordinator's back-off. After
+            ten failed calls, the coordinator raises a very short delay gradually, up to a second.
         reason: the reason that operators see; cut to 1 KiB.
 
     Raises ValueError for an `after` out of range.

@@ -26,6 +26,7 @@ from trypact_coordinator.ports import (
     Member,
     Write,
 )
+from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 
 from tests.sim.faults import FaultyJournal, Network
 from tests.sim.process import SETTINGS, Process
@@ -163,6 +164,7 @@ class ClusterProcess(Process):
             self.participants.is_open and self._routes[site].is_open
         )
         self._unreachable = run.unreachable.pop(host, ())
+        self._damping = run.damping[host]
         super().__init__(
             name, run.loop, journal, networks, run.rng, run.note, run.sent, run.settings
         )
@@ -171,7 +173,7 @@ class ClusterProcess(Process):
         """Start the coordinator, and check its readiness as its server does."""
         has_started = await super().start()
         if has_started:
-            self.coordinator.readiness.inherit(self._unreachable)
+            self.coordinator.readiness.inherit(self._unreachable, self._damping)
             checking = self.loop.create_task(self.coordinator.readiness.run(self._on_readiness))
             self.crashed.add_done_callback(lambda _: checking.cancel())
         return has_started
@@ -272,6 +274,7 @@ class ClusterSimulation(Simulation):
         self.table = Gate()
         # Host -> the participants because of which its last coordinator has stepped down.
         self.unreachable: dict[int, Sequence[str]] = {}
+        self.damping: dict[int, FlapDamping] = defaultdict(FlapDamping)
         # Shard -> the first time without a coordinator that drives its transactions.
         self._without_holder_since: dict[int, int] = {}
 

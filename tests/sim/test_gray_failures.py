@@ -6,12 +6,14 @@ transactions close, even if the fault has not ended.
 
 import asyncio
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import cycle
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from trypact.protocol.limits import HANDOVERS_PER_HOUR_MAX
 from trypact.testing.crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 
@@ -147,6 +149,24 @@ def test_coordinator_is_ready_again_when_it_reaches_the_participant():
     for run in runs(lambda run: [run.routes[BUSY, A]], seconds=3):
         assert len(run.stepped_down) == 1
         assert run.problems == ["", "", ""]
+
+
+def test_participant_that_alternates_between_coordinators_causes_few_handovers():
+    class Alternating(GrayFailure):
+        async def _inject_faults(self) -> None:
+            await super()._inject_faults()
+            for turn in range(2 * HANDOVERS_PER_HOUR_MAX + 2):
+                await asyncio.sleep(2)
+                self.routes[turn % 2, A].close()
+                await asyncio.sleep(1)
+                self.routes[1 - turn % 2, A].open()
+
+    run = Alternating(1, lambda run: [run.routes[1, A]], None)
+    run.coordinators = 2
+    run.run()
+
+    handovers = Counter(process.host for process in run.stepped_down)
+    assert max(handovers.values()) == HANDOVERS_PER_HOUR_MAX
 
 
 def test_coordinators_keep_their_work_when_none_reaches_a_participant():

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import RETRY_AFTER_MS_MAX
+from trypact.protocol.limits import FAST_RETRIES_MAX, RETRY_AFTER_MS_MAX
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.enum_members import ANSWERED, OK, TRY
@@ -47,6 +47,7 @@ from trypact_coordinator.core.transaction import (
 _OK_TRIGGER = dict.fromkeys(Role, BranchTrigger.OK) | {Role.RETRIABLE: BranchTrigger.DONE}
 # Operations whose result is returned to the initiator.
 _WITH_RESULT = frozenset({Operation.TRY, Operation.DELIVER})
+_REFUSALS = (AnswerKind.REFUSED, AnswerKind.FAILED)
 
 
 def answered(draft: Draft, event: Answered) -> None:
@@ -70,6 +71,10 @@ def _is_latest(branch: Branch, event: Answered) -> bool:
 def reported(draft: Draft, event: Reported) -> None:
     """Apply a participant's report. Ignores reports of an operation that is not outstanding."""
     index, branch = draft.find(event.branch_id)
+    # A repeated refusal would only rewrite the row with a longer timeline.
+    has_refused = branch.stuck and not branch.in_flight and branch.last_answer in _REFUSALS
+    if has_refused and isinstance(event.answer, Refused):
+        return
     if OUTSTANDING_OPERATION.get(branch.state) is event.operation:
         _ANSWERS[type(event.answer)](draft, index, branch, event.operation, event.answer)
 
@@ -132,6 +137,9 @@ def _retry(draft: Draft, index: int, branch: Branch, operation: Operation, answe
     )
     wait_us = min(after_ms, RETRY_AFTER_MS_MAX) * MILLISECOND
     if wait_us and answer.is_from_participant:
+        # Each attempt rewrites the row with a longer timeline, which would flood the journal.
+        shortest_ms = min((branch.failures + 1 - FAST_RETRIES_MAX) * 10, 1_000)
+        wait_us = max(wait_us, shortest_ms * MILLISECOND)
         branch = replace(branch, retry_after_at=draft.now + wait_us)
     # A Try is not executed after its timeout. That is no failure if the clock has skipped it.
     is_skipped = branch.role in CANCELLABLE and draft.policy.clock_step.has_skipped(branch.due_at)

@@ -36,6 +36,7 @@ from trypact_coordinator.core.errors import (
     Starting,
     Unauthenticated,
 )
+from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.access import AccessControl, Caller, has_token
 from trypact_coordinator.server.access_service import AccessService
@@ -172,18 +173,24 @@ class Server:
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
         await server.start()
 
-    async def open(self, installation: str = "", unreachable: Sequence[str] = ()) -> None:
+    async def open(
+        self,
+        installation: str = "",
+        unreachable: Sequence[str] = (),
+        damping: FlapDamping | None = None,
+    ) -> None:
         """Serve requests while the coordinator is ready; it must have started.
 
         Args:
             installation: requests for another installation are rejected.
             unreachable: the participants that its predecessor in this process could not reach.
+            damping: the handovers of its predecessors.
         """
         self._installation = installation
         self._ready = True
         if self._coordinator is not None:
             self._forwarder.open(installation, self._coordinator.secret)
-            self._coordinator.readiness.inherit(unreachable)
+            self._coordinator.readiness.inherit(unreachable, damping)
             checks = self._coordinator.readiness.run(self._report_readiness)
             self._checking = asyncio.create_task(checks, name="readiness")
         await self._report_readiness()

@@ -2,10 +2,18 @@
 
 # ruff: noqa: N802 - gRPC names the methods
 
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import AsyncIterator
+
 from msgspec.structs import replace
+from trypact.protocol import limits
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
+from trypact_coordinator.core.errors import Overloaded
 from trypact_coordinator.core.scopes import VIEWER, Rights
+from trypact_coordinator.core.validation import check_size
 from trypact_coordinator.ports import Credential, Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.registry import ParticipantView
@@ -14,12 +22,46 @@ from trypact_coordinator.server.access import current_caller
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 
 
+class _RegistrationLimit:
+    """Limits the changes of one participant's registrations, with a token bucket.
+
+    The registry makes one change at a time, and its exchange with other coordinators waits too. So
+    each participant has only one place in that queue.
+    """
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        # When the bucket is full again, in monotonic seconds.
+        self._full_at = 0.0
+
+    @contextlib.asynccontextmanager
+    async def change(self, now: float) -> AsyncIterator[None]:
+        """Wait for the earlier changes. Raises Overloaded."""
+        rate = limits.REGISTRATIONS_PER_SECOND_MAX
+        missing = max(self._full_at - now, 0) * rate + 1
+        if missing > limits.REGISTRATIONS_BURST_MAX:
+            raise Overloaded(
+                f"The instances of this participant register more than {rate} times a second. "
+                "Check whether they restart in a loop.",
+                1_000 // rate,
+            )
+        self._full_at = now + missing / rate
+        async with self._lock:
+            yield
+
+
 class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     """Converts requests, calls the registry and converts its results."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._registry = coordinator.registry
+        self._limits: dict[str, _RegistrationLimit] = defaultdict(_RegistrationLimit)
+
+    def _limited(self, participant: str) -> contextlib.AbstractAsyncContextManager[None]:
+        if current_caller().token is None:
+            return contextlib.nullcontext()
+        return self._limits[participant].change(self._coordinator.clock.elapsed())
 
     async def Register(
         self, request: registry_pb2.RegisterRequest, context: object
@@ -43,7 +85,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             detail=f"{request.instance} at {request.endpoint}",
         )
         conceals = not caller.sees_causes
-        name, warning = await self._coordinator.register(instance, entry, conceals=conceals)
+        async with self._limited(request.participant):
+            name, warning = await self._coordinator.register(instance, entry, conceals=conceals)
         request.instance = name
         return registry_pb2.RegisterResponse(
             heartbeat_interval_ms=self._registry.heartbeat_interval_ms,
@@ -59,11 +102,12 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     ) -> registry_pb2.RenewResponse:
         """Record a heartbeat."""
         current_caller().require_participant(request.participant)
+        check_size("instance", request.instance, limits.INSTANCE_BYTES_MAX)
         known = await self._registry.renew(
             request.participant,
             request.instance,
             request.clock_ahead_us,
-            tuple(request.orphaned_xids),
+            wire.orphaned_xids_of(request),
             request.cleanup_lag_ms,
             request.process_id,
             _credential(),
@@ -91,9 +135,10 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     ) -> registry_pb2.DeregisterResponse:
         """Deregister an instance. It may receive calls of open transactions until it lapses."""
         current_caller().require_participant(request.participant)
-        await self._registry.deregister(
-            request.participant, request.instance, request.process_id, _credential()
-        )
+        async with self._limited(request.participant):
+            await self._registry.deregister(
+                request.participant, request.instance, request.process_id, _credential()
+            )
         return registry_pb2.DeregisterResponse()
 
     async def ListParticipants(

@@ -214,7 +214,14 @@ def reported_answer(answer: transaction_pb2.Answer, ahead_us: int = 0) -> Ok | R
 
 
 def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Instance:
-    """Convert the registration of an instance."""
+    """Convert the registration of an instance. Checks the lengths of its lists first."""
+    if (count := len(request.actions)) > limits.ACTIONS_MAX:
+        raise InvalidArgument("actions", f"has {count}", f"1 to {limits.ACTIONS_MAX}")
+    if (count := sum(len(action.topics) for action in request.actions)) > limits.ACTIONS_MAX:
+        raise LimitExceeded("actions.topics", f"has {count}", f"at most {limits.ACTIONS_MAX}")
+    for index, action in enumerate(request.actions):
+        if (count := len(action.kinds)) > len(Kind):
+            raise LimitExceeded(f"actions[{index}].kinds", f"has {count}", f"at most {len(Kind)}")
     return Instance(
         participant=request.participant,
         instance=request.instance,
@@ -238,6 +245,14 @@ def instance_of(request: registry_pb2.RegisterRequest, renewed_at: int) -> Insta
             if action.call_timeout_ms
         ),
     )
+
+
+def orphaned_xids_of(request: registry_pb2.RenewRequest) -> tuple[str, ...]:
+    """Validate and return the first orphaned transactions of a heartbeat."""
+    xids = tuple(request.orphaned_xids[: limits.ORPHANED_XIDS_MAX])
+    for xid in xids:
+        check_id("orphaned_xids", xid, limits.XID_BYTES_MAX)
+    return xids
 
 
 def position_of(known: registry_pb2.JournalPosition) -> JournalPosition:

@@ -32,10 +32,16 @@ _TIMEOUT_INTERVAL = 0.05
 # The number of timed-out calls of one stream whose late answers are accepted. At 256 concurrent
 # calls with a timeout of 5 s, these are the calls of at least 80 s.
 TIMED_OUT_CALLS_MAX = 4_096
+# A stream ends if it returns so many more answers and empty messages than twice its calls. One
+# message can contain two million empty answers, which would block the event loop for seconds.
+SURPLUS_ANSWERS_MAX = 1_000
 # Approximate size of a call without its payload.
 _CALL_BYTES = 256
 _TIMED_OUT = Unknown("DEADLINE_EXCEEDED: no answer within the call's timeout", Failure.TIMED_OUT)
 _ENDED = Unknown("UNAVAILABLE: the participant ended the stream", Failure.UNREACHABLE)
+_FLOODED = replace(
+    wire.invalid_answer("the stream has more answers than calls"), is_undecodable=True
+)
 
 
 class CallStream:
@@ -50,6 +56,7 @@ class CallStream:
         self._timeout_handle: asyncio.TimerHandle | None = None
         # Whether the participant has sent any message.
         self.has_received = False
+        self._answers_left = SURPLUS_ANSWERS_MAX
 
     def __len__(self) -> int:
         """Return the number of pending calls."""
@@ -57,6 +64,7 @@ class CallStream:
 
     def send(self, call: Call, done: AnswerCallback, now: float) -> None:
         """Queue a call; `now` is the time of the event loop's clock."""
+        self._answers_left += 2
         branch = call.branch
         key = (call.xid, branch.id, call.operation, call.attempt)
         if key in self._pending:
@@ -82,6 +90,10 @@ class CallStream:
                 if (response := _read(data)) is None:
                     stream.cancel()
                     return grpc.StatusCode.DATA_LOSS, wire.undecodable(data, "CallStreamResponse")
+                self._answers_left -= len(response.items) or 1
+                if self._answers_left < 0:
+                    stream.cancel()
+                    return grpc.StatusCode.DATA_LOSS, _FLOODED
                 for item in response.items:
                     self._on_answer(item)
         except grpc.aio.AioRpcError as error:

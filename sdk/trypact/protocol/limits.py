@@ -40,6 +40,9 @@ CALL_TIMEOUT_MS_MIN = 100
 CALL_TIMEOUT_MS_MAX = 3600 * 1000
 # A longer delay in a RETRY answer is shortened to this.
 RETRY_AFTER_MS_MAX = 3600 * 1000
+# After so many failed calls of an operation, the shortest delay of a RETRY answer grows by 10 ms
+# with each further failure, up to one second.
+FAST_RETRIES_MAX = 10
 # A larger difference between the clocks of a participant and the coordinator is logged.
 CLOCK_DIFFERENCE_MS_MAX = 1_000
 DELAY_MS_MAX = 365 * 24 * 3600 * 1000
@@ -54,8 +57,15 @@ INSTANCE_BYTES_MAX = 128
 INSTANCES_MAX = 256
 PARTICIPANTS_MAX = 1024
 ACTIONS_MAX = 256
+# Registrations and deregistrations with the tokens of one participant at one coordinator: at once,
+# and then in each second.
+REGISTRATIONS_BURST_MAX = 2 * INSTANCES_MAX
+REGISTRATIONS_PER_SECOND_MAX = 10
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
+
+# The handovers of one coordinator in an hour because it cannot reach one participant.
+HANDOVERS_PER_HOUR_MAX = 3
 
 # Tokens that are neither revoked nor expired.
 TOKENS_MAX = 200

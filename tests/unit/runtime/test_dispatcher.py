@@ -60,7 +60,7 @@ class Routes:
 class Bench:
     """A dispatcher whose dependencies the test controls."""
 
-    def __init__(self) -> None:
+    def __init__(self, settings: RuntimeSettings = SETTINGS) -> None:
         self.clock = HandClock()
         self.transport = HandTransport()
         self.routes = Routes()
@@ -75,7 +75,7 @@ class Bench:
             self.transport,
             self.routes,
             self.clock,
-            SETTINGS,
+            settings,
             self.stats,
             self.load,
             self.deferred.append,
@@ -479,3 +479,14 @@ def test_dispatcher_defers_deliveries_behind_a_long_queue_when_memory_is_scarce(
     assert bench.dispatcher.queue_status("inventory").queued == queued
     deferred = [Retry(10_000, "the participant's queue is full", Failure.QUEUE_FULL)] * (3 - queued)
     assert [each.answer for each in bench.answers] == deferred
+
+
+def test_participant_with_many_instances_gets_a_share_of_the_active_transactions() -> None:
+    bench = Bench(replace(SETTINGS, max_active_transactions=32))
+    route = bench.routes.routes["inventory"] = Route(*(f"i:{number}" for number in range(8)))
+    route.live_count = 8
+
+    for number in range(32):
+        bench.dispatch(Operation.DELIVER, f"b{number}")
+
+    assert len(bench.sent_ids()) == 8

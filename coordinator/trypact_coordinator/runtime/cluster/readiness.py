@@ -15,7 +15,7 @@ from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable
 from trypact_coordinator.ports import Health
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
-from trypact_coordinator.runtime.cluster.step_down import StepDownRule
+from trypact_coordinator.runtime.cluster.step_down import FlapDamping, StepDownRule
 from trypact_coordinator.runtime.group_commit import GroupCommit
 from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.stats import RuntimeStats
@@ -65,10 +65,12 @@ class Readiness:
         self._on_resumed = on_resumed
         self._on_fatal = on_fatal
         self._rule = StepDownRule(lease.duration_s)
+        self._damping = FlapDamping()
         self.problem = ""
         self.lacks_journal = False
         self._not_ready_since = 0.0
         self._was_ready = False
+        self._has_handed_over = False
         # Whether the lease was not valid at the last check.
         self._lease_had_expired = False
         # End the requests in progress.
@@ -80,10 +82,17 @@ class Readiness:
             can_read=not self._read_error(),
             can_write=self._writer.stalled_for() is None,
             batches=self._stats.batch_records.count,
-            unreachable=self._reachability.unreachable,
+            unreachable=self._compared(self._reachability.unreachable),
             reached=self._reachability.reached,
-            awaited=self._reachability.awaited,
+            awaited=self._compared(self._reachability.awaited),
         )
+
+    def _compared(self, participants: tuple[str, ...]) -> tuple[str, ...]:
+        """Return those that may end this term. All of them may keep a new term from serving."""
+        if not self._was_ready or self._has_handed_over:
+            return participants
+        now = self._lease.elapsed()
+        return tuple(name for name in participants if not self._damping.is_damped(name, now))
 
     @contextlib.asynccontextmanager
     async def request(self) -> AsyncIterator[None]:
@@ -105,8 +114,12 @@ class Readiness:
         finally:
             self._requests.pop(interruption, None)
 
-    def inherit(self, unreachable: Sequence[str]) -> None:
-        """Begin as not ready if the previous term could not reach some participants."""
+    def inherit(self, unreachable: Sequence[str], damping: FlapDamping | None = None) -> None:
+        """Begin as not ready if the previous term could not reach some participants.
+
+        `damping` has the handovers of the earlier terms, and receives that of this one.
+        """
+        self._damping = damping or self._damping
         self._reachability.unreachable = tuple(unreachable)
         self._rule.applies = bool(unreachable)
         self._update("")
@@ -140,8 +153,22 @@ class Readiness:
         self._was_ready |= not self.problem
         may_have_transactions = self._was_ready or self._stats.batch_records.count > 0
         if rule.applies and rule.better and may_have_transactions:
+            self._count_handover()
             self._on_fatal(NotReady(f"this coordinator {self.problem}, unlike {rule.better}"))
         return self.problem != before
+
+    def _count_handover(self) -> None:
+        if self._has_handed_over:
+            return
+        self._has_handed_over, now = True, self._lease.elapsed()
+        for name in sorted(self._rule.missed):
+            self._damping.on_handover(name, now)
+            if self._damping.is_damped(name, now):
+                log.error(
+                    "participant causes too many handovers, and causes no more for up to an hour",
+                    participant=name,
+                    remedy="repair the network to it, or revoke its token",
+                )
 
     def _lease_problem(self) -> str:
         # Two checks, so that a process that was paused can renew its lease in between.

@@ -9,7 +9,31 @@ cycle, so some coordinator keeps serving. See docs/decisions/0029.
 
 from collections.abc import Sequence
 
+from trypact.protocol.limits import HANDOVERS_PER_HOUR_MAX
+
 from trypact_coordinator.ports import Health, Member
+
+_HOUR_S = 3600
+
+
+class FlapDamping:
+    """Counts the handovers that each participant has caused. It outlasts the terms of a process.
+
+    A participant decides which coordinators reach it, so it could make them step down in turn.
+    """
+
+    def __init__(self) -> None:
+        self._handovers: dict[str, list[float]] = {}
+
+    def on_handover(self, participant: str, now: float) -> None:
+        """Count a handover at a monotonic time in seconds."""
+        times = [*self._handovers.get(participant, ()), now]
+        self._handovers[participant] = times[-HANDOVERS_PER_HOUR_MAX:]
+
+    def is_damped(self, participant: str, now: float) -> bool:
+        """Return whether a participant must not cause a further handover."""
+        times = self._handovers.get(participant, [])
+        return len(times) == HANDOVERS_PER_HOUR_MAX and now < times[0] + _HOUR_S
 
 
 class StepDownRule:
@@ -21,12 +45,14 @@ class StepDownRule:
 
     Attributes:
         better: the name of a better coordinator at the last comparison; "" for none.
+        missed: the participants that make it better; empty if the coordinators take turns.
         applies: whether this coordinator must leave its requests to others.
     """
 
     def __init__(self, delay_s: float) -> None:
         self._delay_s = delay_s
         self.better = ""
+        self.missed: set[str] = set()
         self.applies = False
         # Since when the comparisons contradict `applies`.
         self._differs_since: float | None = None
@@ -46,6 +72,7 @@ class StepDownRule:
             self._batches.clear()
         working = [other for other in others if other.health.uses_journal]
         better = [other for other in working if self._is_better(other, own)]
+        self.missed = set(own.unreachable).intersection(better[0].health.reached if better else ())
         if own.uses_journal and not better:
             better = [
                 other

@@ -75,6 +75,10 @@ BACKLOG_MEMORY_SHARE = 0.25
 # Long enough for the driver to remove the transaction of a deferred call from memory.
 BACKLOG_DEFERRAL_MS = 10_000
 
+# Further instances do not raise the calls in flight to a participant above this share of the active
+# transactions. Otherwise one that hangs on many instances would make the coordinator reject all.
+IN_FLIGHT_SHARE = 0.25
+
 # The answers to calls that are not sent.
 _QUEUE_FULL = Retry(0, "the participant's queue is full", Failure.QUEUE_FULL)
 _QUEUE_TIMEOUT = Retry(0, "the call timed out in the participant's queue", Failure.QUEUE_FULL)
@@ -244,6 +248,8 @@ class Dispatcher:
         # Maximum calls in flight for each instance, and the maximum of new ones among them.
         self._concurrency = 0
         self._new_concurrency = 0
+        # The number of instances of a participant that multiply these.
+        self._instances_max = 0
         self.share_concurrency(1)
         self._participants: dict[str, ParticipantQueue] = {}
         self._queues: dict[str, ActionQueue] = {}
@@ -254,6 +260,8 @@ class Dispatcher:
         self._concurrency = max(settings.participant_concurrency // coordinators, 1)
         reserved = settings.participant_reserved // coordinators
         self._new_concurrency = max(self._concurrency - reserved, 1)
+        in_flight_max = int(settings.max_active_transactions * IN_FLIGHT_SHARE)
+        self._instances_max = in_flight_max // self._concurrency
 
     def dispatch(self, calls: Sequence[Call]) -> None:
         """Send calls, or queue them until their participant has capacity."""
@@ -409,7 +417,7 @@ class Dispatcher:
             participant.route = self._routes.route(participant.name)
             if participant.route is None:
                 return None
-        participant.instances = len(participant.route.live(now)) or 1
+        participant.instances = min(len(participant.route.live(now)), self._instances_max) or 1
         first = endpoint = participant.route.next_endpoint(now)
         avoided = None
         while endpoint is not None:
