@@ -271,6 +271,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     credential: Credential = Credential()
     # Whether it could register only because tokens were optional.
     is_anonymous: bool = False
+    # Whether a coordinator has noticed that its heartbeats are overdue.
+    has_lapsed: bool = False
 
     @property
     def key(self) -> str:

@@ -98,7 +98,7 @@ class Scene:
         self.calls: dict[str, list[Operation]] = {"bank": [], "thief": []}
         # The thief answers a Confirm when this is set.
         self.thief_confirms = asyncio.Event()
-        self._xids = itertools.count()
+        self._numbers = itertools.count()
 
     async def add_coordinator(self) -> Coordinator:
         async def bank(call: Call) -> Answer:
@@ -119,9 +119,13 @@ class Scene:
             Policy(),
             RuntimeSettings(),
         )
-        await coordinator.start(f"c{len(self.coordinators)}")
+        await coordinator.start(f"c{next(self._numbers)}")
         self.coordinators.append(coordinator)
         return coordinator
+
+    async def restart_first(self) -> None:
+        await self.coordinators.pop(0).stop(0)
+        await self.add_coordinator()
 
     @property
     def first(self) -> Coordinator:
@@ -143,7 +147,7 @@ class Scene:
         return await Process(self.first, row, token).start()
 
     async def execute(self, coordinator: Coordinator, branch: BranchSpec = PAY) -> str:
-        spec = Spec(f"x-{next(self._xids)}", "order", 60_000, b"content")
+        spec = Spec(f"x-{next(self._numbers)}", "order", 60_000, b"content")
         return (await coordinator.execute(spec, (branch,), WaitUntil.DECIDED)).xid
 
     async def audit(self, command: str) -> list[str]:
@@ -260,12 +264,10 @@ def test_coordinator_calls_no_instance_whose_token_was_revoked_before_its_start(
     async def scenario(scene: Scene) -> None:
         token = await scene.token("old")
         (await scene.start(THIEF, token)).crash()
-        await scene.first.stop(0)
         # As after a crash that follows the revocation.
         scene.store.put(replace(token, revoked_at=1))
-        scene.coordinators.clear()
 
-        await scene.add_coordinator()
+        await scene.restart_first()
 
         assert scene.sent_keys("thief") == [set()]
         await asyncio.sleep(3)
@@ -386,21 +388,27 @@ def test_instances_of_one_credential_cannot_displace_those_of_another(
     run(scenario, coordinators=1)
 
 
-def test_lapsed_instance_gets_no_calls_until_its_next_heartbeat() -> None:
+@pytest.mark.parametrize("coordinators", [1, 2])
+def test_lapsed_instance_gets_no_calls_until_its_next_heartbeat(coordinators: int) -> None:
     async def scenario(scene: Scene) -> None:
         bank = await scene.start(BANK, await scene.token("bank"))
         bank.crash()
         await asyncio.sleep(16)
 
         await scene.execute(scene.first, PAID)
-        await asyncio.sleep(120)
+        await asyncio.sleep(60)
+        await scene.restart_first()
+        await asyncio.sleep(60)
         assert scene.calls["bank"] == []
         assert await scene.last.registry.renew("bank", "one", credential=bank.credential)
         await asyncio.sleep(3)
 
         assert scene.calls["bank"] == [Operation.DELIVER]
+        await asyncio.sleep(3)
+        await scene.restart_first()
+        assert scene.last.registry.live_addresses("bank") == ["bank"]
 
-    run(scenario)
+    run(scenario, coordinators)
 
 
 def test_operator_removes_one_instance_and_only_new_endpoints_are_audited() -> None:

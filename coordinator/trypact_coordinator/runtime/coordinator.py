@@ -421,6 +421,7 @@ class Coordinator:
             coordinators = sum(1 for member in self.membership.members if member.name)
             self._dispatcher.share_concurrency(max(coordinators, 1))
         await self.registry.remove_revoked(self._audit_revoked)
+        await self.registry.save_lapses()
 
     def _on_tokens_changed(self) -> None:
         self.registry.apply_tokens()

@@ -1,7 +1,7 @@
 """Registry of participants, their instances, actions and topics.
 
 Registrations are durable, so that decided transactions reach their participants after a restart of
-the coordinator. After a restart every registered instance counts as renewed.
+the coordinator. After a restart every instance counts as renewed, unless it had lapsed before.
 
 An instance registers with one coordinator and sends its heartbeats there. Coordinators of the same
 journal exchange both; see `Registry.exchange`.
@@ -128,8 +128,10 @@ class _Participant:
         return not instance.draining and self._may_be_called(instance, now)
 
     def _may_be_called(self, instance: Instance, now: int) -> bool:
-        has_lapsed = now >= instance.renewed_at + self._heartbeat_timeout_us
-        return not has_lapsed and instance.instance not in self.revoked
+        return not self.has_lapsed(instance, now) and instance.instance not in self.revoked
+
+    def has_lapsed(self, instance: Instance, now: int) -> bool:
+        return now >= instance.renewed_at + self._heartbeat_timeout_us
 
     def valid(self) -> list[Instance]:
         """Return the instances that are not revoked, in the order of their registration."""
@@ -317,12 +319,12 @@ class Registry:
     async def load(self) -> Sequence[Instance]:
         """Load and return the registrations.
 
-        Every instance that is not deregistered counts as renewed now.
+        Every instance that is neither deregistered nor lapsed counts as renewed now.
         """
         now = self._clock.now()
         instances = await self._objects.all(Instance)
         for instance in sorted(instances, key=lambda i: i.renewed_at):
-            renewed_at = instance.renewed_at if instance.draining else now
+            renewed_at = instance.renewed_at if instance.draining or instance.has_lapsed else now
             self._put(replace(instance, renewed_at=renewed_at), registers=True)
         return instances
 
@@ -643,6 +645,19 @@ class Registry:
                     if await self._objects.compare_and_set(row, None):
                         self._remove(name, [row.instance])
                         await audit(row)
+
+    async def save_lapses(self) -> None:
+        """Save which instances have lapsed, so that they get no calls after a restart either."""
+        for name, known in list(self._participants.items()):
+            now, rows = self._clock.now(), known.instances.values()
+            if all(row.draining or row.has_lapsed == known.has_lapsed(row, now) for row in rows):
+                continue
+            async with self._changing:
+                for stored in (await self._refresh(name)).values():
+                    row = self._participants[name].instances[stored.instance]
+                    new = replace(stored, has_lapsed=known.has_lapsed(row, now))
+                    if new != stored and await self._objects.compare_and_set(stored, new):
+                        self._merge(new, None)
 
     async def remove_instance(
         self, participant: str, instance: str, audit: AuditEntry | None = None

@@ -14,7 +14,15 @@ from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.core.transaction import Transaction
 
 from tests.integration.cli.process import run, start
-from tests.integration.server.harness import MESSAGE, NOTICE, SAGA, Harness, branch, run_harness
+from tests.integration.server.harness import (
+    MESSAGE,
+    NOTICE,
+    SAGA,
+    Harness,
+    branch,
+    registration,
+    run_harness,
+)
 from tests.integration.server.scripted_participant import aborts, ok, refuses
 
 
@@ -252,6 +260,22 @@ async def test_participant_remove_requires_no_live_instance_and_no_open_transact
     await harness.register(harness.participant.endpoint, "coupon")
     outcome = await harness.execute(branch(action="coupon.reserve"), xid="again")
     assert outcome.state == transaction_pb2.TRANSACTION_STATE_CONFIRMED
+
+
+async def test_participant_remove_with_an_instance_removes_it_while_it_is_live(
+    harness: Harness,
+) -> None:
+    request = registration("127.0.0.1:1")
+    request.instance = "inventory-2"
+    await harness.registry.Register(request)
+    command = ("participant", "remove", "inventory", "--instance", "inventory-2")
+
+    removed = await run(*command, server=harness.server.address)
+
+    assert (removed.code, removed.out) == (0, "inventory, instance inventory-2: removed\n")
+    assert harness.coordinator.registry.live_addresses("inventory") == [
+        harness.participant.endpoint
+    ]
 
 
 async def test_participant_list_and_ping(harness: Harness) -> None:

@@ -15,8 +15,12 @@ from sqlalchemy import Connection
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.protocol import metadata
 from trypact.v1 import admin_pb2, registry_pb2
+from trypact_coordinator.bootstrap import running
 from trypact_coordinator.core.events import Ok
 from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.ports import Credential, Instance
+from trypact_coordinator.server import wire
+from trypact_coordinator.settings import Settings
 
 from tests.integration.sdk.test_call_key import call
 from tests.integration.server.harness import (
@@ -27,6 +31,7 @@ from tests.integration.server.harness import (
     run_harness,
 )
 from tests.integration.server.scripted_participant import hangs
+from tests.servers.process import free_address
 
 pytestmark = pytest.mark.long
 
@@ -128,6 +133,24 @@ async def test_calls_of_a_revoked_instance_go_to_the_others(scene: Scene, reserv
 
     # The thief has answered the Try of the other transaction, so the fence refuses its Confirm.
     await scene.until(lambda: len(reserve.confirmed) == 1)
+
+
+@pytest.mark.parametrize("journal", ["sqlite", "postgres"])
+async def test_revoked_instance_is_removed_from_the_journal(
+    journal: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    url = request.getfixturevalue("postgres_url") if journal == "postgres" else ""
+    settings = Settings(listen=free_address(), journal=url or f"sqlite:///{tmp_path}/journal.db")
+    async with running(settings) as server:
+        coordinator = server.coordinator
+        token, _ = await coordinator.tokens.create("old", SCOPES, "test")
+        instance = wire.instance_of(registration("127.0.0.1:1"), 0)
+        await coordinator.register(replace(instance, credential=Credential(token.id, token.name)))
+
+        await coordinator.tokens.revoke("old")
+        await coordinator._registry_exchange.next()
+
+        assert not await coordinator._journal.objects.all(Instance)
 
 
 async def test_rotation_of_a_stolen_token_ends_its_key_without_a_failed_call(
