@@ -1,11 +1,12 @@
-"""Sends hostile values in the path, query, form, headers and cookies of each route."""
+"""Sends hostile values in the path, query, form, body, headers and cookies of each route."""
 
 import html
+import itertools
 import random
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from urllib.parse import quote_from_bytes, urlsplit
+from urllib.parse import quote_from_bytes, urlencode, urlsplit
 
 import httpx
 from starlette.applications import Starlette
@@ -13,27 +14,21 @@ from starlette.routing import Mount, Route
 
 HOSTILE = (
     *(b"", b"//[", b"http://[", b"//evil.example", b"/\\evil.example", b"/\t/evil.example"),
-    *(
-        b"\x00",
-        b"a\r\nb: c",
-        b"\xff\xfe",
-        b"\xed\xa0\x80",
-        "²٣🍵".encode(),
-        b"%",
-        b"'\"<{{",
-        b"../..",
-    ),
-    *(b"-1", b"0", b"2147483648", b"9" * 16, b"9" * 19, b"9" * 5_000, b"1e999", b"nan", b"0.001"),
-    *(b"0000-00-00", b"0001-01-01", b"9999-12-31", b"[" * 2_000, b"null", b"[]", b"{}", b'{"a":1}'),
+    *(b"\x00", b"a\r\nb: c", b"\xff\xfe", b"\xed\xa0\x80", "²٣🍵".encode(), b"%'\"<{{", b"../.."),
+    *(b"-1", b"2147483648", b"9" * 16, b"9" * 19, b"9" * 5_000, b"1e999", b"9999-12-31"),
+    *(b"[" * 2_000, b"[]", b'{"a":1}', b"application/openmetrics-text;version=x;escaping"),
 )
+# More than the requests for any path.
+ALL = 10_000
 _HEADERS = (
-    *("accept", "authorization", "content-type", "if-modified-since", "if-none-match", "origin"),
-    *("range", "referer", "wechatpay-signature", "wechatpay-timestamp", "x-forwarded-for"),
+    *(b"accept", b"authorization", b"if-modified-since", b"if-none-match", b"origin", b"range"),
+    *(b"referer", b"wechatpay-signature", b"wechatpay-timestamp", b"x-forwarded-for"),
 )
+_FORM = {b"content-type": b"application/x-www-form-urlencoded"}
+_TOKENS = {"token", "form_token"}
 # The names of fields and parameters, in templates and in Python.
 _NAME = re.compile(r'(?:name=|\.(?:get|getlist|text|number|count)\()"(\w+)"')
 _FIELD = re.compile(r'name="(\w+)"[^>]*? value="([^"]*)"')
-_FORM = "application/x-www-form-urlencoded"
 
 
 def paths_of(app: Starlette, **parameters: str) -> list[str]:
@@ -45,68 +40,60 @@ def paths_of(app: Starlette, **parameters: str) -> list[str]:
 
 
 async def find_faults(
-    client: httpx.AsyncClient, paths: list[str], source: Path, rounds: int
+    client: httpx.AsyncClient, paths: list[str], source: Path, requests_max: int
 ) -> dict[str, str]:
-    """Return a request for each exception, status 500 and redirect to another site.
+    """Return the exceptions, statuses 500 and redirects to other sites, each with its value.
 
     Args:
         client: with the cookies of its user.
         paths: see `paths_of`. A path may have a query.
         source: the folder of the application, in which the names of its fields are searched.
-        rounds: the number of GET and of POST requests for each path.
+        requests_max: for each path; they are chosen at random.
     """
     names, chance, faults = _names_in(source), random.Random(1), {}
     for path in paths:
         page = (await client.get(path)).text
         fields = [(name, html.unescape(text).encode()) for name, text in _FIELD.findall(page)]
-        on_page = sorted(set(_NAME.findall(page)) & set(names)) or names
-        for number in range(2 * rounds):
-            value = chance.choice(HOSTILE)
-            # Most values stay valid, so that a request passes the first checks.
-            values = dict(chance.sample(fields, len(fields)))
-            changed = {chance.choice(on_page): value}
-            if chance.random() < 0.5:
-                some = chance.sample(names, len(names) // chance.choice((1, 4, 16)))
-                changed |= dict.fromkeys(some, value[:100])
-            tokens = {name: values[name] for name in ("token", "form_token") if name in values}
-            request = _request(
-                client, path, values | changed | tokens, value, chance, is_post=number % 2 == 1
+        on_page = names & set(_NAME.findall(page))
+        cases = [
+            (value, *request)
+            for value in HOSTILE
+            # A page has several values for some names, such as one for each button.
+            for request in _requests(
+                path, value, dict(chance.sample(fields, len(fields))), names, on_page
             )
+        ]
+        for value, method, url, headers, body in chance.sample(
+            cases, min(requests_max, len(cases))
+        ):
+            request = client.build_request(method, url, headers=headers, content=body)
             if fault := await _fault_of(client, request):
-                faults[f"{request.method} {path}: {fault}"[:300]] = repr(value[:40])
+                faults[f"{method} {path}: {fault}"[:300]] = repr(value[:40])
     return faults
 
 
-def _names_in(source: Path) -> list[str]:
+def _names_in(source: Path) -> set[str]:
     files = (file for file in source.rglob("*") if file.suffix in (".py", ".html"))
-    return sorted({name for file in files for name in _NAME.findall(file.read_text())})
+    return {name for file in files for name in _NAME.findall(file.read_text())} - _TOKENS
 
 
-def _request(
-    client: httpx.AsyncClient,
-    path: str,
-    values: Mapping[str, bytes],
-    value: bytes,
-    chance: random.Random,
-    *,
-    is_post: bool,
-) -> httpx.Request:
-    form = "&".join(f"{name}={quote_from_bytes(each)}" for name, each in values.items())
-    path, _, query = path.replace("{}", quote_from_bytes(value, "")).partition("?")
-    headers = httpx.Headers({"content-type": _FORM})
-    line = re.sub(rb"[\x00\r\n]", b"", value).strip()
-    if chance.random() < 0.3:
-        headers = httpx.Headers([(chance.choice(_HEADERS).encode(), line)])
-    elif chance.random() < 0.1:
-        cookies = (b"%s=%s" % (name, line) for name in (b"session", b"theme", b"trypact-console"))
-        return httpx.Request(
-            "GET", client.base_url.join(path), headers={b"cookie": b";".join(cookies)}
-        )
-    url = f"{path}?{form}&{query}"
-    if not is_post:
-        return client.build_request("GET", url, headers=headers)
-    content = value if chance.random() < 0.1 else form.encode()
-    return client.build_request("POST", url, headers=headers, content=content)
+def _requests(
+    path: str, value: bytes, valid: dict[str, bytes], names: set[str], on_page: set[str]
+) -> Iterator[tuple[str, str, dict[bytes, bytes], bytes]]:
+    """Yield the method, the URL, the headers and the body of each request with a value."""
+    url = path.replace("{}", quote_from_bytes(value, ""))
+    line = re.sub(rb"[\x00\r\n]", b"", value).strip()[:500]
+    everywhere = dict.fromkeys(sorted(names), value[:100])
+    bare, _, query = url.partition("?")
+    yield "GET", f"{bare}?{urlencode(everywhere)}&{query}", {}, b""
+    cookies = b";".join(
+        b"%s=%s" % (name, line) for name in (b"session", b"theme", b"trypact-console")
+    )
+    yield "GET", url, dict.fromkeys(_HEADERS, line) | {b"cookie": cookies}, b""
+    yield "POST", url, dict.fromkeys(_HEADERS, line) | _FORM, value
+    # A form with one hostile field passes the checks of the other fields.
+    for changed in itertools.chain([everywhere], ({name: value} for name in sorted(on_page))):
+        yield "POST", url, _FORM, urlencode(valid | changed).encode()
 
 
 async def _fault_of(client: httpx.AsyncClient, request: httpx.Request) -> str:

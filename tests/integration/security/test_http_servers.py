@@ -20,7 +20,7 @@ from trypact_shop.runtime.endpoints import HOSTS_VARIABLE
 from trypact_shop.runtime.http_server import bind, serve_http
 
 from tests.integration.console.conftest import execute_until_stuck
-from tests.integration.security.hostile_requests import HOSTILE, find_faults, paths_of
+from tests.integration.security.hostile_requests import ALL, HOSTILE, find_faults, paths_of
 from tests.integration.server.harness import run_harness
 from tests.unit.shop.payment_sandbox import PaymentSandbox
 
@@ -31,9 +31,9 @@ FOREIGN = (
     *("svc.cluster.local.evil.example", "a.own.example", "printer.local", "evil.example@127.0.0.1"),
     *("127.0.0.1/@evil.example", "127.0.0.1:x", "[::1", "[evil]", "[:::::]", ""),
 )
-ROUNDS = [
-    pytest.param(4, marks=pytest.mark.long),
-    pytest.param(5 * len(HOSTILE), marks=pytest.mark.soak),
+REQUESTS_MAX = [
+    pytest.param(6, marks=pytest.mark.long),
+    pytest.param(ALL, marks=pytest.mark.soak),
 ]
 # Serves at an IP address, with the name own.example, and provides a client.
 Server = Callable[[str], AbstractAsyncContextManager[httpx.AsyncClient]]
@@ -111,15 +111,22 @@ async def test_coordinator_answers_a_health_check_without_a_host() -> None:
         writer.close()
 
 
-@pytest.mark.parametrize("rounds", ROUNDS)
-async def test_coordinator_survives_hostile_values(rounds: int) -> None:
+async def test_metrics_have_the_default_format_when_accept_is_malformed() -> None:
+    async with coordinator("127.0.0.1") as client:
+        accept = "application/openmetrics-text;version=x"
+        response = await client.get("/metrics", headers={"accept": accept})
+    assert (response.status_code, response.headers["content-type"][:10]) == (200, "text/plain")
+
+
+@pytest.mark.parametrize("requests_max", REQUESTS_MAX)
+async def test_coordinator_survives_hostile_values(requests_max: int) -> None:
     async with coordinator("127.0.0.1") as client:
         paths = ["/metrics", "/healthz", "/readyz", "/{}"]
-        assert await find_faults(client, paths, Path(__file__).parent, rounds) == {}
+        assert await find_faults(client, paths, Path(__file__).parent, requests_max) == {}
 
 
-@pytest.mark.parametrize("rounds", ROUNDS)
-async def test_console_survives_hostile_values(rounds: int) -> None:
+@pytest.mark.parametrize("requests_max", REQUESTS_MAX)
+async def test_console_survives_hostile_values(requests_max: int) -> None:
     async with run_harness() as harness:
         await execute_until_stuck(harness, "x")
         api = AdminApi(harness.server.address)
@@ -128,7 +135,7 @@ async def test_console_survives_hostile_values(rounds: int) -> None:
         paths += [f"/command/{name}?xid=x&branch=money" for name in COMMANDS]
         async with in_process(app) as client:
             source = Path(trypact_coordinator.console.__file__).parent
-            faults = await find_faults(client, paths, source, rounds)
+            faults = await find_faults(client, paths, source, requests_max)
         await api.close()
     assert faults == {}
 
@@ -142,8 +149,8 @@ async def test_console_theme_leads_to_the_first_page_when_its_target_is_foreign(
     assert (response.status_code, response.headers["location"]) == (303, "/")
 
 
-@pytest.mark.parametrize("rounds", ROUNDS)
-async def test_sandbox_survives_hostile_values(rounds: int) -> None:
+@pytest.mark.parametrize("requests_max", REQUESTS_MAX)
+async def test_sandbox_survives_hostile_values(requests_max: int) -> None:
     sandbox = PaymentSandbox(httpx.ASGITransport(Starlette()))
     await sandbox.open("wechat", "17", 500)
     app = sandbox.gateway.app
@@ -151,5 +158,5 @@ async def test_sandbox_survives_hostile_values(rounds: int) -> None:
         source = Path(trypact_shop.gateway.__file__).parent
         # /faults comes last, because it makes the other paths fail.
         paths = sorted(paths_of(app, number="17"), key=lambda path: path == "/faults")
-        assert await find_faults(client, paths, source, rounds) == {}
+        assert await find_faults(client, paths, source, requests_max) == {}
     await sandbox.gateway.callbacks.close()

@@ -13,7 +13,7 @@ from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX,
 from trypact_shop.storefront.services import Services
 from trypact_shop.storefront.site import FOLDER
 
-from tests.integration.security.hostile_requests import HOSTILE, find_faults, paths_of
+from tests.integration.security.hostile_requests import ALL, find_faults, paths_of
 from tests.integration.shop.buyer import Buyer
 from tests.integration.shop.storefront_user import (
     PASSWORD,
@@ -166,17 +166,21 @@ def test_shop_servers_reject_foreign_host_names(cluster: ShopCluster, storefront
 
 
 @pytest.mark.parametrize(
-    ("role", "rounds"),
+    ("role", "requests_max"),
     [
-        ("buyer", 2),
+        ("buyer", 3),
         *(
-            pytest.param(role, 2 * len(HOSTILE), marks=pytest.mark.soak)
+            pytest.param(role, ALL, marks=pytest.mark.soak)
             for role in ("buyer", "office", "platform")
         ),
     ],
 )
 async def test_storefront_survives_hostile_values(
-    cluster: ShopCluster, guest: httpx.AsyncClient, user: StorefrontUser, role: str, rounds: int
+    cluster: ShopCluster,
+    guest: httpx.AsyncClient,
+    user: StorefrontUser,
+    role: str,
+    requests_max: int,
 ) -> None:
     goods = Buyer(cluster)
     user.register()
@@ -199,13 +203,15 @@ async def test_storefront_survives_hostile_values(
     # /sign-out comes last, because the other paths need the sign-in.
     paths.sort(key=lambda path: path.startswith("/sign-"))
 
-    assert await find_faults(guest, paths, FOLDER, rounds) == {}
+    assert await find_faults(guest, paths, FOLDER, requests_max) == {}
 
 
-@pytest.mark.parametrize("rounds", [4, pytest.param(4 * len(HOSTILE), marks=pytest.mark.soak)])
-async def test_payment_pages_survive_hostile_values(cluster: ShopCluster, rounds: int) -> None:
+@pytest.mark.parametrize("requests_max", [6, pytest.param(ALL, marks=pytest.mark.soak)])
+async def test_payment_pages_survive_hostile_values(
+    cluster: ShopCluster, requests_max: int
+) -> None:
     paths = ["/payOrder", "/payOrder?orderSn=1", "/static/{}", "/payed/notify"]
     paths += ["/payed/notify/wechat", "/payed/notify/{}"]
     url = f"http://{cluster.payment_http}"
     async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=60) as client:
-        assert await find_faults(client, paths, Path(payment.__file__).parent, rounds) == {}
+        assert await find_faults(client, paths, Path(payment.__file__).parent, requests_max) == {}

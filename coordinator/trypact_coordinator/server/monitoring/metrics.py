@@ -54,7 +54,11 @@ class Metrics:
     async def scrape(self, accept: str) -> tuple[bytes, str]:
         """Return the metrics and their content type, in the format of an Accept header."""
         self._runtime.backlog = await self._backlog.latest()
-        encode, content_type = choose_encoder(accept)
+        try:
+            encode, content_type = choose_encoder(accept)
+        except TypeError:
+            # The library compares a version that is not a number with a number.
+            encode, content_type = choose_encoder("")
         return encode(self._registry), content_type
 
     async def close(self) -> None:
