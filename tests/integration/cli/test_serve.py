@@ -265,6 +265,10 @@ def children_of(pid: int) -> set[int]:
     return {int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()}
 
 
+def command_line_of(pid: int) -> str:
+    return Path(f"/proc/{pid}/cmdline").read_text()
+
+
 def child_of(pid: int) -> int:
     """Return the only child process of a process."""
     (child,) = children_of(pid)
@@ -358,6 +362,8 @@ async def test_requests_succeed_while_workers_restart_one_after_another(
     arguments = ("--journal", postgres_url, "--workers", "2")
     async with serving(tmp_path / "unused", *arguments) as parent:
         before = children_of(parent.process.pid)
+        # All users can read a command line, and the URL may have a password.
+        assert all(postgres_url not in command_line_of(pid) for pid in before)
         restarted = asyncio.create_task(wait_for_log(parent, "workers restarted"))
         parent.process.send_signal(signal.SIGHUP)
         async with trypact.Client(parent.address, request_timeout=20.0) as client:

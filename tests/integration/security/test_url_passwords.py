@@ -8,12 +8,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from urllib.parse import quote
 
+import click
 import pytest
 import trypact
+from click.testing import CliRunner
 from sqlalchemy import MetaData
 from structlog.testing import capture_logs
 from trypact.fence import postgresql_engine, sqlite_engine
+from trypact.inbox.cli import inbox
 from trypact.outbox import KafkaPublisher, connect_nats, connect_rabbitmq
+from trypact.outbox.cli import outbox
 from trypact.protocol.urls import hide_secrets, url_problem
 from trypact_coordinator.journal import maintenance
 from trypact_coordinator.server.monitoring.webhook import Webhook
@@ -55,6 +59,13 @@ def command(*arguments: str) -> Use:
         return vars(await run(*(each.replace("URL", url) for each in arguments)))
 
     return use
+
+
+def list_messages(box: click.Command) -> Use:
+    def use(url: str) -> str:
+        return CliRunner().invoke(box, ["list", "--database", url], catch_exceptions=False).output
+
+    return in_thread(use)
 
 
 def until_first_warning(connect: Use) -> Use:
@@ -115,8 +126,8 @@ COMPONENTS: dict[str, tuple[str, Use]] = {
     "--server": ("dns", command("tx", "list", "--server", "URL")),
     "console --server": ("dns", command("console", "--server", "URL")),
     "console --public-url": ("http", command("console", "--public-url", "URL")),
-    "outbox command": ("postgresql", command("outbox", "list", "--database", "URL")),
-    "inbox command": ("mysql", command("inbox", "list", "--database", "URL")),
+    "outbox command": ("postgresql", list_messages(outbox)),
+    "inbox command": ("mysql", list_messages(inbox)),
     "client": ("dns", in_thread(lambda url: trypact.SyncClient(url).endpoint)),
     "postgresql_engine": ("postgresql", in_thread(lambda url: postgresql_engine(url).connect())),
     "sqlite_engine": ("postgresql", in_thread(lambda url: bool(sqlite_engine(url)))),
