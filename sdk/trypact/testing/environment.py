@@ -30,6 +30,7 @@ from trypact_coordinator.ports import DueTransaction, Write, WriteStatus
 from trypact_coordinator.runtime.failpoints import Failpoint
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import errors as wire_errors
+from trypact_coordinator.server import wire
 from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
 
@@ -201,13 +202,13 @@ class Environment(Client):
         process.crashed.add_done_callback(partial(self._on_crashed, process.name))
         with contextlib.suppress(CoordinatorCrashed):
             await process.start()
-            registry = RegistryService(process.coordinator)
             for name, served in self._participants.items():
                 request = registration_request(
                     name, name, name, served.actions, served.topics, served.call_timeouts
                 )
                 try:
-                    await process.call(registry.Register(request, None))
+                    instance = wire.instance_of(request, process.coordinator.clock.now())
+                    await process.call(process.coordinator.register(instance))
                 except CoordinatorError as error:
                     raise InvalidRequest(f"participant {name} was rejected: {error}") from error
 
