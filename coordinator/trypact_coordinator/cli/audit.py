@@ -7,11 +7,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import click
+from trypact.protocol.admin_socket import local_socket
 
 from trypact_coordinator.cli.connection import connected, remote_options
 from trypact_coordinator.cli.errors import CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
-from trypact_coordinator.cli.token import access_stub, local_socket
+from trypact_coordinator.cli.token import access_stub
 
 _PAGE_SIZE = 500
 

@@ -3,19 +3,15 @@
 On the coordinator's host, these commands use its Unix socket, which needs no token.
 """
 
-import os
 from pathlib import Path
 from typing import Any
 
 import click
+from trypact.protocol.admin_socket import local_socket
 
 from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
 from trypact_coordinator.cli.output import Column, Format, ago, ahead, output_option, print_rows
 from trypact_coordinator.core.scopes import SCOPES
-from trypact_coordinator.server.admin_socket import is_private, socket_path
-from trypact_coordinator.settings import variable_of
-
-_LOOPBACK = ("127.0.0.1", "localhost", "[::1]")
 
 _secret_file = click.option(
     "--secret-file",
@@ -180,17 +176,6 @@ def revoke(name: str, server: str, timeout: int) -> None:
             f"the token of {name} was not revoked",
         )
     click.echo(f"{name}: revoked")
-
-
-def local_socket(server: str) -> str:
-    """Return the Unix socket of a coordinator on this host if this user owns it, else `server`."""
-    host, _, port = server.rpartition(":")
-    if host not in _LOOPBACK or not port.isdecimal():
-        return server
-    path = socket_path(os.environ.get(variable_of("admin_socket"), ""), int(port))
-    if path is None or not is_private(path.parent) or not path.exists():
-        return server
-    return f"unix:{path}"
 
 
 def access_stub(remote: Remote) -> Any:

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import click
+from trypact.protocol.admin_socket import socket_path
 
 from trypact_coordinator.bootstrap import configure_logging, run
 from trypact_coordinator.server import supervisor
-from trypact_coordinator.server.admin_socket import socket_path
 from trypact_coordinator.server.listen_address import bracketed, split_address
 from trypact_coordinator.settings import OFF, Settings, variable_of
 

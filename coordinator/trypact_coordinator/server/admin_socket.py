@@ -5,44 +5,12 @@ authentication: the folder and the socket are accessible to their owner only.
 """
 
 import os
-import stat
-import tempfile
 from pathlib import Path
 
 import grpc
+from trypact.protocol.admin_socket import is_private
 
 from trypact_coordinator.core.errors import CannotListen
-
-OFF = "off"
-
-
-def socket_path(setting: str, port: int) -> Path | None:
-    """Return the path of the socket of a coordinator; None if it is disabled.
-
-    Args:
-        setting: a path, "off", or "" for the default path.
-        port: the coordinator's port, so that several coordinators of one user have a socket each.
-    """
-    if setting == OFF:
-        return None
-    if setting:
-        return Path(setting)
-    runtime_folder = os.environ.get("XDG_RUNTIME_DIR")
-    if runtime_folder:
-        folder = Path(runtime_folder) / "trypact"
-    else:
-        folder = Path(tempfile.gettempdir()) / f"trypact-{os.getuid()}"
-    return folder / f"{port}.sock"
-
-
-def is_private(folder: Path) -> bool:
-    """Return whether a folder belongs to this user, and no other user can access it."""
-    try:
-        status = folder.stat()
-    except OSError:
-        return False
-    is_own_folder = stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid()
-    return is_own_folder and not status.st_mode & 0o077
 
 
 def bind_admin_socket(server: grpc.aio.Server, path: Path) -> None:

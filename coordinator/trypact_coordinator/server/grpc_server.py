@@ -13,6 +13,7 @@ import grpc
 import structlog
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
+from trypact.protocol.admin_socket import OFF, socket_path
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS, ping_options
 from trypact.protocol.metadata import INSTALLATION
@@ -41,7 +42,7 @@ from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.access import AccessControl, Caller, has_token
 from trypact_coordinator.server.access_service import AccessService
 from trypact_coordinator.server.admin.service import AdminService
-from trypact_coordinator.server.admin_socket import OFF, bind_admin_socket, socket_path
+from trypact_coordinator.server.admin_socket import bind_admin_socket
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.interceptor import CallInterceptor
