@@ -2,7 +2,9 @@
 
 import os
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,8 @@ TOKEN_FILE_SECONDS = 5.0
 
 Metadata = tuple[tuple[str, str], ...]
 
+_token_file: ContextVar[str] = ContextVar("token_file", default="")
+
 
 class TokenFileUnreadable(OSError):
     """The file that TRYPACT_TOKEN_FILE names cannot be read, so the request was not sent.
@@ -39,14 +43,27 @@ def token_metadata() -> Metadata:
     It contains the token of the environment variable TRYPACT_TOKEN, or of the file that
     TRYPACT_TOKEN_FILE names. Raises TokenFileUnreadable.
     """
-    if path := os.environ.get("TRYPACT_TOKEN_FILE"):
+    if path := _token_file.get() or os.environ.get("TRYPACT_TOKEN_FILE"):
         token = _read(path, int(time.monotonic() / TOKEN_FILE_SECONDS))
     else:
         token = os.environ.get("TRYPACT_TOKEN", "")
     return ((AUTHORIZATION, BEARER + token.strip()),) if token else ()
 
 
-@lru_cache(maxsize=1)
+@contextmanager
+def using_token_file(path: Path) -> Iterator[None]:
+    """Use another token in this block, and in the tasks that it creates.
+
+    This gives each of several services in one process a token of its own.
+    """
+    previous = _token_file.set(str(path))
+    try:
+        yield
+    finally:
+        _token_file.reset(previous)
+
+
+@lru_cache(maxsize=32)
 def _read(path: str, period: int) -> str:
     """Return the content of a file, which is read once in each period."""
     try:
