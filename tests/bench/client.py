@@ -16,6 +16,7 @@ import grpc.aio
 import msgspec
 import trypact
 from trypact_coordinator.bootstrap import run
+from trypact_shop.credentials.keys import KeyedChannel
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.bench.closed_loop_client import (
@@ -45,6 +46,8 @@ class LoadSpec(msgspec.Struct, frozen=True):
     shape: str = ""
     # The number of intervals to report separately.
     intervals: int = 0
+    # For the shop: the key for calls of the order service.
+    key: str = ""
 
 
 class Interval(msgspec.Struct, frozen=True):
@@ -103,7 +106,7 @@ async def shop(order: LoadSpec) -> AsyncIterator[Execute]:
     """Yield a function that submits one order to the sample application."""
     numbers = itertools.count()
     async with grpc.aio.insecure_channel(order.address) as channel:
-        stub = order_pb2_grpc.OrderServiceStub(channel)
+        stub = order_pb2_grpc.OrderServiceStub(KeyedChannel(channel, lambda method: order.key))
 
         async def execute() -> None:
             number = next(numbers)

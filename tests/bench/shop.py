@@ -10,6 +10,9 @@ from collections.abc import Iterator
 
 import grpc
 from trypact_shop import seed
+from trypact_shop.credentials import FOLDER_VARIABLE
+from trypact_shop.credentials.keys import load_keys
+from trypact_shop.demo.clients import with_any_key
 from trypact_shop.runtime.endpoints import REDIS_VARIABLE, environment_variable
 from trypact_shop.v1 import balance_pb2, balance_pb2_grpc, inventory_pb2, inventory_pb2_grpc
 
@@ -18,6 +21,7 @@ from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes, load_result, path_of, pids_of, temporary_folder
 from tests.bench.results import BenchmarkResults, Load
 from tests.servers.process import ServerProcess, start_coordinator
+from tests.unit.shop.keys import credentials
 
 # The participants of an order that the balance pays. Each group needs the addresses of the earlier
 # ones. `checkout` runs the Redis server for the order numbers.
@@ -63,6 +67,7 @@ class _ShopRun:
                 BUYERS,
                 plan.warm_up_seconds,
                 plan.seconds,
+                key=load_keys("checkout", credentials()).sends["order"],
             )
             seen, usage = processes.measure(
                 order, pids_of({"coordinator": coordinator, **participants}), journal
@@ -91,7 +96,7 @@ def start_participants(
         participants[name] = ServerProcess(command, environment)
         stack.callback(participants[name].kill)
 
-    environment = {REDIS_VARIABLE: redis}
+    environment = {REDIS_VARIABLE: redis, FOLDER_VARIABLE: str(credentials())}
     for group in _GROUPS:
         for name in group:
             start(name, environment)
@@ -112,6 +117,9 @@ def add_stock_and_money(participants: dict[str, ServerProcess]) -> None:
         grpc.insecure_channel(endpoint_of(participants["balance"])) as balance,
         grpc.insecure_channel(endpoint_of(participants["member"])) as member,
     ):
+        inventory, balance, member = (
+            with_any_key(each, credentials()) for each in (inventory, balance, member)
+        )
         goods = inventory_pb2.Goods(
             sku_id=1, shop_id=1, goods_name="Tea", list_price_cents=100, price_cents=100
         )

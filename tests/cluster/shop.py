@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from trypact_shop import seed
+from trypact_shop.credentials.tokens import TokenIssuer
 from trypact_shop.demo import invariants
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster
 from trypact_shop.demo.orders import BLOCKED_BUYER, Answers, buyers_of, place, planned
@@ -37,6 +38,9 @@ class _Services(ShopCluster):
     @property
     def server(self) -> str:
         return self._coordinators
+
+    def _require_tokens(self, issuer: TokenIssuer) -> None:
+        """Do nothing: the other clients of these coordinators have no tokens."""
 
     def _add_coordinator(self, listen: str, console: str) -> Any:
         return _Running()

@@ -24,8 +24,11 @@ class Aborted(Exception):
 class Context:
     """The servicer's side of a call."""
 
-    def invocation_metadata(self) -> Metadata:
-        return Metadata()
+    def __init__(self, metadata: Sequence[tuple[str, str]]) -> None:
+        self._metadata = metadata
+
+    def invocation_metadata(self) -> Sequence[Any]:
+        return self._metadata
 
     async def abort(
         self,
@@ -59,12 +62,12 @@ class InProcessServer:
         response_deserializer: Callable[[bytes], Any],
         _registered_method: bool = False,
     ) -> Callable[..., Awaitable[Any]]:
-        async def call(request: Any, timeout: float | None = None) -> Any:
+        async def call(request: Any, timeout: float | None = None, metadata: Any = ()) -> Any:
             method = self._methods[path]
             received = method.request_deserializer(request_serializer(request))
             try:
                 async with asyncio.timeout(timeout):
-                    response = await self.run(method.unary_unary(received, Context()))
+                    response = await self.run(method.unary_unary(received, Context(metadata)))
             except Aborted as aborted:
                 raise aborted.error from None
             except TimeoutError:

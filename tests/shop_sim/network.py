@@ -12,10 +12,13 @@ import trypact
 from sqlalchemy.util import await_only
 from trypact.client._rpc import REQUEST_TIMEOUT_S, RpcClient, SendRequest
 from trypact.testing import Environment
+from trypact_shop.credentials.keys import load_keys, with_key
+from trypact_shop.demo.clients import with_any_key
 from trypact_shop.runtime import rpc
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
 from tests.shop_sim.process import Crashed, ShopProcess
+from tests.unit.shop.keys import credentials
 
 
 class Network:
@@ -29,6 +32,7 @@ class Network:
     def __init__(self, env: Environment, processes: Mapping[str, ShopProcess]) -> None:
         self._env = env
         self._processes = processes
+        self._channels: dict[str, Any] = {}
         self._names = {address: name for name, address in ENDPOINTS.items()}
 
     @contextmanager
@@ -36,14 +40,23 @@ class Network:
         """Make services open their connections in this network."""
         with ExitStack() as stack:
             for target, name, replacement in (
-                (rpc, "AsyncChannel", lambda _, address, *__: self.channel(self._names[address])),
+                (rpc, "AsyncChannel", lambda _, address, *__: self._connect(self._names[address])),
                 (trypact, "Client", self.client),
             ):
                 stack.enter_context(mock.patch.object(target, name, replacement))
             yield
 
-    def channel(self, name: str) -> "Channel":
-        """Return an async channel to a participant."""
+    def channel(self, name: str) -> Any:
+        """Return an async channel to a participant, on which all methods are allowed."""
+        if name not in self._channels:
+            self._channels[name] = with_any_key(self._connect(name), credentials())
+        return self._channels[name]
+
+    def channel_of(self, caller: str, name: str) -> Any:
+        """Return an async channel with the key of one service."""
+        return with_key(self._connect(name), load_keys(caller, credentials()), name)
+
+    def _connect(self, name: str) -> "Channel":
         return Channel(lambda: self._processes[name])
 
     def client(
@@ -83,8 +96,8 @@ class Channel:
         """Do nothing."""
 
     def unary_unary(self, *arguments: Any, **options: Any) -> Callable[..., Any]:
-        async def call(request: Any, timeout: float | None = None) -> Any:
-            return await self._find().unary_unary(*arguments, **options)(request, timeout)
+        async def call(request: Any, timeout: float | None = None, metadata: Any = ()) -> Any:
+            return await self._find().unary_unary(*arguments, **options)(request, timeout, metadata)
 
         return call
 

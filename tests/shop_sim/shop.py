@@ -18,6 +18,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import greenlet_spawn
 from trypact.testing import Environment
 from trypact_shop import seed as samples
+from trypact_shop.credentials import FOLDER_VARIABLE
+from trypact_shop.credentials.keys import load_keys
 from trypact_shop.demo.clients import ShopClients
 from trypact_shop.gateway.__main__ import FastClock
 from trypact_shop.payment import __main__ as payment
@@ -29,6 +31,7 @@ from tests.integration.shop.buyer import add_users
 from tests.shop_sim.databases import Database
 from tests.shop_sim.network import BlockingChannel, Network, ProcessTransport
 from tests.shop_sim.process import ServiceLoop, ShopProcess
+from tests.unit.shop.keys import credentials
 from tests.unit.shop.payment_sandbox import PaymentSandbox
 
 EPOCH_S = 1_800_000_000
@@ -76,7 +79,7 @@ class Shop(ShopClients):
         self.env = env
         self.databases = databases
         # Sockets do not work on virtual time.
-        self._settings = {**settings, REDIS_VARIABLE: ""}
+        self._settings = {**settings, REDIS_VARIABLE: "", FOLDER_VARIABLE: str(credentials())}
         self._payment_web: Any = None
         self.processes: dict[str, ShopProcess] = {}
         # The garbage collector would close their tasks, outside of the event loop.
@@ -109,13 +112,13 @@ class Shop(ShopClients):
         process, engine = ShopProcess(name), self.databases[name].engine
         with mock.patch.dict(os.environ, self._settings), self.network.installed():
             if name == "payment":
-                client, orders = self.network.client(), self.network.channel("order")
+                client, orders = self.network.client(), self.network.channel_of(name, "order")
                 links = PaymentLinks(self.sandbox.keys.wechat_secret)
                 service = payment.run_service(engine, client, orders, self.sandbox.gateways, links)
                 add, self._payment_web = await process.start(service)
             else:
                 add = await process.start(self.databases[name].service.services(engine, ""))
-        intercepted(add, SQLAlchemyError)(process)
+        intercepted(add, load_keys(name, credentials()), SQLAlchemyError)(process)
         self.processes[name] = process
 
     def stub(self, kind: Callable[[Any], ResultT], name: str) -> ResultT:

@@ -15,6 +15,7 @@ from trypact.fence import RedisFence
 from trypact_shop.checkout import actions
 from trypact_shop.checkout.cart import CartItem, cart_key, entry_of
 from trypact_shop.checkout.service import CheckoutService
+from trypact_shop.credentials.keys import load_keys
 from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import checkout_pb2, checkout_pb2_grpc, member_pb2, order_pb2
 from trypact_shop.v1.member_pb2_grpc import MemberServiceStub
@@ -25,6 +26,7 @@ from tests.shop_sim.actions import Purchase
 from tests.shop_sim.conftest import Market
 from tests.shop_sim.process import ShopProcess
 from tests.shop_sim.test_races import pay
+from tests.unit.shop.keys import credentials
 
 pytestmark = pytest.mark.long
 
@@ -70,7 +72,7 @@ async def checkout(market: Market, redis: Redis) -> checkout_pb2_grpc.CheckoutSe
     market.processes["checkout"] = process = ShopProcess("checkout")
     service = CheckoutService(ThreadedRedis(redis), *channels)
     add = partial(checkout_pb2_grpc.add_CheckoutServiceServicer_to_server, service)
-    intercepted(add, RedisError)(process)
+    intercepted(add, load_keys("checkout", credentials()), RedisError)(process)
     return market.stub(checkout_pb2_grpc.CheckoutServiceStub, "checkout")
 
 

@@ -19,9 +19,9 @@ async def services(redis_url: str, coordinator: str) -> AsyncIterator[AddService
     """Connect to Redis, OrderService, MemberService and InventoryService."""
     async with (
         Redis.from_url(redis_url) as redis,
-        channel_to("order") as order,
-        channel_to("member") as member,
-        channel_to("inventory") as inventory,
+        channel_to("order", caller=actions.NAME) as order,
+        channel_to("member", caller=actions.NAME) as member,
+        channel_to("inventory", caller=actions.NAME) as inventory,
     ):
         servicer = CheckoutService(redis, order, member, inventory)
         yield lambda server: checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(

@@ -9,6 +9,7 @@ from trypact_shop.cli.errors import GuardedGroup
 # Name -> (module, attribute, one line for the listing).
 _COMMANDS = {
     "up": ("processes", "up", "Run all participants of the shop until interrupted."),
+    "credentials": ("credentials", "credentials", "Create the tokens and keys of all services."),
     "seed": ("processes", "seed", "Fill the shop with goods, buyers and coupons."),
     "schema": ("schema", "schema", "Print the statements that create a service's tables."),
     "add-user": ("members", "add_user", "Create an account for the web pages."),

@@ -1,9 +1,10 @@
 """Calls the shop's services from the command line."""
 
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from trypact_shop.cli.errors import from_rpc_error
+from trypact_shop.cli.errors import USE_KEYS, Failure, from_rpc_error
 from trypact_shop.runtime.endpoints import endpoint_of
 
 # How long a command waits for an answer, in seconds: longer than a transaction may take.
@@ -21,16 +22,29 @@ def call(service: str, method: str, request: Any, what: str) -> Any:
 
     Raises Failure.
     """
+    participant = "order" if service == "return" else service
+    request_id = getattr(request, "request_id", "")
+    with connected(participant, endpoint_of(participant), what, request_id) as channel:
+        return getattr(_stub(service, channel), method)(request, timeout=TIMEOUT_S)
+
+
+@contextmanager
+def connected(participant: str, endpoint: str, what: str, request_id: str = "") -> Iterator[Any]:
+    """Open a channel with the operator's key. Raises Failure, also for failed calls."""
     import grpc
 
-    participant = "order" if service == "return" else service
-    endpoint = endpoint_of(participant)
+    from trypact_shop.access import OPERATOR
+    from trypact_shop.contracts.errors import Invalid
+    from trypact_shop.credentials.keys import load_keys, with_key
+
+    try:
+        keys = load_keys(OPERATOR)
+    except Invalid as error:
+        raise Failure(what, f"the operator's keys cannot be read: {error.why}", USE_KEYS) from None
     with grpc.insecure_channel(endpoint) as channel:
-        send: Callable[..., Any] = getattr(_stub(service, channel), method)
         try:
-            return send(request, timeout=TIMEOUT_S)
+            yield with_key(channel, keys, participant)
         except grpc.RpcError as error:
-            request_id = getattr(request, "request_id", "")
             raise from_rpc_error(error, what, participant, endpoint, request_id) from None
 
 

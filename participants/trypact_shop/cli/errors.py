@@ -16,6 +16,11 @@ USAGE = 2
 NOT_FOUND = 4
 CONFLICT = 5
 
+USE_KEYS = (
+    "Start the shop with `trypact shop up`, and run the command in the same folder. Or set"
+    " TRYPACT_SHOP_CREDENTIALS to the folder `credentials` in the shop's data."
+)
+
 
 class Failure(Exception):
     """A command failed."""
@@ -84,6 +89,8 @@ def from_rpc_error(
         if participant == "warehouse":
             fix = "`trypact shop parcels --state open` lists the parcels that can be packed."
         return Failure(what, details, fix)
+    if status == "UNAUTHENTICATED":
+        return Failure(what, f"{participant} does not accept the operator's key", USE_KEYS)
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
     # The response may have been lost after the request took effect.

@@ -1,14 +1,19 @@
 """Commands that run the shop and add sample data: up, seed."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+import os
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
-from trypact_shop.cli.errors import Failure, from_rpc_error
+from trypact_shop.cli.calls import connected
+from trypact_shop.cli.credentials import write_credentials
+from trypact_shop.cli.errors import Failure
+from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE
 from trypact_shop.runtime.endpoints import (
     CONSOLE,
     CONSOLE_VARIABLE,
@@ -116,6 +121,7 @@ def up(
 
     Without --coordinator it also runs `trypact dev`, unless a coordinator runs at the default
     address. An empty shop gets sample data: goods, buyers, sellers and the platform.
+    Each service gets its own credentials, as with `trypact shop credentials`.
     If a process ends, all other processes keep running, and the command that restarts it is
     printed. On a loopback address, the platform's pages can stop and start services.
     """
@@ -123,6 +129,9 @@ def up(
 
     from trypact_shop.demo.processes import ChildFailed, Children
 
+    credentials = Path(os.environ.get(FOLDER_VARIABLE) or Path(data) / "credentials")
+    # For the services, and for the calls that add the sample data.
+    os.environ[FOLDER_VARIABLE] = str(credentials)
     settings = _settings() | ({EVENTS_VARIABLE: events} if events else {})
     source = click.get_current_context().get_parameter_source("coordinator")
     has_coordinator = source is not ParameterSource.DEFAULT or _is_open(coordinator)
@@ -136,10 +145,11 @@ def up(
 
     signal.signal(signal.SIGTERM, interrupted)
     click.echo("starting the shop", err=True)
-    with Children(Path(data)) as children:
+    with Children(Path(data), credentials) as children:
         try:
             if not has_coordinator:
                 children.add_coordinator(coordinator).start()
+            write_credentials(coordinator, credentials)
             environment = _start(
                 children, coordinator, gateway, payment_http, storefront, settings, dict(databases)
             )
@@ -160,13 +170,13 @@ def up(
 
 def _settings() -> dict[str, str]:
     """Return the shop's variables of the environment, for all processes. Raises Failure."""
-    import os
-
     for name, advice in _PER_PROCESS.items():
         if os.environ.get(name):
             cause = f"{name} is set, but each process needs another value"
             raise Failure("the shop did not start", cause, f"Unset it. {advice}")
-    return {name: text for name, text in os.environ.items() if name.startswith("TRYPACT_SHOP_")}
+    # TRYPACT_TOKEN is not passed on, because it may be the token of an administrator.
+    shared = ("TRYPACT_SHOP_", "TRYPACT_CA")
+    return {name: text for name, text in os.environ.items() if name.startswith(shared)}
 
 
 def _announce(children: "Children", console_url: str | None) -> None:
@@ -180,6 +190,9 @@ def _announce(children: "Children", console_url: str | None) -> None:
     if is_empty:
         _seed(_BUYERS, children.endpoint_of)
     _print_accounts(_BUYERS)
+    if children.credentials != Path(FOLDER):
+        setting = f"{FOLDER_VARIABLE}={shlex.quote(str(children.credentials))}"
+        click.echo(f"Other commands of the shop need: export {setting}", err=True)
     pages = [f"{name} http://{children.all[at].endpoint}" for name, at in _PAGES.items()]
     if console_url:
         pages.append(f"console {console_url}")
@@ -237,6 +250,7 @@ def _exit_message(child: "Child", name: str, environment: dict[str, str]) -> str
         WECHAT_VARIABLE: WECHAT_URL,
         STOREFRONT_VARIABLE: STOREFRONT,
         KEYS_VARIABLE: KEYS,
+        FOLDER_VARIABLE: FOLDER,
         REDIS_VARIABLE: REDIS,
         QUERY_INTERVAL_VARIABLE: _QUERY_INTERVAL_S,
         EVENTS_VARIABLE: "",
@@ -363,14 +377,5 @@ def _print_accounts(buyers: int) -> None:
         click.echo(f"  {names:<18}{work}", err=True)
 
 
-@contextmanager
-def _channel(participant: str, endpoint: str) -> "Iterator[grpc.Channel]":
-    import grpc
-
-    with grpc.insecure_channel(endpoint) as channel:
-        try:
-            yield channel
-        except grpc.RpcError as error:
-            raise from_rpc_error(
-                error, "the sample data was not added", participant, endpoint
-            ) from None
+def _channel(participant: str, endpoint: str) -> "AbstractContextManager[grpc.Channel]":
+    return connected(participant, endpoint, "the sample data was not added")

@@ -76,7 +76,8 @@ class Business:
             if action and kind not in registered.get(action, ()):
                 raise PreconditionFailed(
                     f"order type {self.type} needs the action {action} for {kind} branches, which"
-                    " no participant has registered; start its participant, or correct the type"
+                    " no participant has registered, or which the order service's token may not"
+                    " name; start its participant, grant the scope, or correct the type"
                 )
 
     @property

@@ -6,7 +6,8 @@
     ├── Conflict            the id is used for other content
     ├── PreconditionFailed  the request does not fit the current state
     ├── SignInFailed        name or password is wrong
-    ├── Forbidden           the user's role or shop does not allow the request
+    ├── Unauthenticated     the call has no valid key
+    ├── Forbidden           the caller, or the user's role or shop, does not allow the request
     └── NotAnswering        a required service does not answer: retry the same request
 
 Each has one gRPC status and one stable reason, in a google.rpc.ErrorInfo.
@@ -67,8 +68,15 @@ class SignInFailed(ShopError):
     reason = "SIGN_IN_FAILED"
 
 
+class Unauthenticated(ShopError):
+    """The call has no key of a known caller."""
+
+    status = grpc.StatusCode.UNAUTHENTICATED
+    reason = "UNAUTHENTICATED"
+
+
 class Forbidden(ShopError):
-    """The role or the shop of the user does not allow the request."""
+    """The rights of the caller, or the role or the shop of the user, do not allow the request."""
 
     status = grpc.StatusCode.PERMISSION_DENIED
     reason = "FORBIDDEN"

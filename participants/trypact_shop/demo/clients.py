@@ -1,9 +1,13 @@
 """The gRPC stubs of all services."""
 
 from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Any
 
 import grpc
 
+from trypact_shop.access import OPERATOR, RIGHTS, STOREFRONT, methods_of, server_of
+from trypact_shop.credentials.keys import KeyedChannel, load_keys
 from trypact_shop.v1 import (
     balance_pb2_grpc,
     checkout_pb2_grpc,
@@ -16,6 +20,18 @@ from trypact_shop.v1 import (
     return_pb2_grpc,
     warehouse_pb2_grpc,
 )
+
+
+def with_any_key(channel: Any, credentials: Path) -> Any:
+    """Return a channel that sends each call with the key of a caller that may call its method.
+
+    The demo plays all parts. It prefers the keys of the operator, then those of the storefront.
+    """
+    keys: dict[str, str] = {}
+    for name in (*RIGHTS, STOREFRONT, OPERATOR):
+        sends = load_keys(name, credentials).sends
+        keys |= {method: sends[server_of(method)] for method in methods_of(name)}
+    return KeyedChannel(channel, lambda method: keys.get(method, ""))
 
 
 class ShopClients(ABC):

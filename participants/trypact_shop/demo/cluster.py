@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -13,7 +14,11 @@ from typing import Any, TypeVar
 import grpc
 import httpx
 
-from trypact_shop.demo.clients import ShopClients
+from trypact_shop.access import OPERATOR
+from trypact_shop.credentials import FOLDER_VARIABLE, token_path
+from trypact_shop.credentials.keys import write_keys
+from trypact_shop.credentials.tokens import TokenIssuer
+from trypact_shop.demo.clients import ShopClients, with_any_key
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Child, Children, find_trypact, provider_environment
 from trypact_shop.runtime.endpoints import (
@@ -60,6 +65,9 @@ class ShopCluster(ShopClients):
         self._settings = children.redis_environment(database_of("checkout")) | dict(settings)
         self.children = children
         self._folder = folder
+        self._connections: list[grpc.Channel] = []
+        # It is in no file, and no service receives it.
+        self.admin_token = ""
         self._trypact = find_trypact()
         self._ports = Ports(5 + len(ENDPOINTS))
         first, gateway, self.payment_http, self.storefront, console, *others = (
@@ -80,8 +88,12 @@ class ShopCluster(ShopClients):
 
     def open(self) -> None:
         """Start all processes and connect. Raises ChildFailed."""
-        self.coordinator.start()
         self.gateway.launch()
+        self.coordinator.start()
+        write_keys(self.children.credentials)
+        with closing(TokenIssuer(self.server)) as issuer:
+            issuer.write_tokens(self.children.credentials)
+            self._require_tokens(issuer)
         # Some participants share a process.
         processes = set(self.participants.values())
         for child in processes:
@@ -90,13 +102,15 @@ class ShopCluster(ShopClients):
         for child in processes:
             child.wait_ready()
         for name, endpoint in self.endpoints.items():
-            self.channels[name] = grpc.insecure_channel(
+            channel = grpc.insecure_channel(
                 endpoint, options=[("grpc.max_reconnect_backoff_ms", 500)]
             )
+            self._connections.append(channel)
+            self.channels[name] = with_any_key(channel, self.children.credentials)
 
     def close(self) -> None:
         """Disconnect."""
-        for channel in self.channels.values():
+        for channel in self._connections:
             channel.close()
         self._ports.close()
 
@@ -105,6 +119,7 @@ class ShopCluster(ShopClients):
         addresses = {environment_variable(name): at for name, at in self.endpoints.items()}
         payment = self.children.payment_environment(self.gateway.listen, self.payment_http)
         settings = {QUERY_INTERVAL_VARIABLE: "1", STOREFRONT_VARIABLE: self.storefront}
+        settings[FOLDER_VARIABLE] = str(self.children.credentials)
         return addresses | payment | settings | self._settings
 
     def gateway_bill(self) -> str:
@@ -115,16 +130,17 @@ class ShopCluster(ShopClients):
     # ------------------------------------------------------------ the command line
 
     def command(self, *words: str, width: int = 120) -> str:
-        """Run `trypact WORDS` against the coordinator; return what it printed.
+        """Run `trypact WORDS` with the operator's token; return what it printed.
 
         Raises DemoFailed if it fails.
         """
+        token = str(token_path(self.children.credentials, OPERATOR))
         done = subprocess.run(
             [self._trypact, *words, "--server", self.server],
             capture_output=True,
             text=True,
             timeout=_COMMAND_TIMEOUT_S,
-            env=os.environ | {"COLUMNS": str(width)},
+            env=os.environ | {"COLUMNS": str(width), "TRYPACT_TOKEN_FILE": token},
             check=False,
         )
         if done.returncode != 0:
@@ -135,6 +151,9 @@ class ShopCluster(ShopClients):
         """Return what `trypact tx WORDS -o jsonl` lists."""
         lines = self.command("tx", *words, "-o", "jsonl").splitlines()
         return [json.loads(line) for line in lines if line.strip()]
+
+    def _require_tokens(self, issuer: TokenIssuer) -> None:
+        self.admin_token = issuer.require_tokens()
 
     def _add_coordinator(self, listen: str, console: str) -> Child:
         command = [self._trypact, "serve", "--journal", f"sqlite:///{self._folder / 'journal.db'}"]

@@ -21,6 +21,7 @@ from types import TracebackType
 from trypact.protocol.private_files import create_private
 from trypact.protocol.urls import hide_secrets
 
+from trypact_shop.credentials import token_path
 from trypact_shop.runtime.endpoints import (
     DATABASE_VARIABLE,
     EXPRESS_VARIABLE,
@@ -221,10 +222,16 @@ def _child_environment() -> dict[str, str]:
 
 
 class Children:
-    """All processes of one run; leaving the block stops every one of them."""
+    """All processes of one run; leaving the block stops every one of them.
 
-    def __init__(self, folder: Path) -> None:
+    Args:
+        folder: for databases and logs.
+        credentials: the folder of the tokens and keys; by default a subfolder of `folder`.
+    """
+
+    def __init__(self, folder: Path, credentials: Path | None = None) -> None:
         self.folder = folder
+        self.credentials = credentials or folder / "credentials"
         self.logs = folder / "logs"
         folder.mkdir(0o700, parents=True, exist_ok=True)
         self.logs.mkdir(0o700, exist_ok=True)
@@ -261,6 +268,8 @@ class Children:
             if name not in SHARING:
                 command = [sys.executable, "-m", f"trypact_shop.{name}", *options]
                 children[name] = self.add(name, command, endpoint)
+                token = token_path(self.credentials, name)
+                children[name].variables["TRYPACT_TOKEN_FILE"] = str(token)
                 if database := database_of(name):
                     children[name].variables[DATABASE_VARIABLE] = database
         command = [sys.executable, "-m", "trypact_shop.runtime.serve", *SHARING, *options]

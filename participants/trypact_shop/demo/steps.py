@@ -5,6 +5,7 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 
 from trypact_shop import seed
+from trypact_shop.credentials import token_path
 from trypact_shop.demo import backlog, first_order, invariants, money_back, orders, payments
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
 from trypact_shop.demo.console import DemoConsole
@@ -81,6 +82,8 @@ class Demo:
             f" {len(everyone)} buyers, {coupons} coupons"
         )
         self._show.success(f"web console until the end of the demo: {cluster.console_url}")
+        token = token_path(cluster.children.credentials, "console")
+        self._show.success(f"each service has its own token; for the console, use {token}")
 
     def buy_first(self) -> None:
         """Buy one order step by step."""

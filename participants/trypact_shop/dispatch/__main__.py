@@ -29,8 +29,8 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     """Open the client of the coordinator and the channels for look-ups."""
     async with (
         trypact.Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S) as client,
-        channel_to("order") as orders,
-        channel_to("inventory") as inventory,
+        channel_to("order", caller=actions.NAME) as orders,
+        channel_to("inventory", caller=actions.NAME) as inventory,
         run_service(engine, client, orders, inventory) as add_services,
     ):
         yield add_services

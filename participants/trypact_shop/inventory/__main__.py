@@ -27,7 +27,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     check_after_s = seconds_of(CHECK_STOCK_AFTER_VARIABLE, CHECK_STOCK_AFTER_S)
     async with (
         trypact.Client(coordinator) as client,
-        channel_to("order") as orders,
+        channel_to("order", caller=actions.NAME) as orders,
     ):
         checking = asyncio.create_task(
             check_stock(engine, client, cancelled_orders(orders), check_after_s)

@@ -2,10 +2,11 @@
 
 from sqlalchemy import Engine, case, func, select
 
-from trypact_shop.contracts.errors import NotFound
+from trypact_shop.access import OPERATOR
+from trypact_shop.contracts.errors import Forbidden, NotFound
 from trypact_shop.member import accounts, addresses, spending
 from trypact_shop.member.tables import member, points_log, users
-from trypact_shop.runtime.callers import Role
+from trypact_shop.runtime.callers import Role, current
 from trypact_shop.runtime.database import reading
 from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
@@ -28,8 +29,10 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
     def Register(  # noqa: N802 (the wire's name)
         self, request: member_pb2.RegisterRequest
     ) -> member_pb2.RegisterResponse:
-        """Create an account."""
+        """Create an account. Only the operator may choose its role and its id."""
         role = next((own for own, wire in _ROLES.items() if wire == request.role), Role.BUYER)
+        if (role is not Role.BUYER or request.user_id) and current().sender != OPERATOR:
+            raise Forbidden("only the operator may choose the role or the id of an account")
         account = accounts.register(
             self._engine, request.name, request.password, request.user_id, role, request.shop_ids
         )

@@ -29,7 +29,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     """Run the service, and the relay to the SMS provider if there is one."""
     async with open_provider("the SMS provider", SMS_VARIABLE) as sms, AsyncExitStack() as stack:
         if sms is not None:
-            members = await stack.enter_async_context(channel_to("member"))
+            members = await stack.enter_async_context(channel_to("member", caller=actions.NAME))
             relay = Relay(engine, tables.outbox, SmsPublisher(members, sms), config=_RELAY)
             await stack.enter_async_context(relay)
         add = notification_pb2_grpc.add_NotificationServiceServicer_to_server

@@ -70,9 +70,9 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     events = Outbox(table=tables.order_event.table)
     async with (
         trypact.Client(coordinator, request_timeout=REQUEST_TIMEOUT_S) as client,
-        channel_to("inventory") as inventory,
-        channel_to("coupon") as coupon,
-        channel_to("member") as member,
+        channel_to("inventory", caller=actions.NAME) as inventory,
+        channel_to("coupon", caller=actions.NAME) as coupon,
+        channel_to("member", caller=actions.NAME) as member,
         publishing(os.environ.get(EVENTS_VARIABLE, ""), engine, events),
     ):
         prices = GrpcPrices(inventory, coupon, member)

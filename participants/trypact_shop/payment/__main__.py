@@ -54,7 +54,7 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
     with bind(listen) as http_socket:
         async with (
             trypact.Client(coordinator, request_timeout=_REQUEST_TIMEOUT_S) as client,
-            channel_to("order") as orders,
+            channel_to("order", caller=actions.NAME) as orders,
             http_client() as http,
             run_service(
                 engine,

@@ -2,7 +2,7 @@
 
 The storefront sends the role and the shops of a signed-in seller or platform user as metadata of
 its calls. Each service rejects other methods, and checks the shop of each order, return and sku.
-Calls without this metadata are unrestricted: they come from other services and from operators.
+A role only narrows the rights that the sender of the call has in `access.py`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from trypact_shop.access import RIGHTS, methods_of
 from trypact_shop.contracts.errors import Forbidden
 
 _ROLE_KEY = "trypact-shop-role"
@@ -33,6 +34,7 @@ class Role(StrEnum):
 
 _GOODS = {"InventoryService.GetGoods", "InventoryService.GetShops", "InventoryService.GetStock"}
 _RETURNS = {"ReturnService.ListReturns", "ReturnService.ChangeReturn"}
+_ALLOWED = {name: methods_of(name) for name in RIGHTS}
 # All other methods are rejected.
 METHODS: Mapping[Role, frozenset[str]] = {
     Role.SELLER: frozenset(
@@ -68,10 +70,12 @@ METHODS: Mapping[Role, frozenset[str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The role of a user, and the shops of a seller. Without a role, all calls are allowed."""
+    """The role of a user, and the shops of a seller. Without a role, only `access.py` applies."""
 
     role: Role | None = None
     shop_ids: frozenset[int] = frozenset()
+    # The authenticated name of the call's sender in `access.py`; empty outside of a gRPC method.
+    sender: str = ""
 
     @property
     def is_seller(self) -> bool:
@@ -86,18 +90,20 @@ class Caller:
         return (_ROLE_KEY, self.role), (_SHOPS_KEY, ",".join(map(str, sorted(self.shop_ids))))
 
     @classmethod
-    def of(cls, metadata: Mapping[str, str]) -> "Caller":
+    def of(cls, sender: str, metadata: Mapping[str, str]) -> "Caller":
         """Return the caller that the metadata of a call names. Raises Forbidden."""
         role = metadata.get(_ROLE_KEY)
         if role is None:
-            return cls()
+            return cls(sender=sender)
         if role not in METHODS:
             raise Forbidden(f"the role {role!r} is unknown; allowed: {', '.join(METHODS)}")
         shops = metadata.get(_SHOPS_KEY, "").split(",")
-        return cls(Role(role), frozenset(int(each) for each in shops if each.isdecimal()))
+        return cls(Role(role), frozenset(int(each) for each in shops if each.isdecimal()), sender)
 
     def check_method(self, method: str) -> None:
-        """Raise Forbidden unless the role allows a method, such as "OrderService.ShipOrder"."""
+        """Raise Forbidden unless sender and role may call a method: "OrderService.ShipOrder"."""
+        if method not in _ALLOWED[self.sender]:
+            raise Forbidden(f"{self.sender} may not call {method}; see trypact_shop/access.py")
         if self.role is not None and method not in METHODS[self.role]:
             raise Forbidden(f"{method} is not allowed for the role {self.role}")
 

@@ -5,15 +5,18 @@ each method when it is added, and does not apply to the SDK's own methods.
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import grpc
 import grpc.aio
+from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from trypact.participant.server import AddServices
 
+from trypact_shop.access import RIGHTS
 from trypact_shop.contracts.errors import Invalid, NotAnswering, ShopError
+from trypact_shop.credentials.keys import Keys
 from trypact_shop.runtime.callers import Caller, acting_for
 
 logger = logging.getLogger(__name__)
@@ -22,16 +25,19 @@ ERROR_DOMAIN = "shop.trypact"
 _PACKAGE = "trypact_shop.v1."
 
 
-def intercepted(add_services: AddServices, database_error: type[Exception]) -> AddServices:
+def intercepted(
+    add_services: AddServices, keys: Keys, database_error: type[Exception]
+) -> AddServices:
     """Return a function that adds the same services behind the interceptor.
 
     Args:
         add_services: adds servicers to a server.
+        keys: authenticate the callers.
         database_error: the base class of the errors of their database; it becomes NotAnswering.
     """
 
     def add(server: grpc.aio.Server) -> None:
-        add_services(_InterceptingServer(server, database_error))  # type: ignore[arg-type]
+        add_services(_InterceptingServer(server, keys, database_error))  # type: ignore[arg-type]
 
     return add
 
@@ -39,8 +45,9 @@ def intercepted(add_services: AddServices, database_error: type[Exception]) -> A
 class _InterceptingServer:
     """The part of a server that generated code calls to add a servicer."""
 
-    def __init__(self, server: Any, database_error: type[Exception]) -> None:
+    def __init__(self, server: Any, keys: Keys, database_error: type[Exception]) -> None:
         self._server = server
+        self._keys = keys
         self._database_error = database_error
 
     def add_generic_rpc_handlers(self, handlers: object) -> None:
@@ -55,10 +62,14 @@ class _InterceptingServer:
     def _wrap(self, name: str, method: Any) -> Any:
         async def intercept(request: Any, context: Any) -> Any:
             try:
-                caller = Caller.of(dict(context.invocation_metadata()))
+                metadata = dict(context.invocation_metadata())
+                caller = Caller.of(self._keys.caller_of(metadata), metadata)
                 caller.check_method(name)
                 with acting_for(caller):
-                    return await method.unary_unary(request, context)
+                    response = await method.unary_unary(request, context)
+                if fields := RIGHTS[caller.sender].reads.get(name):
+                    _keep_only(response, fields.split())
+                return response
             except ShopError as error:
                 await _abort(context, error)
             except self._database_error as error:
@@ -74,6 +85,20 @@ class _InterceptingServer:
         return grpc.unary_unary_rpc_method_handler(
             intercept, method.request_deserializer, method.response_serializer
         )
+
+
+def _keep_only(message: Message, paths: Sequence[str]) -> None:
+    """Clear all other fields. Unlike those of a FieldMask, paths can lead through lists."""
+    for field, value in message.ListFields():
+        if field.name in paths:
+            continue
+        prefix = f"{field.name}."
+        inner = [path.removeprefix(prefix) for path in paths if path.startswith(prefix)]
+        if not inner:
+            message.ClearField(field.name)
+            continue
+        for each in [value] if isinstance(value, Message) else value:
+            _keep_only(each, inner)
 
 
 async def _abort(context: Any, error: ShopError) -> None:

@@ -6,13 +6,15 @@ Database access is synchronous, so each call of a query service runs in a thread
 import asyncio
 import functools
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
 
 import grpc.aio
 from trypact.protocol.channels import AsyncChannel, Connector
 from trypact.protocol.connection_faults import Fault, Peer
 
+from trypact_shop.credentials.keys import load_keys, with_key
 from trypact_shop.runtime.endpoints import endpoint_of, environment_variable
 
 logger = logging.getLogger("trypact_shop")
@@ -22,13 +24,20 @@ RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
 
-def channel_to(participant: str, *interceptors: Any) -> grpc.aio.Channel:
-    """Return a channel for unary calls to a participant, which recovers from faults by itself."""
+@asynccontextmanager
+async def channel_to(
+    participant: str, *interceptors: Any, caller: str
+) -> AsyncIterator[grpc.aio.Channel]:
+    """Open a channel for unary calls to a participant, which recovers from faults by itself.
+
+    The calls carry the key of `caller`, a name in `access.py`. Raises Invalid without its keys.
+    """
+    keys = load_keys(caller)
     remedy = f"check that it is running, and its address ({environment_variable(participant)})"
     peer = Peer(participant, {Fault.UNREACHABLE: remedy})
     connector = Connector(logger, peer=peer, tls=lambda address: None)
-    channel = AsyncChannel(connector, endpoint_of(participant), interceptors)
-    return cast("grpc.aio.Channel", channel)
+    async with AsyncChannel(connector, endpoint_of(participant), interceptors) as channel:
+        yield with_key(channel, keys, participant)
 
 
 def threaded(

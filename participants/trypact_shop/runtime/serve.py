@@ -1,7 +1,8 @@
 """`python -m trypact_shop.runtime.serve NAME...`: several participants in one process.
 
-Each has its own database and address, as in a process of its own. One process needs less memory and
-starts faster, but a crash stops all its participants.
+Each has its own database, address and credentials, as in a process of its own. One process needs
+less memory and starts faster, but a crash stops all its participants, and an attacker who controls
+the process has the rights of all of them.
 """
 
 import os
@@ -11,7 +12,9 @@ from importlib import import_module
 from pathlib import Path
 
 import click
+from trypact.protocol.metadata import using_token_file
 
+from trypact_shop.credentials import configured_folder, token_path
 from trypact_shop.runtime.endpoints import ENDPOINTS, database_variable, endpoint_of
 from trypact_shop.runtime.options import coordinator_option, data_option, databases_option
 from trypact_shop.runtime.service import (
@@ -52,12 +55,11 @@ async def _serve(
 ) -> None:
     stop = stop_signal()
     async with AsyncExitStack() as stack:
-        servers = [
-            await stack.enter_async_context(
-                opened(service, endpoint_of(name), None, urls[name], coordinator, f"{name}-1")
-            )
-            for name, service in services.items()
-        ]
+        servers = []
+        for name, service in services.items():
+            stack.enter_context(using_token_file(token_path(configured_folder(), name)))
+            server = opened(service, endpoint_of(name), None, urls[name], coordinator, f"{name}-1")
+            servers.append(await stack.enter_async_context(server))
         await serve_until(stop, servers)
 
 

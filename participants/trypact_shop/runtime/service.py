@@ -24,6 +24,7 @@ from trypact.fence import Fence
 from trypact.participant.server import AddServices, ParticipantServer
 
 from trypact_shop.contracts.errors import Invalid
+from trypact_shop.credentials.keys import load_keys
 from trypact_shop.runtime.endpoints import DATABASE_VARIABLE, ENDPOINTS
 from trypact_shop.runtime.failpoint import armed_by_environment
 from trypact_shop.runtime.interceptor import intercepted
@@ -164,6 +165,7 @@ async def opened(
     instance: str,
 ) -> AsyncIterator[ParticipantServer]:
     """Open a participant's database and resources, and serve it."""
+    keys = load_keys(service.name)
     with service.storage.open(database) as (connected, fence):
         participant = service.participant(armed_by_environment(fence))
         async with (
@@ -173,7 +175,7 @@ async def opened(
                 coordinator=coordinator,
                 instance=instance,
                 advertise=advertise,
-                services=intercepted(add_services, service.storage.error),
+                services=intercepted(add_services, keys, service.storage.error),
             ) as server,
         ):
             yield server

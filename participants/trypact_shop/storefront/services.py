@@ -9,6 +9,7 @@ from typing import Protocol, TypeVar
 from grpc import StatusCode
 from grpc.aio import AioRpcError
 
+from trypact_shop.access import STOREFRONT
 from trypact_shop.runtime.callers import SendCaller
 from trypact_shop.runtime.rpc import channel_to
 from trypact_shop.storefront.filters import reason_text
@@ -97,7 +98,7 @@ class Services:
     async def __aenter__(self) -> "Services":
         channels = {}
         for name in _SERVICES:
-            channel = channel_to(name, SendCaller())
+            channel = channel_to(name, SendCaller(), caller=STOREFRONT)
             channels[name] = await self._open.enter_async_context(channel)
         self._balance = balance_pb2_grpc.BalanceServiceStub(channels["balance"])
         self._checkout = checkout_pb2_grpc.CheckoutServiceStub(channels["checkout"])

@@ -34,7 +34,7 @@ _REPORTS = RelayConfig(publish_timeout=4.0, retry_max=30.0)
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
     """Open the channel to the order service, and run the background jobs."""
     async with (
-        channel_to("order") as orders,
+        channel_to("order", caller=actions.NAME) as orders,
         open_provider("the carrier", EXPRESS_VARIABLE) as express,
         run_service(engine, orders, Packer(engine, express)) as add_services,
     ):

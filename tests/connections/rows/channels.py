@@ -38,6 +38,7 @@ from tests.servers.names import Endpoint, point
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_address, free_port
 from tests.servers.webhook import webhook_receiver
+from tests.unit.shop.keys import credentials
 
 NAME = "server.test"
 ORDER = [trypact.tcc("bank.freeze", {"amount": 0})]
@@ -320,7 +321,8 @@ async def webhook(scene: Scene) -> Work:
 async def shop_query(scene: Scene) -> Work:
     server = await scene.stack.enter_async_context(scene.bank().participant.serve(grace=0.1))
     os.environ["TRYPACT_SHOP_ORDER"] = await scene.serve(server.endpoint)
-    channel: Any = await scene.stack.enter_async_context(channel_to("order"))
+    os.environ["TRYPACT_SHOP_CREDENTIALS"] = str(credentials())
+    channel: Any = await scene.stack.enter_async_context(channel_to("order", caller="payment"))
     return partial(channel.unary_unary("/grpc.health.v1.Health/Check", None, None), b"", 5.0)
 
 

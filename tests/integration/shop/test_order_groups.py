@@ -14,6 +14,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from trypact_shop.contracts.errors import Conflict, NotFound
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Item
+from trypact_shop.credentials.keys import load_keys
+from trypact_shop.demo.clients import with_any_key
 from trypact_shop.inventory.queries import InventoryService
 from trypact_shop.inventory.tables import metadata as inventory_tables
 from trypact_shop.order.order_numbers import OrderNumbers
@@ -33,6 +35,7 @@ from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.unit.shop.keys import credentials
 
 DAY = date(2026, 12, 18)
 PRICED = PricedOrder([Item(11, 1, "tea", 1, 900, 800)], [])
@@ -81,12 +84,13 @@ async def test_unknown_goods_fail_only_their_own_order(tmp_path: Path) -> None:
     server = grpc.aio.server()
     port = server.add_insecure_port("127.0.0.1:0")
     add = partial(inventory_pb2_grpc.add_InventoryServiceServicer_to_server, service)
-    intercepted(add, SQLAlchemyError)(server)
+    intercepted(add, load_keys("inventory", credentials()), SQLAlchemyError)(server)
     await server.start()
     tea = inventory_pb2.Goods(
         sku_id=1, shop_id=11, goods_name="tea", list_price_cents=9, price_cents=8
     )
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as connection:
+        channel = with_any_key(connection, credentials())
         stub: Any = inventory_pb2_grpc.InventoryServiceStub(channel)
         await stub.AddStock(inventory_pb2.AddStockRequest(goods=tea, warehouse_id=1, quantity=1))
         prices = GrpcPrices(channel, channel, channel)

@@ -17,6 +17,8 @@ from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.testing import Environment
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Item
+from trypact_shop.credentials.keys import load_keys
+from trypact_shop.demo.clients import with_any_key
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.order.price_lookup import GrpcPrices
 from trypact_shop.order.service import OrderService
@@ -34,6 +36,7 @@ from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.harnesses import FixedPrices
+from tests.unit.shop.keys import credentials
 
 # No process listens there.
 NOWHERE = "127.0.0.1:1"
@@ -60,9 +63,9 @@ async def serve(tmp_path: Path) -> AsyncIterator[Any]:
         async def start(prices: Any) -> order_pb2_grpc.OrderServiceStub:
             service = OrderService(engine, client, prices)
             add = partial(order_pb2_grpc.add_OrderServiceServicer_to_server, service)
-            intercepted(add, SQLAlchemyError)(server)
+            intercepted(add, load_keys("order", credentials()), SQLAlchemyError)(server)
             await server.start()
-            return order_pb2_grpc.OrderServiceStub(channel)
+            return order_pb2_grpc.OrderServiceStub(with_any_key(channel, credentials()))
 
         yield start
         await server.stop(None)

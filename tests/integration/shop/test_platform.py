@@ -4,7 +4,9 @@ import re
 
 import pytest
 import trypact
+from trypact.protocol.metadata import using_token_file
 from trypact_shop.contracts.payment import RecordSettlementRequest
+from trypact_shop.credentials import token_path
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import payment_pb2
 
@@ -15,7 +17,8 @@ from tests.integration.shop.storefront_user import StorefrontUser
 def settle(cluster: ShopCluster, shop_order_id: int) -> None:
     """Record the settlement of an order for 10.00, of which the platform gets 0.50."""
     amounts = RecordSettlementRequest(7, shop_order_id, 1, 11, -1_000, 950, 50)
-    with trypact.SyncClient(cluster.server) as client:
+    token = token_path(cluster.children.credentials, "order")
+    with using_token_file(token), trypact.SyncClient(cluster.server) as client:
         client.execute("settle", [trypact.message("payment.record_settlement", amounts)])
     request = payment_pb2.ListSettlementsRequest(newest=1)
 

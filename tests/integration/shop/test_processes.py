@@ -19,6 +19,8 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.runtime.failpoint import Failpoint
 
+from tests.unit.shop.keys import credentials
+
 Run = Callable[..., tuple[int, str]]
 
 
@@ -27,6 +29,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> 
     """Runs `python -m trypact_shop.NAME WORDS` in this process; returns exit code and output."""
 
     def run_it(name: str, *words: str) -> tuple[int, str]:
+        monkeypatch.setenv("TRYPACT_SHOP_CREDENTIALS", str(credentials()))
         monkeypatch.setattr(sys, "argv", [name, *words])
         # The simulation of the shop may have imported it.
         monkeypatch.delitem(sys.modules, f"trypact_shop.{name}.__main__", raising=False)

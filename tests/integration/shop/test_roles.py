@@ -1,20 +1,18 @@
 """Sellers work for their own shops only, and the platform decides appeals."""
 
 import re
-from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from trypact_shop import v1
+from trypact_shop.access import server_of
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.runtime.callers import METHODS, Caller, Role
-from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.v1 import inventory_pb2, order_pb2, return_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
+from tests.unit.shop.test_access import all_methods
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 
@@ -38,16 +36,8 @@ def refusal_of(method: Any, request: Any, caller: Caller) -> str:
 
 def methods_of(cluster: ShopCluster) -> dict[str, Any]:
     """Return all methods of all services by their names; they accept empty requests."""
-    methods = {}
-    for path in Path(v1.__path__[0]).glob("*_pb2.py"):
-        module = import_module(f"trypact_shop.v1.{path.stem}")
-        for service in module.DESCRIPTOR.services_by_name.values():
-            name = path.stem.removesuffix("_pb2")
-            channel = cluster.channels[name if name in ENDPOINTS else "order"]
-            for method in service.methods:
-                send = channel.unary_unary(f"/{service.full_name}/{method.name}")
-                methods[f"{service.name}.{method.name}"] = send
-    return methods
+    paths = all_methods().items()
+    return {name: cluster.channels[server_of(name)].unary_unary(path) for name, path in paths}
 
 
 @pytest.mark.parametrize("caller", [SELLER, PLATFORM])

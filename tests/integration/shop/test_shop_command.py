@@ -6,14 +6,17 @@ import shlex
 import signal
 import socket
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import httpx
 import psycopg
 import pytest
+from trypact import SyncClient
 from trypact_coordinator.cli.main import main
 from trypact_shop import seed
 from trypact_shop.cli.errors import CONFLICT
+from trypact_shop.credentials.tokens import TokenIssuer
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.demo.processes import Child, Children, find_trypact
 from trypact_shop.runtime.endpoints import (
@@ -26,6 +29,7 @@ from trypact_shop.v1 import balance_pb2, inventory_pb2, order_pb2, payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer
 from tests.integration.shop.conftest import create_database
+from tests.unit.shop.keys import credentials
 
 # The variables with the addresses of `trypact shop up`.
 LISTENS = (
@@ -455,7 +459,7 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 90)
     assert "  kiln, harbour     ship orders and answer returns" in up.tail()
     # The last line repeats the addresses of the storefront and the gateway.
-    assert up.tail().count("127.0.0.1:") == len(ENDPOINTS) + 2 * len(["storefront", "gateway"])
+    assert up.tail(20).count("127.0.0.1:") == len(ENDPOINTS) + 2 * len(["storefront", "gateway"])
     pages = up.tail().splitlines()[-1].split()[1]
     assert "Continue as buyer1" in httpx.get(f"{pages}/sign-in", timeout=60).text
 
@@ -470,11 +474,62 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     assert coupon.endpoint == again[-1]
     assert not coupon.endpoint.endswith(":0")
     coupon.stop()
+    with SyncClient(coordinator.endpoint) as client:
+        # The coordinator still needs no token, even for the xids of the shop.
+        client.decision("order-17", cancel_if_unknown=True)
 
     up.stop()
     coordinator.stop()
     assert up.returncode == 0
     assert "stopping" in up.tail()
+
+
+def test_shop_credentials_restores_the_table_and_keeps_valid_secrets(
+    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "credentials"
+    serve = [find_trypact(), "serve", "--journal", f"sqlite:///{tmp_path / 'journal.db'}"]
+    with Children(tmp_path) as children:
+        coordinator = children.add("coordinator", [*serve, "--admin-socket", "off"], "127.0.0.1:0")
+        coordinator.start()
+        words = "credentials", "--coordinator", coordinator.endpoint, "--require-tokens", "--folder"
+
+        def files() -> dict[Path, str]:
+            return {path: path.read_text() for path in folder.glob("*/*")}
+
+        def token(*words: str) -> str:
+            with monkeypatch.context() as patch:
+                patch.setenv("TRYPACT_TOKEN_FILE", str(folder / "admin/token"))
+                assert main(["token", *words, "--server", coordinator.endpoint]) == 0
+            return capsys.readouterr().out
+
+        assert run(*words, folder)[0] == 0
+        first = files()
+        code, _, err = run(*words, tmp_path / "other")
+        assert (code, "a token that has the scope admin" in err) == (1, True)
+
+        token("update", "shop-coupon", "--add-scope", "initiator:balance.*")
+        (folder / "balance/token").unlink()
+        assert run(*words, folder)[0] == 0
+        assert [path for path, text in files().items() if first[path] != text] == [
+            folder / "balance/token"
+        ]
+        assert "balance.*" not in token("list", "-o", "jsonl")
+
+        token("revoke", "shop-coupon")
+        code, _, err = run(*words, folder)
+        assert (code, f"was revoked; delete {folder / 'coupon/token'}" in err) == (1, True)
+        (folder / "coupon/token").unlink()
+        assert run(*words, folder)[0] == 0
+
+
+def test_shop_command_explains_missing_and_foreign_keys(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for folder, cause in ((tmp_path, "cannot be read"), (credentials(), "does not accept")):
+        monkeypatch.setenv("TRYPACT_SHOP_CREDENTIALS", str(folder))
+        code, _, err = run("deposit", 1, "5.00")
+        assert (code, cause in err, "TRYPACT_SHOP_CREDENTIALS" in err) == (1, True, True)
 
 
 def test_shop_up_rejects_one_database_for_all_participants(
@@ -488,26 +543,33 @@ def test_shop_up_rejects_one_database_for_all_participants(
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.processes
 @pytest.mark.postgres
-def test_shop_up_uses_its_settings_and_adds_sample_data_once(
-    request: pytest.FixtureRequest, tmp_path: Path
+@pytest.mark.linux
+def test_shop_up_starts_twice_with_its_settings_when_tokens_are_required(
+    request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     database, trypact = create_database(request, "postgresql"), find_trypact()
     environment = dict.fromkeys(LISTENS, "127.0.0.1:0") | {"TRYPACT_SHOP_HTTPS": "1"}
     with Children(tmp_path) as children:
         serve = [trypact, "serve", "--journal", f"sqlite:///{tmp_path / 'journal.db'}"]
         coordinator = children.add("coordinator", serve, "127.0.0.1:0")
-        coordinator.start()
+        by_socket = {"TRYPACT_ADMIN_SOCKET": str(tmp_path_factory.mktemp("a") / "a.sock")}
+        coordinator.start(by_socket)
+        with closing(TokenIssuer(coordinator.endpoint)) as issuer:
+            admin_token = issuer.require_tokens()
         command = [trypact, "shop", "up", "--coordinator", coordinator.endpoint]
         command += ["--data", str(tmp_path / "data"), "--database", f"inventory={database}"]
 
-        def start(name: str) -> Child:
+        def start(name: str, admin: dict[str, str]) -> Child:
             up = children.add(name, command, "")
-            up.launch(environment)
+            up.launch(environment | admin)
             wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 90)
             return up
 
-        start("first").stop()
-        output = start("second").tail()
+        start("first", by_socket).stop()
+        output = start("second", {"TRYPACT_TOKEN": admin_token}).tail()
+        for module in ("balance", "storefront", "runtime.serve"):
+            process = _process_of(f"trypact_shop.{module}", parent=_process_of(*command))
+            assert admin_token not in Path(f"/proc/{process}/environ").read_text()
         page = httpx.get(f"{output.splitlines()[-1].split()[1]}/sign-in", timeout=60)
 
     assert "with the password" in output
@@ -518,11 +580,13 @@ def test_shop_up_uses_its_settings_and_adds_sample_data_once(
         assert connection.execute("SELECT count(*) FROM shop").fetchone() == (2,)
 
 
-def _process_of(*words: str) -> int:
+def _process_of(*words: str, parent: int = 0) -> int:
     """Find the process whose command line has these words in it."""
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             line = (folder / "cmdline").read_bytes().decode(errors="replace")
+            if parent and f"\nPPid:\t{parent}\n" not in (folder / "status").read_text():
+                continue
         except OSError:
             continue
         if all(word in line for word in words):

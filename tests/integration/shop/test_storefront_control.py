@@ -2,17 +2,23 @@
 
 import re
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import grpc
 import pytest
 from trypact_shop import seed
+from trypact_shop.credentials import FOLDER_VARIABLE
+from trypact_shop.demo.clients import with_any_key
 from trypact_shop.demo.cluster import wait_for
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Children, find_trypact
 from trypact_shop.gateway import buyer as gateway
-from trypact_shop.runtime.endpoints import CONSOLE_VARIABLE, STOREFRONT_VARIABLE
+from trypact_shop.runtime.endpoints import (
+    CONSOLE_VARIABLE,
+    STOREFRONT_VARIABLE,
+    environment_variable,
+)
 from trypact_shop.storefront.app import storefront as application
 from trypact_shop.storefront.services import Services
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, payment_pb2, payment_pb2_grpc
@@ -37,7 +43,13 @@ def addresses(tmp_path: Path, processes: None) -> Iterator[dict[str, str]]:
         up = children.add("up", [*command, "--coordinator", coordinator.endpoint], "")
         up.launch(found | {CONSOLE_VARIABLE: "http://console.test"})
         wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), TIMEOUT)
-        yield found
+        yield found | {FOLDER_VARIABLE: str(tmp_path / "data/credentials")}
+
+
+@contextmanager
+def connected(addresses: dict[str, str], name: str) -> Iterator[grpc.Channel]:
+    with grpc.insecure_channel(addresses[environment_variable(name)]) as channel:
+        yield with_any_key(channel, Path(addresses[FOLDER_VARIABLE]))
 
 
 def states(platform: StorefrontUser) -> list[str]:
@@ -47,7 +59,7 @@ def states(platform: StorefrontUser) -> list[str]:
 
 def stock(addresses: dict[str, str]) -> tuple[int, int]:
     """The reserved and the sold pieces."""
-    with grpc.insecure_channel(addresses["TRYPACT_SHOP_INVENTORY"]) as channel:
+    with connected(addresses, "inventory") as channel:
         request = inventory_pb2.GetStockRequest(sku_ids=[SKU_ID])
         rows = inventory_pb2_grpc.InventoryServiceStub(channel).GetStock(request).stocks
     return sum(row.reserved for row in rows), sum(row.sold for row in rows)
@@ -86,7 +98,7 @@ def test_storefront_refuses_or_completes_orders_when_the_platform_stops_services
     page, order_id = buyer.path, int(buyer.path.rpartition("/")[2])
     platform.post(PANEL, service="inventory", action="stop")
     assert states(platform) == ["stopped", "stopped"]
-    with grpc.insecure_channel(addresses["TRYPACT_SHOP_PAYMENT"]) as channel:
+    with connected(addresses, "payment") as channel:
         opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
         gateway.pay(payment_pb2_grpc.PaymentServiceStub(channel).OpenPayment(opening).url)
     wait_for("the order waits", lambda: "is being confirmed" in buyer.open(page), TIMEOUT)

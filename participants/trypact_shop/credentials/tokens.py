@@ -1,0 +1,90 @@
+"""Creates the tokens of the services at the coordinator, with the scopes of `access.py`."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from trypact.protocol.admin_socket import local_socket
+from trypact.protocol.channels import Channel, Connector
+from trypact.protocol.metadata import AUTHORIZATION, BEARER, token_metadata
+from trypact.v1 import access_pb2, access_pb2_grpc
+
+from trypact_shop.access import RIGHTS
+from trypact_shop.contracts.errors import PreconditionFailed
+from trypact_shop.credentials import token_path, write_secret
+
+ADMIN = "admin"
+_TIMEOUT_S = 30.0
+
+
+def token_name(name: str) -> str:
+    """Return the name that the token of a service has at the coordinator."""
+    return f"shop-{name}"
+
+
+class TokenIssuer:
+    """A client of the coordinator's AccessService. Its methods raise grpc.RpcError and OSError.
+
+    Args:
+        coordinator: its address, or several addresses with commas. The administrator's socket of a
+            local coordinator is preferred, because it needs no token.
+        admin_token: by default, the token of the environment.
+    """
+
+    def __init__(self, coordinator: str, admin_token: str = "") -> None:
+        own = ((AUTHORIZATION, BEARER + admin_token),)
+        self._metadata = own if admin_token else token_metadata()
+        self._channel = Channel(Connector(None), local_socket(coordinator.split(",")[0].strip()))
+        self._stub: Any = access_pb2_grpc.AccessServiceStub(self._channel)  # type: ignore[call-overload]
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._channel.close()
+
+    def write_tokens(self, folder: Path) -> bool:
+        """Give each service a valid token with exactly its scopes; return if tokens are required.
+
+        It creates no token with the scope `admin`, so it does not lock an open coordinator. Raises
+        PreconditionFailed if a file has a revoked token, because its service may be compromised.
+        """
+        listed = self._call("ListTokens")
+        now = listed.now.ToMicroseconds()
+        for name, rights in RIGHTS.items():
+            if rights.scopes:
+                known = [each for each in listed.tokens if each.name == token_name(name)]
+                self._write_token(name, token_path(folder, name), known, now)
+        return bool(listed.required)
+
+    def require_tokens(self) -> str:
+        """Create a token with the scope `admin` and return it. All callers then need a token."""
+        return str(self._call("CreateToken", name=token_name(ADMIN), scopes=[ADMIN]).secret)
+
+    def _write_token(
+        self, service: str, path: Path, known: Sequence[access_pb2.Token], now_us: int
+    ) -> None:
+        name, scopes = token_name(service), RIGHTS[service].scopes.split()
+        secret = path.read_text() if path.exists() else ""
+        # A generated token contains its id.
+        stored = next((each for each in known if f"_{each.id}_" in secret), None)
+        valid = [each for each in known if _is_valid(each, now_us)]
+        if not valid:
+            if stored is not None and stored.HasField("revoked_at"):
+                why = f"the token {name} was revoked; delete {path} to create a new one"
+                raise PreconditionFailed(why)
+            write_secret(path, self._call("CreateToken", name=name, scopes=scopes).secret.encode())
+            return
+        granted = set(valid[-1].scopes)
+        if granted != set(scopes):
+            added, removed = sorted(set(scopes) - granted), sorted(granted - set(scopes))
+            self._call("UpdateToken", name=name, add_scopes=added, remove_scopes=removed)
+        if stored not in valid:
+            write_secret(path, self._call("RotateToken", name=name).secret.encode())
+
+    def _call(self, method: str, **fields: Any) -> Any:
+        request = getattr(access_pb2, f"{method}Request")(**fields)
+        return getattr(self._stub, method)(request, timeout=_TIMEOUT_S, metadata=self._metadata)
+
+
+def _is_valid(token: access_pb2.Token, now_us: int) -> bool:
+    has_expired = token.HasField("expires_at") and token.expires_at.ToMicroseconds() <= now_us
+    return not has_expired and not token.HasField("revoked_at")

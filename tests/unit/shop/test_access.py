@@ -1,0 +1,102 @@
+"""The table of rights allows exactly the actions, topics and methods that the code uses."""
+
+import re
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+import trypact_shop
+from trypact_shop import seed
+from trypact_shop.access import OPERATOR, RIGHTS, STOREFRONT, methods_of
+from trypact_shop.contracts.business import STOCK
+from trypact_shop.runtime.endpoints import ENDPOINTS
+
+SHOP = Path(trypact_shop.__path__[0])
+CONTRACTS = {path.stem for path in (SHOP / "contracts").glob("*.py")}
+# The code that adds the action of an order type as a branch, and the steps that it uses.
+STEPS = {
+    "sale.submit(": ("reserve", "deliver"),
+    "sale.deliver(": ("deliver",),
+    "sale.release(": ("release",),
+    "self.take_back": ("take_back",),
+}
+# Only the demo calls these, to fill carts and to check the invariants.
+FOR_THE_DEMO = {"SetCartItem", "GetBalanceTotals", "GetOrderTotals", "GetPointsTotals"}
+FOR_THE_DEMO |= {"GetSentTotals"}
+
+
+def all_methods() -> dict[str, str]:
+    """Return the path of each gRPC method of the shop, by its name in the table."""
+    modules = (import_module(f"trypact_shop.v1.{p.stem}") for p in (SHOP / "v1").glob("*_pb2.py"))
+    return {
+        f"{service.name}.{method.name}": f"/{service.full_name}/{method.name}"
+        for module in modules
+        for service in module.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+    }
+
+
+def code_of(package: str) -> str:
+    return "\n".join(path.read_text() for path in (SHOP / package).rglob("*.py"))
+
+
+def flows_of(service: str) -> list[str]:
+    """Return the code of the flows that a service creates."""
+    own = code_of(service)
+    return [
+        code
+        for code in (path.read_text() for path in (SHOP / "flows").glob("*.py"))
+        for flow in re.findall(r"^class (\w+(?=\(Flow\))|Submit\b)", code, re.MULTILINE)
+        if re.search(rf"flows\.\w+ import (?:[^\n]*|\([^)]*)\b{flow}\b", own)
+        and re.search(rf"\b{flow}\(", own)
+    ]
+
+
+def names_in(code: str) -> set[str]:
+    """Return the actions and topics that code names as `contract.CONSTANT`."""
+    values = [
+        getattr(import_module(f"trypact_shop.contracts.{module}"), constant)
+        for module, constant in re.findall(r"\b(\w+)\.([A-Z_]+)\b", code)
+        if module in CONTRACTS
+    ]
+    return {getattr(value, "name", value) for value in values}
+
+
+def used_scopes(service: str) -> set[str]:
+    flows = "\n".join(flows_of(service))
+    prefixes = {f"{name}-" for name in re.findall(r'^    name = "(.+)"', flows, re.MULTILINE)}
+    if service == "dispatch":
+        flows = (SHOP / "dispatch/jobs.py").read_text()
+    prefixes |= set(re.findall(r'(?:return |xid=)f"([a-z]+-)\{order_id\}', flows))
+    if "give_back(" in flows:
+        flows += (SHOP / "flows/give_back.py").read_text()
+    named = names_in(flows) | ({"notification.send"} if "self.sms(" in flows else set())
+    steps = [step for code, steps in STEPS.items() if code in flows for step in steps]
+    named |= {getattr(each, step) for each in (STOCK, *seed.ORDER_TYPES) for step in steps}
+    topics = names_in(" ".join(re.findall(r"\.subscribe\((topics\.\w+)", code_of(service))))
+    return {
+        f"participant:{service}",
+        *(f"initiator:{name}" for name in named if name),
+        *(f"subscriber:{topic}" for topic in topics),
+        *(f"xid:{prefix}" for prefix in prefixes),
+    }
+
+
+@pytest.mark.parametrize("service", ENDPOINTS)
+def test_rights_have_exactly_the_scopes_that_a_service_uses(service: str) -> None:
+    assert set(RIGHTS[service].scopes.split()) == used_scopes(service)
+
+
+@pytest.mark.parametrize("caller", [*ENDPOINTS, STOREFRONT, OPERATOR])
+def test_rights_have_exactly_the_methods_that_a_caller_uses(caller: str) -> None:
+    if caller == OPERATOR:
+        code = code_of("cli") + (SHOP / "seed.py").read_text()
+        used = {*re.findall(r'[."]([A-Z]\w+)(?:\(|",)', code), *FOR_THE_DEMO}
+    else:
+        used = set(re.findall(r"\.([A-Z]\w+)\(", code_of(caller)))
+
+    assert methods_of(caller) == {name for name in all_methods() if name.partition(".")[2] in used}
+
+
+def test_rights_give_each_method_a_caller() -> None:
+    assert set().union(*map(methods_of, RIGHTS)) == set(all_methods())
