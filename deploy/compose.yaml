@@ -1,7 +1,12 @@
 # The sample shop on one machine: three coordinators, the participants, PostgreSQL and Redis.
-#   echo "POSTGRES_PASSWORD=$(openssl rand -hex 16)" > deploy/.env
+#   (umask 077; for name in POSTGRES ORDER INVENTORY COUPON BALANCE MEMBER NOTIFICATION PAYMENT \
+#       DISPATCH WAREHOUSE SUPPLIER; do echo "${name}_PASSWORD=$(openssl rand -hex 16)"
+#   done > deploy/.env)
 #   docker compose -f deploy/compose.yaml up --build
-# Ports are published on loopback only; http://127.0.0.1:7080/metrics has a coordinator's metrics.
+#   docker compose -f deploy/compose.yaml run --rm operator shop seed
+# The service `credentials` creates the tokens and keys, and each other service mounts only its own.
+# This needs Docker 26 or later. Ports are published on loopback only;
+# http://127.0.0.1:7080/metrics has a coordinator's metrics, for the token `prometheus/token`.
 # The services use a private network, so they run without TLS.
 name: trypact
 
@@ -25,13 +30,18 @@ x-participant: &participant
   <<: *trypact
   depends_on:
     postgres: {condition: service_healthy}
-    coordinator: {condition: service_healthy}
+    credentials: {condition: service_completed_successfully}
   healthcheck: &participant-health
     test: [CMD, python, /opt/trypact/healthcheck.py, "127.0.0.1:7000"]
     interval: 5s
     timeout: 3s
     start_period: 10s
     retries: 3
+
+x-own-credentials: &own-credentials
+  type: volume
+  source: credentials
+  read_only: true
 
 services:
   postgres:
@@ -42,6 +52,8 @@ services:
       POSTGRES_USER: trypact
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?put POSTGRES_PASSWORD into deploy/.env}
       POSTGRES_DB: journal
+    # databases.sql reads the passwords of the participants.
+    env_file: .env
     volumes:
       - postgres:/var/lib/postgresql/data
       - ./postgres/databases.sql:/docker-entrypoint-initdb.d/databases.sql:ro
@@ -51,10 +63,11 @@ services:
       timeout: 3s
       retries: 15
 
-  redis:
+  # Carts and order numbers. Redis needs no password here, so only its clients share its network.
+  redis: &redis
     image: redis:7-bookworm
     restart: unless-stopped
-    networks: [shop]
+    networks: [redis]
     command: [redis-server, --appendonly, "yes", --appendfsync, always]
     volumes: [redis:/data]
     healthcheck:
@@ -62,6 +75,12 @@ services:
       interval: 2s
       timeout: 3s
       retries: 15
+
+  # The broker for the events of orders.
+  events:
+    <<: *redis
+    networks: [events]
+    volumes: [events:/data]
 
   coordinator:
     <<: *trypact
@@ -78,19 +97,63 @@ services:
     ports: ["127.0.0.1:7000-7002:7000", "127.0.0.1:7080-7082:7080"]
     healthcheck: *participant-health
 
+  # Its first run also creates the token `admin/token`, so that all later calls need a token.
+  credentials:
+    <<: *trypact
+    restart: "no"
+    command: [shop, credentials, --require-tokens, --folder, /var/lib/trypact]
+    environment:
+      TRYPACT_SERVER: coordinator:7000
+    depends_on:
+      coordinator: {condition: service_healthy}
+    volumes: [credentials:/var/lib/trypact]
+    healthcheck: {disable: true}
+
+  # Runs commands: `docker compose run --rm operator tx list`.
+  operator:
+    <<: *trypact
+    profiles: [commands]
+    restart: "no"
+    environment:
+      TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/operator/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
+      TRYPACT_SHOP_ORDER: order:7000
+      TRYPACT_SHOP_INVENTORY: inventory:7000
+      TRYPACT_SHOP_COUPON: coupon:7000
+      TRYPACT_SHOP_BALANCE: balance:7000
+      TRYPACT_SHOP_MEMBER: member:7000
+      TRYPACT_SHOP_NOTIFICATION: notification:7000
+      TRYPACT_SHOP_PAYMENT: payment:7000
+      TRYPACT_SHOP_CHECKOUT: checkout:7000
+      TRYPACT_SHOP_WAREHOUSE: warehouse:7000
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/operator
+        volume: {subpath: operator, nocopy: true}
+    healthcheck: {disable: true}
+
   order:
     <<: *participant
+    networks: [shop, redis, events]
     entrypoint: [python, -m, trypact_shop.order]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/order/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///order:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_order
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_order:${ORDER_PASSWORD:?}@postgres/shop_order
       TRYPACT_SHOP_INVENTORY: inventory:7000
       TRYPACT_SHOP_COUPON: coupon:7000
       TRYPACT_SHOP_MEMBER: member:7000
-      TRYPACT_SHOP_EVENTS: redis://redis/0
+      TRYPACT_SHOP_EVENTS: redis://events/0
       TRYPACT_SHOP_REDIS: redis://redis/0
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/order
+        volume: {subpath: order, nocopy: true}
     ports: ["127.0.0.1:7010:7000"]
 
   inventory:
@@ -98,10 +161,17 @@ services:
     entrypoint: [python, -m, trypact_shop.inventory]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/inventory/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///inventory:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_inventory
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_inventory:${INVENTORY_PASSWORD:?}@postgres/shop_inventory
       TRYPACT_SHOP_ORDER: order:7000
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/inventory
+        volume: {subpath: inventory, nocopy: true}
     ports: ["127.0.0.1:7011:7000"]
 
   coupon:
@@ -109,9 +179,16 @@ services:
     entrypoint: [python, -m, trypact_shop.coupon]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/coupon/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///coupon:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_coupon
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_coupon:${COUPON_PASSWORD:?}@postgres/shop_coupon
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/coupon
+        volume: {subpath: coupon, nocopy: true}
     ports: ["127.0.0.1:7012:7000"]
 
   balance:
@@ -119,20 +196,35 @@ services:
     entrypoint: [python, -m, trypact_shop.balance]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/balance/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///balance:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_balance
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_balance:${BALANCE_PASSWORD:?}@postgres/shop_balance
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/balance
+        volume: {subpath: balance, nocopy: true}
     ports: ["127.0.0.1:7013:7000"]
 
   member:
     <<: *participant
+    networks: [shop, events]
     entrypoint: [python, -m, trypact_shop.member]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/member/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///member:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_member
-      TRYPACT_SHOP_EVENTS: redis://redis/0
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_member:${MEMBER_PASSWORD:?}@postgres/shop_member
+      TRYPACT_SHOP_EVENTS: redis://events/0
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/member
+        volume: {subpath: member, nocopy: true}
     ports: ["127.0.0.1:7014:7000"]
 
   notification:
@@ -140,11 +232,18 @@ services:
     entrypoint: [python, -m, trypact_shop.notification]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/notification/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///notification:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_notification
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_notification:${NOTIFICATION_PASSWORD:?}@postgres/shop_notification
       TRYPACT_SHOP_MEMBER: member:7000
       TRYPACT_SHOP_SMS: http://payment:7071/sms
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/notification
+        volume: {subpath: notification, nocopy: true}
     ports: ["127.0.0.1:7015:7000"]
 
   payment:
@@ -152,14 +251,21 @@ services:
     entrypoint: [python, -m, trypact_shop.payment]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/payment/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///payment:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_payment
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_payment:${PAYMENT_PASSWORD:?}@postgres/shop_payment
       TRYPACT_SHOP_ORDER: order:7000
       TRYPACT_SHOP_PAYMENT_HTTP: 0.0.0.0:7072
       TRYPACT_SHOP_NOTIFY_URL: http://127.0.0.1:7072/payed/notify
       TRYPACT_SHOP_KEYS: /var/lib/trypact/keys
-    volumes: [keys:/var/lib/trypact]
+    volumes:
+      - keys:/var/lib/trypact
+      - <<: *own-credentials
+        target: /run/credentials/payment
+        volume: {subpath: payment, nocopy: true}
     # 7071 is the gateway's.
     ports: ["127.0.0.1:7016:7000", "127.0.0.1:7071:7071", "127.0.0.1:7072:7072"]
 
@@ -188,16 +294,23 @@ services:
     <<: *participant
     depends_on:
       redis: {condition: service_healthy}
-      coordinator: {condition: service_healthy}
+      credentials: {condition: service_completed_successfully}
+    networks: [shop, redis]
     entrypoint: [python, -m, trypact_shop.checkout]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/checkout/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///checkout:7000
       TRYPACT_SHOP_DATABASE: redis://redis/0
       TRYPACT_SHOP_ORDER: order:7000
       TRYPACT_SHOP_MEMBER: member:7000
       TRYPACT_SHOP_INVENTORY: inventory:7000
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/checkout
+        volume: {subpath: checkout, nocopy: true}
     ports: ["127.0.0.1:7017:7000"]
 
   dispatch:
@@ -205,11 +318,18 @@ services:
     entrypoint: [python, -m, trypact_shop.dispatch]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/dispatch/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///dispatch:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_dispatch
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_dispatch:${DISPATCH_PASSWORD:?}@postgres/shop_dispatch
       TRYPACT_SHOP_ORDER: order:7000
       TRYPACT_SHOP_INVENTORY: inventory:7000
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/dispatch
+        volume: {subpath: dispatch, nocopy: true}
     ports: ["127.0.0.1:7018:7000"]
 
   warehouse:
@@ -217,11 +337,18 @@ services:
     entrypoint: [python, -m, trypact_shop.warehouse]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/warehouse/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///warehouse:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_warehouse
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_warehouse:${WAREHOUSE_PASSWORD:?}@postgres/shop_warehouse
       TRYPACT_SHOP_EXPRESS: http://payment:7071/express
       TRYPACT_SHOP_ORDER: order:7000
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/warehouse
+        volume: {subpath: warehouse, nocopy: true}
     ports: ["127.0.0.1:7019:7000"]
 
   supplier:
@@ -229,15 +356,25 @@ services:
     entrypoint: [python, -m, trypact_shop.supplier]
     environment:
       TRYPACT_SERVER: coordinator:7000
+      TRYPACT_TOKEN_FILE: /run/credentials/supplier/token
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7000
       TRYPACT_SHOP_ADVERTISE: dns:///supplier:7000
-      TRYPACT_SHOP_DATABASE: postgresql://trypact:${POSTGRES_PASSWORD}@postgres/shop_supplier
+      TRYPACT_SHOP_DATABASE:
+        postgresql://shop_supplier:${SUPPLIER_PASSWORD:?}@postgres/shop_supplier
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/supplier
+        volume: {subpath: supplier, nocopy: true}
     ports: ["127.0.0.1:7020:7000"]
 
   storefront:
     <<: *trypact
+    depends_on:
+      credentials: {condition: service_completed_successfully}
     entrypoint: [python, -m, trypact_shop.storefront]
     environment:
+      TRYPACT_SHOP_CREDENTIALS: /run/credentials
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7070
       TRYPACT_SHOP_ORDER: order:7000
       TRYPACT_SHOP_INVENTORY: inventory:7000
@@ -246,6 +383,10 @@ services:
       TRYPACT_SHOP_MEMBER: member:7000
       TRYPACT_SHOP_CHECKOUT: checkout:7000
       TRYPACT_SHOP_PAYMENT: payment:7000
+    volumes:
+      - <<: *own-credentials
+        target: /run/credentials/storefront
+        volume: {subpath: storefront, nocopy: true}
     ports: ["127.0.0.1:7070:7070"]
     healthcheck:
       test:
@@ -260,8 +401,12 @@ services:
 
 networks:
   shop: {}
+  redis: {}
+  events: {}
 
 volumes:
   postgres: {}
   redis: {}
+  events: {}
   keys: {}
+  credentials: {}

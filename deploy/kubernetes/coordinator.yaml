@@ -3,9 +3,10 @@
 #       --from-literal=url=postgresql://trypact:PASSWORD@postgres.example/journal
 #   kubectl apply -f deploy/kubernetes/coordinator.yaml
 # Participants and initiators connect to trypact:7000. The NetworkPolicy admits only pods with the
-# label trypact-client=true, because the coordinator serves without TLS. Create tokens with
-#   kubectl exec trypact-0 -- trypact token create NAME --scope SCOPE
-# `kubectl exec trypact-0 -- trypact cluster` lists the coordinators.
+# label trypact-client=true, because the coordinator serves without TLS. Before you start such a
+# pod, create an administrator's token, so that each call needs a token:
+#   (umask 077; kubectl exec trypact-0 -- trypact token create ada --scope admin > admin-token)
+# Prometheus then needs a token with the scope viewer; see ../prometheus/prometheus.yml.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,6 +1,10 @@
 # A participant of two instances, here the shop's inventory service; copy it for your own.
 #   kubectl create secret generic inventory-database \
 #       --from-literal=url=postgresql://inventory:PASSWORD@postgres.example/inventory
+# It needs a token of its own. For the shop, create all credentials with the token of an admin:
+#   kubectl port-forward trypact-0 7000 &
+#   TRYPACT_TOKEN_FILE=admin-token trypact shop credentials --folder credentials
+#   kubectl create secret generic inventory-credentials --from-file=credentials/inventory
 #   kubectl apply -f deploy/kubernetes/participant.yaml
 apiVersion: apps/v1
 kind: Deployment
@@ -22,6 +26,8 @@ spec:
         runAsNonRoot: true
         runAsUser: 7000
         runAsGroup: 7000
+        # The files of a Secret belong to root and to this group.
+        fsGroup: 7000
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: inventory
@@ -29,6 +35,8 @@ spec:
           command: [python, -m, trypact_shop.inventory]
           env:
             - {name: TRYPACT_SERVER, value: "trypact:7000"}
+            - {name: TRYPACT_TOKEN_FILE, value: /run/credentials/inventory/token}
+            - {name: TRYPACT_SHOP_CREDENTIALS, value: /run/credentials}
             - {name: TRYPACT_SHOP_LISTEN, value: "0.0.0.0:7000"}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -62,6 +70,10 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            - {name: credentials, mountPath: /run/credentials/inventory, readOnly: true}
       volumes:
         - name: tmp
           emptyDir: {}
+        - name: credentials
+          # 288 is the mode 0440.
+          secret: {secretName: inventory-credentials, defaultMode: 288}

@@ -9,5 +9,9 @@ rule_files: [alerts.yml]
 
 scrape_configs:
   - job_name: trypact
+    # A token with the scope viewer only, such as the shop's `prometheus/token`:
+    #   (umask 077; trypact token create prometheus --scope viewer > deploy/prometheus/token)
+    authorization:
+      credentials_file: token
     static_configs:
       - targets: ["127.0.0.1:7080"]

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -226,8 +227,10 @@ def run_promtool_test(folder: Path, changes: Series, fires: dict[str, str]) -> s
 
 
 @pytest.mark.promtool
-def test_promtool_accepts_alerts_and_scrape_config() -> None:
-    for arguments in (("rules", ALERTS), ("config", FOLDER / "prometheus.yml")):
+def test_promtool_accepts_alerts_and_scrape_config(tmp_path: Path) -> None:
+    shutil.copytree(FOLDER, tmp_path, dirs_exist_ok=True)
+    (tmp_path / "token").touch()
+    for arguments in (("rules", ALERTS), ("config", tmp_path / "prometheus.yml")):
         result = promtool("check", *arguments)
 
         assert result.returncode == 0, result.stdout + result.stderr

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of
+from trypact_shop.access import RIGHTS, methods_of, server_of
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
 from tests.repo_rules.commands import usage_error
@@ -48,7 +49,8 @@ def test_compose_file_matches_its_schema() -> None:
 
 
 def test_compose_file_has_all_services() -> None:
-    others = {"coordinator", "gateway", "storefront", "postgres", "redis"}
+    others = {"coordinator", "gateway", "storefront", "postgres", "redis", "events"}
+    others |= {"credentials", "operator"}
     assert set(services()) == PARTICIPANTS | others
     assert set(ENDPOINTS) == PARTICIPANTS
 
@@ -80,12 +82,7 @@ def test_compose_participant_has_valid_settings(name: str) -> None:
 
 
 def test_compose_participant_has_the_address_of_each_service_it_calls() -> None:
-    shop = ROOT / "participants/trypact_shop"
-    calls = [
-        (name, called)
-        for name in PARTICIPANTS
-        for called in re.findall(r'channel_to\("(\w+)"', (shop / name / "__main__.py").read_text())
-    ]
+    calls = {(name, server_of(method)) for name in RIGHTS for method in methods_of(name)}
 
     assert calls
     for name, called in calls:
@@ -110,7 +107,7 @@ def test_compose_environment_variables_exist() -> None:
 
 def test_compose_databases_are_created() -> None:
     script = (ROOT / "deploy/postgres/databases.sql").read_text()
-    created = set(re.findall(r"CREATE DATABASE (\w+);", script))
+    created = set(re.findall(r"CREATE DATABASE (\w+) ", script))
     created.add(services()["postgres"]["environment"]["POSTGRES_DB"])
     used = set(re.findall(r"@postgres/(\w+)", COMPOSE.read_text()))
 
@@ -119,10 +116,13 @@ def test_compose_databases_are_created() -> None:
 
 def test_compose_services_have_health_checks() -> None:
     for name, service in services().items():
-        assert service["healthcheck"]["test"], name
+        is_command = service["restart"] == "no"
+        assert is_command or service["healthcheck"]["test"], name
         for dependency, condition in service.get("depends_on", {}).items():
             assert dependency in services()
-            assert condition == {"condition": "service_healthy"}
+            has_ended = services()[dependency]["restart"] == "no"
+            awaited = "service_completed_successfully" if has_ended else "service_healthy"
+            assert condition == {"condition": awaited}
 
 
 def test_compose_ports_are_published_on_loopback_only() -> None:
@@ -133,7 +133,7 @@ def test_compose_ports_are_published_on_loopback_only() -> None:
 
 
 def test_compose_services_are_unprivileged() -> None:
-    for name in PARTICIPANTS | {"coordinator", "gateway"}:
+    for name in PARTICIPANTS | {"coordinator", "gateway", "storefront", "credentials", "operator"}:
         service = services()[name]
         assert service["read_only"], name
         assert service["cap_drop"] == ["ALL"], name
@@ -141,10 +141,38 @@ def test_compose_services_are_unprivileged() -> None:
 
 
 def test_compose_file_contains_no_password() -> None:
-    passwords = re.findall(r"//trypact:([^@]+)@|POSTGRES_PASSWORD: (.*)", COMPOSE.read_text())
+    passwords = re.findall(r"//\w+:([^@/]+)@|POSTGRES_PASSWORD: (.*)", COMPOSE.read_text())
 
     assert passwords
-    assert all("${POSTGRES_PASSWORD" in one + other for one, other in passwords)
+    assert all(re.fullmatch(r"\$\{\w+_PASSWORD\b.*}", one + other) for one, other in passwords)
+
+
+def test_compose_services_get_only_their_own_credentials() -> None:
+    issuer, *_ = services()["credentials"]["volumes"]
+    command = services()["credentials"]["command"]
+    assert (usage_error(command), "--require-tokens" in command) == ("", True)
+    assert issuer == f"credentials:{command[-1]}"
+
+    for name in services().keys() - {"credentials", "postgres"}:
+        service, own = services()[name], f"/run/credentials/{name}"
+        environment = service.get("environment", {})
+        mounts = [each for each in service.get("volumes", []) if "credentials" in str(each)]
+        found = [(each["volume"]["subpath"], each["target"], each["read_only"]) for each in mounts]
+        assert found == ([(name, own, True)] if name in RIGHTS else []), name
+        has_token = name in RIGHTS and RIGHTS[name].scopes
+        assert environment.get("TRYPACT_TOKEN_FILE") == (f"{own}/token" if has_token else None)
+        passwords = set(re.findall(r"(\w+)_PASSWORD", str(service)))
+        assert passwords <= {"POSTGRES" if name == "coordinator" else name.upper()}, name
+        assert "env_file" not in service
+
+
+def test_compose_redis_servers_are_reachable_by_their_clients_only() -> None:
+    def neighbours(name: str) -> set[str]:
+        networks = set(services()[name]["networks"])
+        return {n for n, each in services().items() if networks & set(each.get("networks", []))}
+
+    assert neighbours("redis") == {"redis", "checkout", "order"}
+    assert neighbours("events") == {"events", "order", "member"}
 
 
 def test_compose_services_reach_the_hosts_in_their_environment() -> None:
@@ -155,7 +183,7 @@ def test_compose_services_reach_the_hosts_in_their_environment() -> None:
         network = service.get("network_mode", "").removeprefix("service:")
         networks = found[network or name].get("networks", ["default"])
         for variable, value in service.get("environment", {}).items():
-            for host in re.findall(r"(?:^|[@/])([a-z]+)(?=[:/])", value):
+            for host in re.findall(r"(?:^|[@/])([a-z]+)(?!://)(?=[:/])", value):
                 if host in found:
                     assert set(networks) & set(found[host]["networks"]), (name, variable)
                     reached += 1

@@ -52,3 +52,14 @@ def test_participant_manifest_registers_the_address_of_each_pod() -> None:
     given = {each["name"]: each.get("value") for each in container["env"]}
 
     assert given["TRYPACT_SHOP_ADVERTISE"] == "$(POD_IP):7000"
+
+
+def test_participant_manifest_mounts_the_credentials_of_its_service() -> None:
+    pod, container = container_of("participant.yaml")
+    given = {each["name"]: each.get("value") for each in container["env"]}
+    (secret,) = (each for each in pod["volumes"] if "secret" in each)
+    (mount,) = (each for each in container["volumeMounts"] if each["name"] == secret["name"])
+
+    assert mount["mountPath"] == f"{given['TRYPACT_SHOP_CREDENTIALS']}/inventory"
+    assert given["TRYPACT_TOKEN_FILE"] == f"{mount['mountPath']}/token"
+    assert secret["secret"]["defaultMode"] == 0o440
