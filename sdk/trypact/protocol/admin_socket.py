@@ -1,6 +1,8 @@
 """The location of the Unix socket on which a coordinator accepts its own user without a token."""
 
+import errno
 import os
+import socket
 import stat
 import tempfile
 from pathlib import Path
@@ -46,4 +48,9 @@ def local_socket(server: str) -> str:
     path = socket_path(os.environ.get("TRYPACT_ADMIN_SOCKET", ""), int(port))
     if path is None or not is_private(path.parent) or not path.exists():
         return server
+    # A killed coordinator leaves its socket behind, and the next one may have none at this path.
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        if probe.connect_ex(str(path)) in (errno.ENOENT, errno.ECONNREFUSED):
+            return server
     return f"unix:{path}"
