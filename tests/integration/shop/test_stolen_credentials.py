@@ -175,13 +175,13 @@ def xid_attacks(channel: grpc.Channel, thief: str, victim: Victim) -> Iterator[A
     stub, xid = initiator_pb2_grpc.TransactionServiceStub(channel), victim.order.xid
     for flow in {*OWNERS, *(each.name for each in Flow.__subclasses__())}:
         if OWNERS.get(flow, "order") != thief:
-            future = f"{flow}-999"
+            future = f"{flow}-999-{thief}"
             yield (
                 f"begin {future}",
                 stub.Begin,
                 initiator_pb2.BeginRequest(begin={"xid": future, "name": flow}),
             )
-            cancel = initiator_pb2.GetDecisionRequest(xid=future, cancel_if_unknown=True)
+            cancel = initiator_pb2.GetDecisionRequest(xid=f"{future}-2", cancel_if_unknown=True)
             yield f"cancel {future}", stub.GetDecision, cancel
     if thief == "order":
         return
