@@ -326,6 +326,22 @@ def test_messages_wait_for_a_subscriber_whose_token_was_rotated_without_overlap(
     run(scenario)
 
 
+def test_messages_wait_for_a_subscriber_whose_token_has_expired() -> None:
+    async def scenario(scene: Scene) -> None:
+        bank = await scene.start(BANK, await scene.token("bank", lifetime_ms=1_000))
+        await asyncio.sleep(60)
+
+        await scene.execute(scene.last, PAID)
+        await asyncio.sleep(60)
+        assert scene.calls["bank"] == []
+        bank.token = await scene.token("bank")
+        await asyncio.sleep(9)
+
+        assert scene.calls["bank"] == [Operation.DELIVER]
+
+    run(scenario)
+
+
 def test_subscription_ends_with_the_scope_of_its_last_token() -> None:
     async def scenario(scene: Scene) -> None:
         for name in ("bank", "old"):

@@ -69,9 +69,11 @@ class Tokens:
         async with self._changing:
             await self._load()
 
-    async def _load(self) -> None:
-        for token in await self._objects.all(Token):
+    async def _load(self) -> Sequence[Token]:
+        stored = await self._objects.all(Token)
+        for token in stored:
             self._add(token)
+        return stored
 
     def overview(self) -> Sequence[Token]:
         """Return all tokens, including invalid ones, by name and age."""
@@ -120,18 +122,24 @@ class Tokens:
         return rights_of(token.name, token.scopes) if self.is_valid(token) else NO_RIGHTS
 
     def successors(self, instance: Instance) -> list[Token]:
-        """Return the valid tokens with which an instance is expected to register again.
+        """Return the tokens with which an instance is expected to register again.
 
         These are the later tokens with the name of its token. For an anonymous instance, they are
-        the tokens of its participant.
+        the tokens of its participant. An expired token stands for its replacement, because an
+        expiry is usually an oversight, which must not cost a subscriber its messages.
         """
-        valid = list(filter(self.is_valid, self._by_id.values()))
         if instance.is_anonymous:
+            valid = filter(self.is_valid, self._by_id.values())
             return [
                 each for each in valid if f"{PARTICIPANT}:{instance.participant}" in each.scopes
             ]
         old = self._by_id.get(instance.credential.token_id)
-        return [t for t in valid if old and t.name == old.name and t.created_at > old.created_at]
+        if old is None:
+            return []
+        later = [
+            t for t in self._by_id.values() if t.name == old.name and t.created_at > old.created_at
+        ]
+        return [token for token in later or [old] if not token.revoked_at]
 
     def owns(self, credential: Credential, instance: Instance) -> bool:
         """Return whether a caller may replace or deregister an instance."""
@@ -183,16 +191,8 @@ class Tokens:
         async with self._changing:
             await self._load()
             scopes = _updated_scopes(self._require(name)[-1].scopes, add, remove)
-            while True:
-                valid = self._require(name)
-                old = next((token for token in valid if token.scopes != scopes), None)
-                if old is None:
-                    self._on_change()
-                    return valid[-1]
-                # Another coordinator may revoke it meanwhile, which must not be undone.
-                await self._objects.compare_and_set(old, replace(old, scopes=scopes), audit)
-                audit = None
-                await self._load()
+            await self._change(name, lambda token: replace(token, scopes=scopes), audit)
+            return self._require(name)[-1]
 
     async def rotate(
         self,
@@ -216,18 +216,22 @@ class Tokens:
             scopes, expires_at = old[-1].scopes, self._end_of(lifetime_ms) or old[-1].expires_at
             created = await self._create(name, scopes, created_by, expires_at, secret, audit)
             ends_at = self._clock.now() + overlap_ms * MILLISECOND
-            for token in old:
-                expires_at = min(token.expires_at or ends_at, ends_at)
-                await self._save(replace(token, expires_at=expires_at))
+
+            def shorten(token: Token) -> Token:
+                if token.id == created[0].id:
+                    return token
+                return replace(token, expires_at=min(token.expires_at or ends_at, ends_at))
+
+            await self._change(name, shorten)
             return created
 
     async def revoke(self, name: str, audit: AuditEntry | None = None) -> None:
         """Revoke all tokens with a name. Raises UnknownToken."""
         async with self._changing:
             await self._load()
-            for token in self._require(name):
-                await self._save(replace(token, revoked_at=self._clock.now()), audit)
-                audit = None
+            self._require(name)
+            now = self._clock.now()
+            await self._change(name, lambda token: replace(token, revoked_at=now), audit)
 
     async def close(self) -> None:
         """Wait until the times of the last uses are saved."""
@@ -261,7 +265,9 @@ class Tokens:
             created_by=created_by,
             expires_at=expires_at,
         )
-        await self._save(token, audit)
+        await self._objects.save(token, audit)
+        self._add(token)
+        self._on_change()
         log.info("token created", id=id_, name=name, scopes=scopes, by=created_by)
         return token, secret
 
@@ -277,9 +283,21 @@ class Tokens:
             raise UnknownToken(f"{name!r} has no valid token")
         return valid
 
-    async def _save(self, token: Token, audit: AuditEntry | None = None) -> None:
-        await self._objects.save(token, audit)
-        self._add(token)
+    async def _change(
+        self, name: str, change: Callable[[Token], Token], audit: AuditEntry | None = None
+    ) -> None:
+        """Apply an idempotent change to all valid tokens with a name.
+
+        Another coordinator may change them meanwhile, and its revocation must not be undone.
+        """
+        while True:
+            stored = await self._load()
+            valid = (token for token in stored if token.name == name and self.is_valid(token))
+            old = next((token for token in valid if change(token) != token), None)
+            if old is None:
+                break
+            await self._objects.compare_and_set(old, change(old), audit)
+            audit = None
         self._on_change()
 
     def _add(self, token: Token) -> None:

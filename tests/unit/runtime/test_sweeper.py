@@ -92,7 +92,7 @@ async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
     deleting, swept = asyncio.Event(), asyncio.Event()
     sweeps = 0
 
-    async def prune(before: int, limit: int) -> Pruned:
+    async def prune(before: int, limit: int, now: int) -> Pruned:
         deleting.set()
         await asyncio.Event().wait()
         return Pruned()

@@ -1,7 +1,10 @@
 """Tokens that several coordinators of one journal change."""
 
+from contextlib import suppress
+from typing import Any
+
 import pytest
-from trypact_coordinator.core.errors import UnknownToken
+from trypact_coordinator.core.errors import InvalidArgument, UnknownToken
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.tokens import Tokens
@@ -34,6 +37,41 @@ async def test_revoked_token_does_not_become_valid_by_its_use_at_another_coordin
     assert b.authenticate(secret) is None
     await a.load()
     assert a.authenticate(secret) is None
+
+
+@pytest.mark.parametrize("change", ["rotate", "update"])
+async def test_revocation_is_not_undone_by_a_concurrent_change(
+    change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = await two_coordinators()
+    _, secret = await a.create("shop", ["initiator"], "test")
+    read = b._objects.all
+
+    async def revoke_after_reading(kind: Any) -> Any:
+        stored = await read(kind)
+        with suppress(UnknownToken):
+            await a.revoke("shop")
+        return stored
+
+    monkeypatch.setattr(b._objects, "all", revoke_after_reading)
+    with suppress(UnknownToken):
+        await (
+            b.rotate("shop", 60_000, "test")
+            if change == "rotate"
+            else b.update("shop", ["viewer"], [])
+        )
+
+    await a.load()
+    assert a.authenticate(secret) is None
+
+
+async def test_update_rejects_the_removal_of_admin_and_of_unknown_scopes() -> None:
+    tokens, _ = await two_coordinators()
+    await tokens.create("ada", ["admin", "viewer"], "test")
+
+    for scope in ("admin", "operator"):
+        with pytest.raises(InvalidArgument, match="remove_scopes"):
+            await tokens.update("ada", [], [scope])
 
 
 async def test_token_is_changed_by_a_coordinator_that_has_not_loaded_it() -> None:
