@@ -100,7 +100,7 @@ LIMIT_DESCRIPTIONS = {
     "INSTANCES_MAX": "Instances of one participant",
     "PARTICIPANTS_MAX": "Participants of one coordinator",
     "ACTIONS_MAX": "Actions of one participant",
-    "REGISTRATIONS_BURST_MAX": "Registrations and deregistrations of one participant with tokens, "
+    "REGISTRATIONS_BURST_MAX": "Registrations and deregistrations with one token, "
     "at one coordinator in quick succession",
     "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
     "FAST_RETRIES_MAX": "Failed calls of an operation after which the shortest delay of a RETRY "

@@ -260,6 +260,23 @@ def test_instance_ends_with_its_credential(
     run(scenario, coordinators)
 
 
+def test_calls_in_flight_end_when_their_instance_is_replaced() -> None:
+    async def scenario(scene: Scene) -> None:
+        token = await scene.token("bank")
+        (await scene.start(replace(THIEF, instance=BANK.instance), token)).crash()
+        xid = await scene.execute(scene.last)
+        await asyncio.sleep(1)
+        assert Operation.CONFIRM in scene.calls["thief"]
+
+        await scene.start(BANK, token)
+        await asyncio.sleep(10)
+
+        assert scene.calls["bank"] == [Operation.CONFIRM]
+        assert (await scene.last.get(xid)).state is State.CONFIRMED
+
+    run(scenario)
+
+
 def test_coordinator_calls_no_instance_whose_token_was_revoked_before_its_start() -> None:
     async def scenario(scene: Scene) -> None:
         token = await scene.token("old")

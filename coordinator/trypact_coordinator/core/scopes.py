@@ -144,10 +144,13 @@ class Rights:
         )
 
     def require_call(self, tx: Transaction, call: JoinedCall) -> None:
-        """Require that the caller has received a call of the transaction, or owns it."""
-        if tx.spec.initiator in ("", self.name) or self.is_unrestricted:
-            return
-        if not is_secret_of_call(call.secret, tx.spec.secret, call.id):
+        """Require that the caller has received a call of the transaction, or owns it.
+
+        An interactive transaction without an owner has no secret, so any initiator can join it.
+        """
+        if not tx.spec.interactive or self.owns(tx):
+            self.require_owner(tx)
+        elif tx.spec.initiator and not is_secret_of_call(call.secret, tx.spec.secret, call.id):
             raise NotAllowed(
                 f"{self.name!r} lacks the secret of this call of transaction {tx.xid}. Pass on "
                 "all headers of the call, including `trypact-secret`"

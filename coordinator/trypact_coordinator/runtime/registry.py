@@ -232,11 +232,14 @@ class _Participant:
         self.update()
 
     def put(self, instance: Instance, *, registers: bool) -> None:
+        old = self.instances.get(instance.instance)
         if registers:
             self.instances.pop(instance.instance, None)
             self.registrations[instance.instance] += 1
         self.instances[instance.instance] = instance
-        self.update()
+        self._live_until = 0
+        if registers or old is None or replace(old, renewed_at=instance.renewed_at) != instance:
+            self.update()
         self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))
 
     def update(self) -> None:
@@ -254,13 +257,14 @@ class _Participant:
             return
         latest = ([i for i in instances if not i.draining] or instances)[-1]
         self.kinds_of = dict(latest.actions)
+        # A topic of the latest registration needs one instance with the right to subscribe to it.
+        unproven = set(latest.topics)
+        for each in (latest, *instances):
+            if same := unproven and unproven.intersection(each.topics):
+                rights = self._rights(each)
+                unproven -= {(topic, verb) for topic, verb in same if rights.may_subscribe(topic)}
         self.topics = {
-            topic: verb
-            for topic, verb in latest.topics
-            if any(
-                (topic, verb) in each.topics and self._rights(each).may_subscribe(topic)
-                for each in instances
-            )
+            topic: verb for topic, verb in latest.topics if (topic, verb) not in unproven
         }
         self.call_timeouts_ms = dict(latest.call_timeouts_ms)
 
@@ -858,8 +862,12 @@ class Registry:
     def _put(self, instance: Instance, *, registers: bool) -> None:
         name = instance.participant
         participant = self._take(name) or _Participant(self._heartbeat_timeout_us, self._tokens)
+        old = participant.instances.get(instance.instance)
         participant.put(instance, registers=registers)
         self._add(name, participant)
+        if old is not None and old.endpoint != instance.endpoint:
+            # Otherwise the calls in flight to the old endpoint would outlive its credential.
+            self._on_removed(name)
 
     def _take(self, name: str) -> _Participant | None:
         participant = self._participants.pop(name, None)

@@ -23,10 +23,11 @@ from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 
 
 class _RegistrationLimit:
-    """Limits the changes of one participant's registrations, with a token bucket.
+    """Limits the changes of registrations that one token makes, with a token bucket.
 
     The registry makes one change at a time, and its exchange with other coordinators waits too. So
-    each participant has only one place in that queue.
+    each token has only one place in that queue. A limit for each participant would let a stolen
+    token block the registration with its replacement.
     """
 
     def __init__(self) -> None:
@@ -41,7 +42,7 @@ class _RegistrationLimit:
         missing = max(self._full_at - now, 0) * rate + 1
         if missing > limits.REGISTRATIONS_BURST_MAX:
             raise Overloaded(
-                f"The instances of this participant register more than {rate} times a second. "
+                f"The instances with this token register more than {rate} times a second. "
                 "Check whether they restart in a loop.",
                 1_000 // rate,
             )
@@ -56,12 +57,12 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._registry = coordinator.registry
-        self._limits: dict[str, _RegistrationLimit] = defaultdict(_RegistrationLimit)
+        self._limits: dict[Credential, _RegistrationLimit] = defaultdict(_RegistrationLimit)
 
-    def _limited(self, participant: str) -> contextlib.AbstractAsyncContextManager[None]:
+    def _limited(self) -> contextlib.AbstractAsyncContextManager[None]:
         if current_caller().token is None:
             return contextlib.nullcontext()
-        return self._limits[participant].change(self._coordinator.clock.elapsed())
+        return self._limits[_credential()].change(self._coordinator.clock.elapsed())
 
     async def Register(
         self, request: registry_pb2.RegisterRequest, context: object
@@ -85,7 +86,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             detail=f"{request.instance} at {request.endpoint}",
         )
         conceals = not caller.sees_causes
-        async with self._limited(request.participant):
+        async with self._limited():
             name, warning = await self._coordinator.register(instance, entry, conceals=conceals)
         request.instance = name
         return registry_pb2.RegisterResponse(
@@ -135,7 +136,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
     ) -> registry_pb2.DeregisterResponse:
         """Deregister an instance. It may receive calls of open transactions until it lapses."""
         current_caller().require_participant(request.participant)
-        async with self._limited(request.participant):
+        async with self._limited():
             await self._registry.deregister(
                 request.participant, request.instance, request.process_id, _credential()
             )

@@ -193,16 +193,20 @@ class AsyncFenceCleaner:
         fence: CleanableFence,
         *,
         older_than: float = OLDER_THAN_S,
+        participant: str = "",
     ) -> None:
         require_same_mode(self, client.decisions, fence.run, is_async=True)
         require_age(older_than)
         self._client = _SyncClientInGreenlet(client)
         self._rows = fence.local
         self._older_than = older_than
+        self._participant = participant
 
     async def run(self) -> CleanupResult:
         """Check all rows that are old enough; see `FenceCleaner.run`."""
-        return await greenlet_spawn(delete_expired, self._client, self._rows, self._older_than)
+        return await greenlet_spawn(
+            delete_expired, self._client, self._rows, self._older_than, self._participant
+        )
 
 
 class _SyncClientInGreenlet(NamedTuple):

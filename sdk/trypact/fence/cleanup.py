@@ -9,7 +9,9 @@ therefore reports the state of each transaction:
 
 Reservations stay. They are orphaned if their transaction is unknown or settled, because no Confirm
 or Cancel will arrive. This happens when an older backup of the journal or of the participant's
-database was restored, and when an operator has skipped the branch.
+database was restored, and when an operator has skipped the branch. With tokens, the coordinator
+withholds the state of a transaction in which the participant has no branch. A reservation of this
+participant is then orphaned too.
 
 A delayed Try whose row has been deleted would run again. So a row is deleted only if its last
 change and the `not_after` of its Try are both older than any call can be delayed.
@@ -77,6 +79,8 @@ class FenceCleaner:
         fence: a SqlAlchemyFence, PsycopgFence, RedisFence or ExternalFence.
         older_than: minimum age of a row's last change, in seconds. It must be less than the
             coordinator's retention, and more than the longest delay of a call.
+        participant: if participants with different tokens share the fence, the one whose token the
+            client uses. Otherwise the reservations of the others are reported as orphaned.
 
     Raises ValueError for an `older_than` below 60 s, and TypeError for an async fence or client.
 
@@ -92,22 +96,26 @@ class FenceCleaner:
         fence: CleanableFence,
         *,
         older_than: float = OLDER_THAN_S,
+        participant: str = "",
     ) -> None:
         require_same_mode(self, client.decisions, fence.run, is_async=False)
         require_age(older_than)
         self._client = client
         self._rows = fence.local
         self._older_than = older_than
+        self._participant = participant
 
     def run(self) -> CleanupResult:
         """Check all rows that are old enough, and delete the removable ones.
 
         Raises FenceUnavailable or CoordinatorUnavailable; rows deleted before stay deleted.
         """
-        return delete_expired(self._client, self._rows, self._older_than)
+        return delete_expired(self._client, self._rows, self._older_than, self._participant)
 
 
-def delete_expired(client: DecisionSource, rows: FenceRows, older_than: float) -> CleanupResult:
+def delete_expired(
+    client: DecisionSource, rows: FenceRows, older_than: float, participant: str
+) -> CleanupResult:
     """Delete the removable rows whose last change is older than that many seconds."""
     before_us = rows.now() - int(older_than * 1e6)
     removed = kept = unknown = 0
@@ -117,7 +125,7 @@ def delete_expired(client: DecisionSource, rows: FenceRows, older_than: float) -
         page = rows.expired_rows(after, before_us, READ_ROWS_MAX)
         xids = list(dict.fromkeys([row.xid for row in page.rows]))
         statuses = dict(zip(xids, client.decisions(xids), strict=True))
-        removable, suspects = _classify(page.rows, statuses)
+        removable, suspects = _classify(page.rows, statuses, participant)
         for rule, matching in removable.items():
             for first in range(0, len(matching), DELETED_ROWS_MAX):
                 part = matching[first : first + DELETED_ROWS_MAX]
@@ -135,7 +143,7 @@ def delete_expired(client: DecisionSource, rows: FenceRows, older_than: float) -
 
 
 def _classify(
-    rows: Sequence[ExpiredRow], statuses: Mapping[str, DecisionStatus]
+    rows: Sequence[ExpiredRow], statuses: Mapping[str, DecisionStatus], participant: str
 ) -> tuple[dict[RowFilter, list[ExpiredRow]], set[ExpiredRow]]:
     """Return the removable rows by their rule, and the reservations that get no further call."""
     settled: list[ExpiredRow] = []
@@ -145,7 +153,10 @@ def _classify(
     for row in rows:
         status = statuses[row.xid]
         is_confirmed = status.settled and status.decision is Decision.CONFIRM
-        if status.settled and SETTLED.matches(row):
+        if status.decision is Decision.WITHHELD:
+            if RESERVED.matches(row) and participant in ("", row.action.partition(".")[0]):
+                orphaned.add(row)
+        elif status.settled and SETTLED.matches(row):
             settled.append(row)
         elif is_confirmed and CONFIRMED_SAGA_STEPS.matches(row):
             steps.append(row)

@@ -416,7 +416,7 @@ class _Database:
         with self._following_primaries():
             stored, last = self._place.page(after, limit)
         expired = {
-            ExpiredRow(row.xid, row.branch_id, row.kind, row.status)
+            ExpiredRow(row.xid, row.branch_id, row.kind, row.status, row.action)
             for row in filter(None, map(_decode, stored))
             if _is_expired(row, before_us) and any(rows.matches(row) for rows in rules.CHECKED)
         }

@@ -183,6 +183,7 @@ class ExpiredRow(NamedTuple):
     branch_id: str
     kind: str
     status: str
+    action: str
 
 
 class ExpiredPage(NamedTuple):

@@ -141,7 +141,7 @@ class Statements:
         keys = select(columns.xid).where(follows).order_by(columns.xid).limit(limit).subquery()
         self.select_range = select(func.max(keys.c.xid), func.count())
         self.select_expired = (
-            select(columns.xid, columns.branch_id, columns.kind, columns.status)
+            select(columns.xid, columns.branch_id, columns.kind, columns.status, columns.action)
             .where(follows, columns.xid <= bindparam("last"), checked, *expired)
             .order_by(columns.xid)
         )

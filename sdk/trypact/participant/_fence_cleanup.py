@@ -41,7 +41,7 @@ class FenceCleanupTask:
     """Runs a `FenceCleaner` periodically.
 
     Args:
-        name: the participant's name, for the log.
+        name: the participant's name.
         fence: the fence to clean up.
         coordinator: the address of the coordinator that runs the fence's transactions, or several,
             as for `Client`.
@@ -129,10 +129,14 @@ class FenceCleanupTask:
             from trypact.fence.asynchronous import AsyncFenceCleaner
 
             async with Client(self._coordinator, installation=self._installation()) as client:
-                yield AsyncFenceCleaner(client, self._fence, older_than=older_than).run
+                yield AsyncFenceCleaner(
+                    client, self._fence, older_than=older_than, participant=self._name
+                ).run
         else:
             with SyncClient(self._coordinator, installation=self._installation()) as sync_client:
-                cleaner = FenceCleaner(sync_client, self._fence, older_than=older_than)
+                cleaner = FenceCleaner(
+                    sync_client, self._fence, older_than=older_than, participant=self._name
+                )
                 yield partial(_run_in_thread, cleaner, sync_client)
 
     def _report_failure(self) -> None:

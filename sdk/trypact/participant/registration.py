@@ -37,6 +37,8 @@ BACKOFF_CAP_S = 3.0
 PING_WAIT_S = 5.0
 # Pings between the heartbeats find a silent connection before a heartbeat waits for it.
 _IDLE_PINGS = ("grpc.keepalive_permit_without_calls", 1)
+# The default heartbeat timeout, after which the coordinator sends no calls either.
+UNCONFIRMED_KEY_S = 15.0
 _DENIALS = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 
@@ -79,6 +81,7 @@ class Registration:
         # The token of the last request, and that of the request that has received the call key.
         self._token: Metadata = ()
         self._token_of_key: Metadata | None = None
+        self._key_confirmed_at = 0.0
         self._clocks_differ = False
         self._orphaned_xids: Sequence[str] = ()
         self._cleanup_began_at: float | None = None
@@ -172,15 +175,18 @@ class Registration:
 
     def _set_call_key(self, key: str) -> None:
         self._token_of_key = self._token
+        self._key_confirmed_at = asyncio.get_running_loop().time()
         self._on_call_key(key)
 
     def _discard_revoked_key(self, error: Exception) -> None:
         """Stop accepting the call key of a rejected token, because a thief may have both.
 
-        The key remains if another token is rejected, such as that of a half-written file.
+        The key remains for a while if another token is rejected, such as that of a half-written
+        file. It cannot remain for ever, because its own token may be revoked meanwhile.
         """
         is_denied = isinstance(error, grpc.aio.AioRpcError) and error.code() in _DENIALS
-        if is_denied and self._token == self._token_of_key:
+        is_old = asyncio.get_running_loop().time() > self._key_confirmed_at + UNCONFIRMED_KEY_S
+        if is_denied and (is_old or self._token == self._token_of_key):
             self._on_call_key("")
 
     async def _use_next_route(self, error: Exception) -> None:

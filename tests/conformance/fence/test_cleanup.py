@@ -205,6 +205,32 @@ def test_cleanup_removes_saga_steps_of_confirmed_transactions(shop: Shop) -> Non
 
 
 @every_database
+def test_cleanup_keeps_the_rows_of_withheld_transactions_and_reports_reservations(
+    shop: Shop,
+) -> None:
+    shop.run("try", done, xid="reserved")
+    shop.run("cancel", xid="cancelled")
+    shop.clock_us += HOUR_US
+    withheld = DecisionStatus(Decision.WITHHELD, settled=False, closed=False)
+
+    result = clean_up(shop, reserved=withheld, cancelled=withheld)
+
+    assert result == CleanupResult(0, 2, 0, orphaned=("reserved",))
+
+
+@pytest.mark.parametrize("shop", [("sqlite", "individually")], indirect=True)
+def test_cleanup_reports_no_reservations_of_another_participant_of_its_fence(shop: Shop) -> None:
+    assert isinstance(shop.fence, SqlAlchemyFence)
+    shop.run("try", done)
+    shop.clock_us += HOUR_US
+    source = Decisions({"x": DecisionStatus(Decision.WITHHELD, settled=False, closed=False)})
+
+    for participant, orphaned in (("inventory", ("x",)), ("other", ())):
+        cleaner = FenceCleaner(source, shop.fence, older_than=60, participant=participant)
+        assert cleaner.run().orphaned == orphaned
+
+
+@every_database
 def test_cleanup_reads_transactions_in_pages(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleanup_module, "READ_ROWS_MAX", 3)
     monkeypatch.setattr(cleanup_module, "DELETED_ROWS_MAX", 3)

@@ -727,7 +727,7 @@ async def test_large_batch_is_split_into_statements(
 
 
 async def test_invalid_postgres_url_is_rejected() -> None:
-    with pytest.raises((InvalidArgument, JournalUnavailable), match="cannot be reached"):
+    with pytest.raises(InvalidArgument, match="invalid host or port"):
         await PostgresJournal("postgresql://127.0.0.1:port/x").open("me")
 
 

@@ -157,6 +157,9 @@ async def test_transaction_without_an_owner_belongs_to_tokens_that_could_have_st
     async with services.client("mailer") as mailer:
         with pytest.raises(errors.NotAllowed):
             await mailer.get("17")
+        with pytest.raises(errors.NotAllowed):
+            async with mailer.joined({"trypact-xid": "17", "trypact-call": "x"}.items()):
+                pass
 
 
 async def test_prefix_stays_reserved_until_its_name_has_a_token_without_it(
