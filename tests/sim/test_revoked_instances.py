@@ -11,7 +11,12 @@ from msgspec.structs import replace
 from trypact.protocol import limits
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.audit import AuditEntry, AuditQuery
-from trypact_coordinator.core.errors import NotAllowed, UnknownParticipant, UnknownTopic
+from trypact_coordinator.core.errors import (
+    NotAllowed,
+    ParticipantInUse,
+    UnknownParticipant,
+    UnknownTopic,
+)
 from trypact_coordinator.core.events import Answer, Ok
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step_result import Call
@@ -323,6 +328,8 @@ def test_call_key_changes_within_ten_seconds_without_a_rejected_call(
 def test_messages_wait_for_a_subscriber_whose_token_was_rotated_without_overlap() -> None:
     async def scenario(scene: Scene) -> None:
         bank = await scene.start(BANK, await scene.token("bank"))
+        thief = replace(THIEF, actions=THIEF.actions[-1:], topics=(), call_timeouts_ms=())
+        (await scene.start(thief, bank.token)).crash()
         old_key, new_token = bank.key, await scene.rotate("bank", 0)
         await asyncio.sleep(3)
 
@@ -459,5 +466,8 @@ def test_operator_removes_one_instance_and_only_new_endpoints_are_audited() -> N
         assert await scene.audit("remove instance") == ["thief"]
         with pytest.raises(UnknownParticipant, match="registered: one, two"):
             await scene.first.remove_instance("bank", "thief")
+        await scene.first.remove_instance("bank", "two")
+        with pytest.raises(ParticipantInUse, match="would miss the messages of paid"):
+            await scene.first.remove_instance("bank", "one")
 
     run(scenario)

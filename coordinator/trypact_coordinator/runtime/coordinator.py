@@ -564,8 +564,11 @@ class Coordinator:
         else:
             check_deliveries(deliveries)
             tx = await self.starter.submit_and_wait(spec, (branch, *deliveries), exists, rights)
-        if tx.branch(branch.id) is None and not tx.decided:
+        is_new = tx.branch(branch.id) is None and not tx.decided
+        # A repeated Try returns the result.
+        if is_new or not rights.owns(tx):
             rights.require_branches((branch,))
+        if is_new:
             await self._check_registered(lambda: self.registry.check((branch,)))
         new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.request(xid, Registered(branch, new, rights.name if call else ""))
@@ -882,8 +885,11 @@ def _check_joining(
 ) -> None:
     if spec is not None or deliveries:
         raise InvalidArgument("call_id", "is set together with a begin or deliveries")
-    if not call.contains(branch.id):
-        raise InvalidArgument("branch.id", f"does not begin with the call id: {call.id}/")
+    # The Cancel of a saga step waits for those of the steps after it.
+    for field, ids in (("id", (branch.id,)), ("after", branch.after)):
+        if not all(map(call.contains, ids)):
+            allowed = f"ids that begin with {call.id}/"
+            raise InvalidArgument(f"branch.{field}", "is outside of the call", allowed)
 
 
 async def _cancel(task: asyncio.Task[object] | None) -> None:

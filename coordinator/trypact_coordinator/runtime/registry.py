@@ -14,7 +14,6 @@ compares its instances with the current tokens: an instance whose credential has
 import asyncio
 import difflib
 import hashlib
-import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
@@ -37,7 +36,6 @@ from trypact_coordinator.core.errors import (
     UnknownParticipant,
 )
 from trypact_coordinator.core.policy import MILLISECOND
-from trypact_coordinator.core.scopes import NO_RIGHTS, PARTICIPANT, Rights, rights_of
 from trypact_coordinator.core.topics import fan_out
 from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
 from trypact_coordinator.core.validation import (
@@ -50,7 +48,6 @@ from trypact_coordinator.ports import (
     Clock,
     Cluster,
     Credential,
-    Endpoint,
     Heartbeat,
     Instance,
     InstanceChanges,
@@ -60,6 +57,7 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.runtime.dispatch.dispatcher import Route
 from trypact_coordinator.runtime.instance_names import with_suffix
+from trypact_coordinator.runtime.participant_instances import ParticipantInstances, new_call_key
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.tokens import Tokens
 
@@ -89,184 +87,6 @@ class ParticipantView(msgspec.Struct, frozen=True):
     cleanup_lag_ms: int = 0
     # The names of the instances whose credential has lost its right.
     revoked: frozenset[str] = frozenset()
-
-
-class _Participant:
-    """The instances of one participant, and the actions and topics that it serves.
-
-    These are those of the latest registration that is neither revoked nor deregistered, so that a
-    rollback of a release also removes the actions it added.
-    """
-
-    def __init__(self, heartbeat_timeout_us: int, tokens: Tokens) -> None:
-        self._tokens = tokens
-        # The names of the instances whose credential has lost its right.
-        self.revoked: set[str] = set()
-        # In the order of their registration.
-        self.instances: dict[str, Instance] = {}
-        self.kinds_of: dict[str, tuple[Kind, ...]] = {}
-        # Topic -> the verb of the action that receives its messages.
-        self.topics: dict[str, str] = {}
-        # Verb -> the timeout of its calls, if it has one of its own.
-        self.call_timeouts_ms: dict[str, int] = {}
-        # The last heartbeat of each instance.
-        self.heartbeats: dict[str, Heartbeat] = {}
-        # The instances that have sent heartbeats to this coordinator. Their last ones to another
-        # coordinator may be lost with it, so the first one here is exchanged at once.
-        self.reporting: set[str] = set()
-        # The number of registrations of each instance since the coordinator has started.
-        self.registrations: Counter[str] = Counter()
-        # (address, registrations) of endpoints that refused a connection, until a heartbeat.
-        self._unreachable: set[tuple[str, int]] = set()
-        self._heartbeat_timeout_us = heartbeat_timeout_us
-        # A cache of the endpoints of the live instances, valid until `_live_until`.
-        self._live: list[Endpoint] = []
-        self._live_until = 0
-        self._next_index = 0
-
-    def is_live(self, instance: Instance, now: int) -> bool:
-        return not instance.draining and self._may_be_called(instance, now)
-
-    def _may_be_called(self, instance: Instance, now: int) -> bool:
-        return not self.has_lapsed(instance, now) and instance.instance not in self.revoked
-
-    def has_lapsed(self, instance: Instance, now: int) -> bool:
-        return now >= instance.renewed_at + self._heartbeat_timeout_us
-
-    def valid(self) -> list[Instance]:
-        """Return the instances that are not revoked, in the order of their registration."""
-        return [each for each in self.instances.values() if each.instance not in self.revoked]
-
-    def removable(self) -> list[str]:
-        """Return the names of the revoked instances that are no longer needed.
-
-        The last instances remain while they are expected to register with a new token. Otherwise
-        their subscriptions would end, and the messages of this time would never be delivered.
-        """
-        if len(self.revoked) < len(self.instances):
-            return sorted(self.revoked)
-        return [name for name, each in self.instances.items() if self._rights(each) is NO_RIGHTS]
-
-    def _rights(self, instance: Instance) -> Rights:
-        """Return an instance's rights; if it is revoked, those with which it can register again."""
-        if instance.instance not in self.revoked:
-            return self._tokens.rights_of(instance)
-        later = (rights_of(each.name, each.scopes) for each in self._tokens.successors(instance))
-        return next((rights for rights in later if _may_register(rights, instance)), NO_RIGHTS)
-
-    def has_address(self, address: str) -> bool:
-        return any(instance.endpoint == address for instance in self.valid())
-
-    def current_key(self, credential: Credential) -> str:
-        """Return the call key of the instances with a credential; a new key if there are none."""
-        same = [each for each in self.valid() if each.credential == credential and each.call_keys]
-        if not same:
-            return _new_call_key()
-        return max(same, key=lambda each: each.previous_key_until).call_keys[-1]
-
-    @property
-    def is_deregistered(self) -> bool:
-        """Whether every instance is deregistered."""
-        return all(instance.draining for instance in self.instances.values())
-
-    def live(self, now: int) -> list[Endpoint]:
-        if now >= self._live_until:
-            live = [i for i in self.instances.values() if self.is_live(i, now)]
-            self._live = self._endpoints(live)
-            self._live_until = min(
-                (i.renewed_at + self._heartbeat_timeout_us for i in live), default=0
-            )
-        return self._live
-
-    def live_orphaned_xids(self, now: int) -> tuple[str, ...]:
-        """Return the orphaned transactions that live instances report; they share a fence."""
-        xids = {xid for heartbeat in self.live_heartbeats(now) for xid in heartbeat.orphaned_xids}
-        return tuple(sorted(xids)[: limits.ORPHANED_XIDS_MAX])
-
-    def live_heartbeats(self, now: int) -> list[Heartbeat]:
-        return [
-            heartbeat
-            for name, heartbeat in self.heartbeats.items()
-            if (instance := self.instances.get(name)) and self.is_live(instance, now)
-        ]
-
-    def next_endpoint(self, now: int) -> Endpoint | None:
-        """Return the endpoint for the next call, round-robin.
-
-        A deregistered or unreachable instance is used only if there is no other. A lapsed instance
-        is never used, because another process may have its address by now.
-        """
-        endpoints = self.live(now) or self._endpoints(
-            [each for each in self.instances.values() if self._may_be_called(each, now)]
-        )
-        if self._unreachable:
-            reachable = [
-                e for e in endpoints if (e.address, e.registrations) not in self._unreachable
-            ]
-            endpoints = reachable or endpoints
-        if not endpoints:
-            return None
-        self._next_index += 1
-        return endpoints[self._next_index % len(endpoints)]
-
-    def on_unreachable(self, endpoint: Endpoint) -> None:
-        """Avoid an endpoint until the next heartbeat of its instance."""
-        known = {(i.endpoint, self.registrations[name]) for name, i in self.instances.items()}
-        self._unreachable = {*self._unreachable, (endpoint.address, endpoint.registrations)} & known
-
-    def _endpoints(self, instances: Sequence[Instance]) -> list[Endpoint]:
-        # Instances behind a load balancer share an address, and any of them may receive a call.
-        keys: dict[str, set[str]] = {}
-        for each in instances:
-            keys.setdefault(each.endpoint, set()).update(each.call_keys)
-        return [
-            Endpoint(i.endpoint, tuple(sorted(keys[i.endpoint])), self.registrations[i.instance])
-            for i in instances
-        ]
-
-    def remove(self, instance: str) -> None:
-        self.instances.pop(instance, None)
-        self.heartbeats.pop(instance, None)
-        self.registrations.pop(instance, None)
-        self.reporting.discard(instance)
-        self.update()
-
-    def put(self, instance: Instance, *, registers: bool) -> None:
-        old = self.instances.get(instance.instance)
-        if registers:
-            self.instances.pop(instance.instance, None)
-            self.registrations[instance.instance] += 1
-        self.instances[instance.instance] = instance
-        self._live_until = 0
-        if registers or old is None or replace(old, renewed_at=instance.renewed_at) != instance:
-            self.update()
-        self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))
-
-    def update(self) -> None:
-        """Update what depends on all instances and on their tokens."""
-        self.revoked = {
-            name
-            for name, each in self.instances.items()
-            if not _may_register(self._tokens.rights_of(each), each)
-        }
-        self._live_until = 0
-        # Only new transactions are checked against these. Open branches are routed by participant,
-        # even if a newer release has removed their action.
-        instances = self.valid() or list(self.instances.values())
-        if not instances:
-            return
-        latest = ([i for i in instances if not i.draining] or instances)[-1]
-        self.kinds_of = dict(latest.actions)
-        # A topic of the latest registration needs one instance with the right to subscribe to it.
-        unproven = set(latest.topics)
-        for each in (latest, *instances):
-            if same := unproven and unproven.intersection(each.topics):
-                rights = self._rights(each)
-                unproven -= {(topic, verb) for topic, verb in same if rights.may_subscribe(topic)}
-        self.topics = {
-            topic: verb for topic, verb in latest.topics if (topic, verb) not in unproven
-        }
-        self.call_timeouts_ms = dict(latest.call_timeouts_ms)
 
 
 class Registry:
@@ -304,7 +124,7 @@ class Registry:
         self._clock = clock
         self._heartbeat_timeout_us = settings.heartbeat_timeout_ms * MILLISECOND
         self.heartbeat_interval_ms = settings.heartbeat_interval_ms
-        self._participants: dict[str, _Participant] = {}
+        self._participants: dict[str, ParticipantInstances] = {}
         # Held while rows of the journal are changed, so that a removal deletes no new registration.
         self._changing = asyncio.Lock()
         self._on_reconnect = on_reconnect
@@ -316,7 +136,7 @@ class Registry:
         self._new_since = 0
         self._exchange_interval_us = settings.registry_exchange_interval_ms * MILLISECOND
         # Action -> its participant, and the kinds of branches that it serves.
-        self._served: dict[str, tuple[_Participant, tuple[Kind, ...]]] = {}
+        self._served: dict[str, tuple[ParticipantInstances, tuple[Kind, ...]]] = {}
         # Action -> the timeout of its calls, if it has one of its own; see `Policy`.
         self.action_timeouts_ms: dict[str, int] = {}
 
@@ -478,7 +298,7 @@ class Registry:
             await audit()
         now = self._clock.now()
         instance = replace(instance, renewed_at=now, registered_at=now, draining=False)
-        key = known.current_key(instance.credential) if known else _new_call_key()
+        key = known.current_key(instance.credential) if known else new_call_key()
         instance = self._with_key(instance, key, earlier.get(instance.instance))
         await self._objects.save(instance)
         served_before = dict(known.kinds_of) if known else {}
@@ -666,13 +486,19 @@ class Registry:
     async def remove_instance(
         self, participant: str, instance: str, audit: AuditEntry | None = None
     ) -> None:
-        """Remove one instance, even if it is live. Raises UnknownParticipant."""
+        """Remove an instance, even if it is live. Raises UnknownParticipant or ParticipantInUse."""
         async with self._changing:
             stored = await self._refresh(participant)
             if instance not in stored:
                 raise UnknownParticipant(
                     f"no instance {instance!r} of {participant!r} is registered; registered: "
                     f"{_listed(stored)}"
+                )
+            if len(stored) == 1 and (topics := self._participants[participant].topics):
+                raise ParticipantInUse(
+                    f"{instance!r} is the last instance of {participant!r}, which would miss the "
+                    f"messages of {_listed(topics)}. Start another instance first, or remove the "
+                    "whole participant"
                 )
             await self._objects.delete(stored[instance], audit)
             self._remove(participant, [instance])
@@ -757,7 +583,9 @@ class Registry:
             if not participant.live(now) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
 
-    def _unavailable(self, spec: BranchSpec, participant: _Participant) -> ParticipantUnavailable:
+    def _unavailable(
+        self, spec: BranchSpec, participant: ParticipantInstances
+    ) -> ParticipantUnavailable:
         # The operator must look for a crash in one case, and at the deployment in the other.
         if not participant.valid():
             why = f"no instance of {spec.participant!r} has registered with a valid token"
@@ -792,7 +620,7 @@ class Registry:
             participant = self._participants.get(name)
             if participant is None:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
-            keys = {each.credential: _new_call_key() for each in participant.instances.values()}
+            keys = {each.credential: new_call_key() for each in participant.instances.values()}
             for instance in list(participant.instances.values()):
                 row = self._with_key(instance, keys[instance.credential], instance)
                 await self._objects.save(row, audit)
@@ -861,7 +689,9 @@ class Registry:
 
     def _put(self, instance: Instance, *, registers: bool) -> None:
         name = instance.participant
-        participant = self._take(name) or _Participant(self._heartbeat_timeout_us, self._tokens)
+        participant = self._take(name) or ParticipantInstances(
+            self._heartbeat_timeout_us, self._tokens
+        )
         old = participant.instances.get(instance.instance)
         participant.put(instance, registers=registers)
         self._add(name, participant)
@@ -869,7 +699,7 @@ class Registry:
             # Otherwise the calls in flight to the old endpoint would outlive its credential.
             self._on_removed(name)
 
-    def _take(self, name: str) -> _Participant | None:
+    def _take(self, name: str) -> ParticipantInstances | None:
         participant = self._participants.pop(name, None)
         if participant is not None:
             for verb in participant.kinds_of:
@@ -877,14 +707,14 @@ class Registry:
                 self.action_timeouts_ms.pop(f"{name}.{verb}", None)
         return participant
 
-    def _add(self, name: str, participant: _Participant) -> None:
+    def _add(self, name: str, participant: ParticipantInstances) -> None:
         self._participants[name] = participant
         for verb, kinds in participant.kinds_of.items():
             self._served[f"{name}.{verb}"] = (participant, kinds)
         for verb, timeout_ms in participant.call_timeouts_ms.items():
             self.action_timeouts_ms[f"{name}.{verb}"] = timeout_ms
 
-    async def _make_room(self, participant: _Participant, credential: Credential) -> None:
+    async def _make_room(self, participant: ParticipantInstances, credential: Credential) -> None:
         """Remove an instance that is not live, if possible of a credential with the same name.
 
         The latest instance of each other credential remains. Raises LimitExceeded.
@@ -922,14 +752,6 @@ def _log_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
             participant=heartbeat.participant,
             remedy=f"see `trypact participant orphans {heartbeat.participant}`",
         )
-
-
-def _may_register(rights: Rights, instance: Instance) -> bool:
-    return rights.has(f"{PARTICIPANT}:{instance.participant}")
-
-
-def _new_call_key() -> str:
-    return secrets.token_urlsafe(32)
 
 
 def _check(instance: Instance) -> None:

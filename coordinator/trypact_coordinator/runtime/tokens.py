@@ -212,18 +212,25 @@ class Tokens:
         _check_duration("overlap_ms", overlap_ms)
         async with self._changing:
             await self._load()
-            old = self._require(name)
-            scopes, expires_at = old[-1].scopes, self._end_of(lifetime_ms) or old[-1].expires_at
-            created = await self._create(name, scopes, created_by, expires_at, secret, audit)
+            old = self._require(name)[-1]
+            expires_at = self._end_of(lifetime_ms) or old.expires_at
+            new, secret = await self._create(
+                name, old.scopes, created_by, expires_at, secret, audit
+            )
             ends_at = self._clock.now() + overlap_ms * MILLISECOND
 
-            def shorten(token: Token) -> Token:
-                if token.id == created[0].id:
-                    return token
-                return replace(token, expires_at=min(token.expires_at or ends_at, ends_at))
+            def change(token: Token) -> Token:
+                if token.id != new.id:
+                    return replace(token, expires_at=min(token.expires_at or ends_at, ends_at))
+                # Another coordinator may have changed the old token before it saw the new one.
+                current = self._by_id[old.id]
+                if current.revoked_at or current.scopes != old.scopes:
+                    return replace(token, scopes=current.scopes, revoked_at=current.revoked_at)
+                return token
 
-            await self._change(name, shorten)
-            return created
+            await self._change(name, change)
+            self._require(name)
+            return self._by_id[new.id], secret
 
     async def revoke(self, name: str, audit: AuditEntry | None = None) -> None:
         """Revoke all tokens with a name. Raises UnknownToken."""

@@ -106,7 +106,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         deliveries = wire.branch_specs(request.deliveries, "deliveries")
         tried = await self._coordinator.try_branch(xid, spec, branch, deliveries, _rights(), call)
         response = initiator_pb2.TransactionServiceTryResponse(branch=wire.branch_outcome(tried))
-        if spec is not None and spec.initiator:
+        if spec is not None:
             # The transaction may exist from an earlier run, with another secret than `spec`.
             response.secret = (await self._coordinator.get(xid, _rights())).spec.secret
         return response

@@ -174,7 +174,10 @@ class ExternalFence:
 
 
 def _effect(call: FenceRequest, state: EffectState) -> Effect:
-    branch = f"{call.xid}/{call.branch_id}"
+    # Both ids may have slashes. Without escaping, an initiator could choose the key of a branch of
+    # another transaction, and cancel its effect.
+    xid = call.xid.replace("%", "%25").replace("/", "%2F")
+    branch = f"{xid}/{call.branch_id}"
     return Effect(state, f"{branch}/{call.operation}", branch)
 
 

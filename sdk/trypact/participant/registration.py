@@ -22,7 +22,7 @@ from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.protocol.channels import AsyncChannel, ConnectionFailed, Connector
 from trypact.protocol.ids import uuid7
 from trypact.protocol.limits import CLOCK_DIFFERENCE_MS_MAX
-from trypact.protocol.metadata import TLS_PREFIX, Metadata, token_metadata
+from trypact.protocol.metadata import TLS_PREFIX, Metadata, TokenFileUnreadable, token_metadata
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
 logger = logging.getLogger("trypact.participant")
@@ -186,7 +186,8 @@ class Registration:
         """
         is_denied = isinstance(error, grpc.aio.AioRpcError) and error.code() in _DENIALS
         is_old = asyncio.get_running_loop().time() > self._key_confirmed_at + UNCONFIRMED_KEY_S
-        if is_denied and (is_old or self._token == self._token_of_key):
+        is_revoked = is_denied and self._token == self._token_of_key
+        if is_revoked or (is_old and (is_denied or isinstance(error, TokenFileUnreadable))):
             self._on_call_key("")
 
     async def _use_next_route(self, error: Exception) -> None:

@@ -96,6 +96,17 @@ def test_external_fence_key_is_unique_to_operation_and_stable(bank: Bank) -> Non
     assert {effect.branch for effect in bank.effects} == {"x/b"}
 
 
+def test_external_fence_key_differs_for_ids_that_share_their_text(bank: Bank) -> None:
+    def handler(effect: Effect, try_result: bytes) -> bytes:
+        bank.effects.append(effect)
+        return b""
+
+    for xid, branch_id in (("17", "pay/charge"), ("17/pay", "charge"), ("17%2Fpay", "charge")):
+        bank.fence.run(FenceRequest(xid, branch_id, "bank.pay", Kind.TCC, TRY), handler)
+
+    assert len({effect.branch for effect in bank.effects}) == 3
+
+
 def test_external_fence_commits_intent_before_the_effect(bank: Bank) -> None:
     seen: list[str | None] = []
 

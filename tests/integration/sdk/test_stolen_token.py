@@ -175,13 +175,14 @@ async def test_rotation_of_a_stolen_token_ends_its_key_without_a_failed_call(
     assert set(+attempts) == {(Operation.TRY, Ok), (Operation.CONFIRM, Ok)}
 
 
-async def test_participant_discards_its_key_when_another_token_stays_rejected(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("content", [b"invalid", b"\xff is unreadable"])
+async def test_participant_discards_its_key_when_its_token_stays_unusable(
+    scene: Scene, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trypact.participant.registration.UNCONFIRMED_KEY_S", 0.0)
     key = await scene.register_thief(scene.token_file.read_text())
 
-    scene.token_file.write_text("invalid")
+    scene.token_file.write_bytes(content)
 
     async with asyncio.timeout(60):
         while await scene.accepts(key):

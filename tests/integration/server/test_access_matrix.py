@@ -128,6 +128,13 @@ ROWS = [
     ),
     Row("Try", "foreign delivery", set(), lambda c: try_(c, "c", deliveries=FOREIGN)),
     Row("Try", "joined", OWNER | BROAD, lambda c: try_(c, "sell/c", **call(c))),
+    Row(
+        "Try",
+        "after the owner's",
+        INITIATORS,
+        lambda c: {**xid(c), **call(c), "branch": branch("sell/c", after=["b"])},
+    ),
+    Row("Try", "owner's branch", INITIATORS, lambda c: try_(c, "b", **call(c))),
     Row("Try", "no secret", OWNER, lambda c: try_(c, "sell/c", call_id="sell")),
     Row("Try", "other call", OWNER, lambda c: try_(c, "pay/c", call_id="pay", secret=c.secret)),
     Row("EndCall", "joined", INITIATORS, lambda c: {**xid(c), **call(c)}),
@@ -290,10 +297,12 @@ def test_every_method_has_an_access_rule_and_a_row() -> None:
     assert {row.method for row in ROWS} == set(METHODS)
 
 
-# The errors of allowed requests. They show that the request has passed the access control.
+# The errors of allowed requests. They show that the request has passed the check of its scopes.
 ERRORS = {
     ("Execute", "foreign action"): "UNKNOWN_PARTICIPANT",
     ("Execute", "other content"): "XID_CONFLICT",
+    ("Try", "after the owner's"): "INVALID_ARGUMENT",
+    ("Try", "owner's branch"): "INVALID_ARGUMENT",
     ("ReportBranch", "unknown branch"): "UNKNOWN_BRANCH",
     ("SkipBranch", ""): "NOT_DECIDED",
     ("RemoveParticipant", ""): "PARTICIPANT_IN_USE",

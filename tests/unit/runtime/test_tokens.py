@@ -49,8 +49,8 @@ async def test_revocation_is_not_undone_by_a_concurrent_change(
 
     async def revoke_after_reading(kind: Any) -> Any:
         stored = await read(kind)
-        with suppress(UnknownToken):
-            await a.revoke("shop")
+        monkeypatch.undo()
+        await a.revoke("shop")
         return stored
 
     monkeypatch.setattr(b._objects, "all", revoke_after_reading)
@@ -63,6 +63,7 @@ async def test_revocation_is_not_undone_by_a_concurrent_change(
 
     await a.load()
     assert a.authenticate(secret) is None
+    assert not any(map(a.is_valid, a.overview()))
 
 
 async def test_update_rejects_the_removal_of_admin_and_of_unknown_scopes() -> None:
