@@ -22,6 +22,7 @@ class Rights:
 
 STOREFRONT = "storefront"
 OPERATOR = "operator"
+WAREHOUSE = "warehouse"
 
 RIGHTS: Mapping[str, Rights] = {
     # It starts all flows except those of a payment. It needs `inventory.deduct` only to check that
@@ -93,7 +94,7 @@ RIGHTS: Mapping[str, Rights] = {
         """,
         calls={"InventoryService": "GetOrderStock", "OrderService": "GetShopOrders"},
     ),
-    "warehouse": Rights(
+    WAREHOUSE: Rights(
         scopes="participant:warehouse",
         calls={"OrderService": "ShipOrder"},
         reads={"OrderService.ShipOrder": "refusal"},

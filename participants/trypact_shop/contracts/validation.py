@@ -11,6 +11,8 @@ ID_MAX = 2**53 - 1
 CENTS_MAX = 10**12
 # The goods of an order before coupons, with shipping. It bounds all payments and settlements.
 ORDER_CENTS_MAX = 10**10
+# In basis points: the whole price.
+COMMISSION_BP_MAX = 10_000
 QUANTITY_MAX = 10_000
 # Pieces added to a warehouse at once.
 STOCK_MAX = 10**7

@@ -31,8 +31,6 @@ from trypact_shop.runtime.idempotency import claim_request
 from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
-_COMMISSION_BP_MAX = 10_000
-
 # The shop's columns are empty for a shop that is not saved.
 _GOODS = (
     select(goods, *(column for column in shop.c if column is not shop.c.shop_id))
@@ -59,7 +57,7 @@ class InventoryService(inventory_pb2_grpc.InventoryServiceServicer):
         checks.text("shop.shop_name", new.shop_name)
         checks.cents("shop.ship_expense_cents", new.ship_expense_cents, least=0)
         checks.cents("shop.free_from_cents", new.free_from_cents, least=0)
-        checks.whole("shop.commission_bp", new.commission_bp, 0, _COMMISSION_BP_MAX)
+        checks.whole("shop.commission_bp", new.commission_bp, 0, checks.COMMISSION_BP_MAX)
         values = {
             "shop_name": new.shop_name,
             "ship_expense_cents": new.ship_expense_cents,

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from typing import Any
+from urllib.parse import quote
 
 from sqlalchemy import Connection
 from trypact import Call, Participant, batch_handler
@@ -49,8 +50,10 @@ def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
     """Log the texts, and add them to the outbox for the SMS provider."""
     texts = _texts(calls)
     insert_all(connection, sent_log, texts)
+    # Both ids may have slashes. Without escaping, an initiator could use the reference of a text of
+    # another transaction, which the provider would then drop as a repetition.
     messages = [
-        Message("sms", text | {"reference": f"{call.xid}/{call.branch_id}"})
+        Message("sms", text | {"reference": f"{quote(call.xid, safe='')}/{call.branch_id}"})
         for call, text in zip(calls, texts, strict=True)
     ]
     outbox.add_many(connection, messages)

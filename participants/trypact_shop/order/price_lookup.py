@@ -1,4 +1,8 @@
-"""Reads buyers, and the prices of goods and coupons, from their participants."""
+"""Reads buyers, and the prices of goods and coupons, from their participants.
+
+A participant may be compromised, so each amount that it returns is checked: `Item`, `ShippingFee`
+and `Coupon` raise Invalid for an amount that is out of range.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -8,6 +12,7 @@ import grpc
 from grpc.aio import AioRpcError, Channel
 from trypact.grouping import Grouped
 
+from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid, NotAnswering, NotFound, ShopError
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Coupon, Item, ShippingFee
@@ -118,7 +123,13 @@ class GrpcPrices:
             response = await self._inventory.GetShops(request, timeout=TIMEOUT_S)
         except AioRpcError as error:
             raise _failure("inventory", error) from None
-        return response.shops[0].commission_bp if response.shops else 0
+        commission_bp = response.shops[0].commission_bp if response.shops else 0
+        try:
+            checks.whole("commission_bp", commission_bp, 0, checks.COMMISSION_BP_MAX)
+        except Invalid as error:
+            # The settlement is retried, so that it continues when the terms are corrected.
+            raise NotAnswering(f"inventory has invalid terms of shop {shop_id}: {error}") from None
+        return commission_bp
 
 
 def shipping_fees(items: Sequence[Item], shops: Sequence[inventory_pb2.Shop]) -> list[ShippingFee]:

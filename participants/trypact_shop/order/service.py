@@ -10,6 +10,7 @@ from sqlalchemy import Engine
 from trypact.clock import now_us
 from trypact.grouping import Grouped
 
+from trypact_shop.access import WAREHOUSE
 from trypact_shop.contracts.business import Business
 from trypact_shop.contracts.errors import (
     Conflict,
@@ -119,7 +120,7 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
             express_company=request.express_company, parcel_number=request.parcel_number
         )
         changed = await self.changes.ship(
-            request.shop_order_id, parcel, from_warehouse=request.from_warehouse
+            request.shop_order_id, parcel, from_warehouse=callers.current().sender == WAREHOUSE
         )
         order, refused = _answer(changed)
         return order_pb2.ShipOrderResponse(order=order, refusal=refused)

@@ -1007,30 +1007,30 @@ Global___RefundOrderResponse: _TypeAlias = RefundOrderResponse  # noqa: Y015
 
 @_typing.final
 class ShipOrderRequest(_message.Message):
+    """If the warehouse sends it, the parcels must be packed, and leave its stock in the same
+    transaction.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SHOP_ORDER_ID_FIELD_NUMBER: _builtins.int
     EXPRESS_COMPANY_FIELD_NUMBER: _builtins.int
     PARCEL_NUMBER_FIELD_NUMBER: _builtins.int
-    FROM_WAREHOUSE_FIELD_NUMBER: _builtins.int
     shop_order_id: _builtins.int
     """The order of one shop."""
     express_company: _builtins.str
     """Empty for a booking."""
     parcel_number: _builtins.str
-    from_warehouse: _builtins.bool
-    """Whether the parcel leaves a warehouse, whose stock changes in the same transaction."""
     def __init__(
         self,
         *,
         shop_order_id: _builtins.int = ...,
         express_company: _builtins.str = ...,
         parcel_number: _builtins.str = ...,
-        from_warehouse: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["express_company", b"express_company", "from_warehouse", b"from_warehouse", "parcel_number", b"parcel_number", "shop_order_id", b"shop_order_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["express_company", b"express_company", "parcel_number", b"parcel_number", "shop_order_id", b"shop_order_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

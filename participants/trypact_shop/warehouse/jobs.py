@@ -50,7 +50,6 @@ class OrderPublisher(TopicPublisher):
             shop_order_id=shop_order_id,
             express_company=shipments.joined(company for company, _ in packed),
             parcel_number=shipments.joined(number for _, number in packed),
-            from_warehouse=True,
         )
         try:
             answer = await self._orders.ShipOrder(ship, timeout=_TIMEOUT_S)

@@ -8,6 +8,7 @@ from sqlalchemy.exc import DBAPIError
 from trypact import Decision, Kind
 from trypact.call import Ok
 from trypact.payload import decode
+from trypact_shop.contracts.business import Delivery
 from trypact_shop.contracts.inventory import ReserveResult
 
 from tests.integration.shop import harnesses
@@ -534,6 +535,15 @@ def test_order_refuses_a_payment_of_another_amount(harness_of: HarnessOf) -> Non
     harness.confirm("create", harnesses.an_order(), "a")
     reason = harness.refusal_of("try", "pay", harnesses.PAYMENT | {"amount_cents": 499}, "b")
     assert reason == "wrong_amount: order 7 costs 5.00 yuan, 4.99 were paid"
+
+
+def test_order_refuses_a_payment_with_another_delivery(harness_of: HarnessOf) -> None:
+    harness = harness_of(harnesses.ORDER)
+    harness.confirm("create", harnesses.an_order(), "a")
+    for delivery in set(Delivery) - {Delivery.PARCEL}:
+        payment = harnesses.PAYMENT | {"delivery": delivery}
+        reason = harness.refusal_of("try", "pay", payment, delivery.name)
+        assert reason == f"wrong_delivery: order 7 has the delivery PARCEL, not {delivery.name}"
 
 
 def test_order_without_an_open_amount_is_paid_at_once(harness_of: HarnessOf) -> None:

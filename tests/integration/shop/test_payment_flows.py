@@ -60,7 +60,7 @@ class Shop:
         self.engine = opened["payment"].engine
         self.sandbox = PaymentSandbox(httpx.ASGITransport(self._serve_callback))
         self.gateways, self.trades = self.sandbox.gateways, self.sandbox.gateway.trades
-        cashier = Cashier(self.engine, grpc.aio.insecure_channel("127.0.0.1:1"), self.gateways)
+        cashier = Cashier(self.engine, env, grpc.aio.insecure_channel("127.0.0.1:1"), self.gateways)
         self._web = application(self.engine, cashier, self.gateways, PaymentLinks(b"secret"))
 
     async def _serve_callback(self, *arguments: Any) -> None:

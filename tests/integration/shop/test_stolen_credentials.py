@@ -31,7 +31,14 @@ from trypact_shop.credentials.keys import METADATA_KEY, load_keys, with_key
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.flows.flow import Flow
 from trypact_shop.runtime.endpoints import ENDPOINTS
-from trypact_shop.v1 import member_pb2, member_pb2_grpc, order_pb2, order_pb2_grpc
+from trypact_shop.v1 import (
+    inventory_pb2,
+    member_pb2,
+    member_pb2_grpc,
+    order_pb2,
+    order_pb2_grpc,
+    payment_pb2,
+)
 
 from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 from tests.unit.shop.test_access import all_methods
@@ -321,6 +328,31 @@ def test_member_service_lets_the_storefront_create_only_new_buyers(
     request = member_pb2.RegisterRequest(name="intruder", password="long enough", **chosen)
 
     assert status_of(stub.Register, request, ()) is DENIED
+
+
+def test_payment_is_not_opened_when_its_token_may_not_deliver_the_goods(
+    cluster: ShopCluster,
+) -> None:
+    buyer = Buyer(cluster)
+    # Only the order service has the scope for this action.
+    business = order_pb2.OrderBusiness(type=7_701, name="Unpayable", deliver="member.shorten")
+    cluster.order.RegisterOrderBusiness(
+        order_pb2.RegisterOrderBusinessRequest(business=business), timeout=TIMEOUT
+    )
+    query = inventory_pb2.GetGoodsRequest(sku_ids=[buyer.sku_id])
+    (goods,) = cluster.inventory.GetGoods(query, timeout=TIMEOUT).goods
+    goods.order_type = business.type
+    change = inventory_pb2.AddStockRequest(goods=goods, warehouse_id=1)
+    cluster.inventory.AddStock(change, timeout=TIMEOUT)
+    order_id = buyer.submit_until_answered(buyer.request(money_paid_cents=0)).order_id
+
+    with pytest.raises(grpc.RpcError, match=r"member\.shorten to shop-order and shop-payment"):
+        cluster.payment.OpenPayment(
+            payment_pb2.OpenPaymentRequest(order_id=order_id), timeout=TIMEOUT
+        )
+
+    cancel = order_pb2.CancelOrderRequest(order_id=order_id, reason="unpayable")
+    assert not cluster.order.CancelOrder(cancel, timeout=TIMEOUT).HasField("refusal")
 
 
 def test_credentials_are_private_and_in_one_file_each(cluster: ShopCluster) -> None:
