@@ -58,7 +58,8 @@ services:
       - postgres:/var/lib/postgresql/data
       - ./postgres/databases.sql:/docker-entrypoint-initdb.d/databases.sql:ro
     healthcheck:
-      test: [CMD, pg_isready, --username=trypact, --dbname=journal]
+      # The temporary server that runs databases.sql listens only on a Unix socket.
+      test: [CMD, pg_isready, --host=127.0.0.1, --username=trypact, --dbname=journal]
       interval: 2s
       timeout: 3s
       retries: 15

@@ -38,6 +38,8 @@ spec:
             - {name: TRYPACT_TOKEN_FILE, value: /run/credentials/inventory/token}
             - {name: TRYPACT_SHOP_CREDENTIALS, value: /run/credentials}
             - {name: TRYPACT_SHOP_LISTEN, value: "0.0.0.0:7000"}
+            # The stock check reads the status of orders.
+            - {name: TRYPACT_SHOP_ORDER, value: "order:7000"}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             # Each pod registers its own address; a Service address would reach any of them.

@@ -166,6 +166,10 @@ def test_compose_services_get_only_their_own_credentials() -> None:
         assert "env_file" not in service
 
 
+def test_compose_postgres_is_healthy_only_when_it_accepts_tcp_connections() -> None:
+    assert "--host=127.0.0.1" in services()["postgres"]["healthcheck"]["test"]
+
+
 def test_compose_redis_servers_are_reachable_by_their_clients_only() -> None:
     def neighbours(name: str) -> set[str]:
         networks = set(services()[name]["networks"])

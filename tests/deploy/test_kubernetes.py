@@ -6,6 +6,8 @@ import kubernetes_validate
 import pytest
 from ruamel.yaml import YAML
 from trypact_coordinator.settings import FIELDS, load_settings, variable_of
+from trypact_shop.access import methods_of, server_of
+from trypact_shop.runtime.endpoints import environment_variable
 
 from tests.repo_rules.repository import ROOT
 
@@ -52,6 +54,13 @@ def test_participant_manifest_registers_the_address_of_each_pod() -> None:
     given = {each["name"]: each.get("value") for each in container["env"]}
 
     assert given["TRYPACT_SHOP_ADVERTISE"] == "$(POD_IP):7000"
+
+
+def test_participant_manifest_has_the_addresses_of_the_services_that_it_calls() -> None:
+    _, container = container_of("participant.yaml")
+    called = {environment_variable(server_of(method)) for method in methods_of("inventory")}
+
+    assert called - {each["name"] for each in container["env"]} == set()
 
 
 def test_participant_manifest_mounts_the_credentials_of_its_service() -> None:
