@@ -12,6 +12,7 @@ from pathlib import Path
 
 from PIL import Image
 from playwright.sync_api import Browser, Page, expect, sync_playwright
+from trypact_shop.credentials import configured_folder, token_path
 
 FOLDER = Path(__file__).resolve().parent.parent / "docs/how-to/images"
 
@@ -70,6 +71,8 @@ def main() -> None:
         take(buyer, "order")
         buyer.set_viewport_size({"width": 1120, "height": 700})
         buyer.locator("small a").last.click()
+        buyer.get_by_label("Token").fill(token_path(configured_folder(), "operator").read_text())
+        buyer.get_by_role("button", name="Sign in").click()
         expect(buyer.get_by_role("heading", name="Branches")).to_be_visible()
         take(buyer, "console")
         browser.close()

@@ -19,8 +19,9 @@ from trypact_shop.runtime.endpoints import (
 )
 
 from tests.docs.conftest import Sandbox
-from tests.docs.pages import sections
+from tests.docs.pages import Block, sections
 from tests.repo_rules.repository import ROOT
+from tests.servers.process import ServerProcess
 
 REGISTERED = "is registered with the coordinator"
 
@@ -127,6 +128,15 @@ def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: 
     assert len(rows) == 3
 
 
+def start_shop(sandbox: Sandbox, up: Block, export: Block) -> ServerProcess:
+    """Start the shop, and require tokens as its own coordinator does, which has fixed ports."""
+    shop = sandbox.terminal(up.text, "Ctrl-C stops all")
+    variable, _, token = export.text.split()[1].partition("=")
+    sandbox.environment[variable] = token
+    sandbox.run("trypact shop credentials --require-tokens")
+    return shop
+
+
 async def test_sample_application_page_commands_print_shown_output(sandbox: Sandbox) -> None:
     page = sections("docs/how-to/sample-application.md")
     sandbox.start_coordinator()
@@ -135,8 +145,7 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     ports = Ports(len(listens))
     for variable, port in zip(listens, ports.numbers, strict=True):
         sandbox.environment[variable] = f"127.0.0.1:{port}"
-    (up,) = page["Start the shop"]
-    shop = sandbox.terminal(up.text, "Ctrl-C stops all")
+    shop = start_shop(sandbox, *page["Start the shop"])
 
     place, show = (block.text.splitlines() for block in page["Place orders"])
     assert "balance 186.50 = to pay 0.00" in sandbox.run(place[0])

@@ -10,6 +10,11 @@ from trypact_shop.cli.errors import Failure
 from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE, token_path, write_secret
 from trypact_shop.runtime.options import coordinator_option
 
+OPEN_WARNING = (
+    "warning: the coordinator accepts callers without a token, so a service can evade its scopes;"
+    " `trypact shop credentials --require-tokens` prevents that"
+)
+
 
 @click.command()
 @coordinator_option
@@ -36,7 +41,7 @@ def credentials(coordinator: str, folder: Path, require_tokens: bool) -> None:
     is_required = write_credentials(coordinator, folder, require_tokens=require_tokens)
     click.echo(f"The credentials are in {folder}. Give each service only its subfolder.", err=True)
     if not is_required:
-        click.echo("The coordinator still accepts callers without a token.", err=True)
+        click.echo(OPEN_WARNING, err=True)
 
 
 def write_credentials(coordinator: str, folder: Path, *, require_tokens: bool = False) -> bool:
@@ -67,5 +72,5 @@ def write_credentials(coordinator: str, folder: Path, *, require_tokens: bool = 
                 fix = f"Delete {admin}, whose token the coordinator does not accept. {fix}"
         raise Failure(what, call.details(), fix) from None
     except (OSError, ShopError) as error:
-        raise Failure(what, str(error), "Correct or delete that file.") from None
+        raise Failure(what, str(error), "Correct or delete it.") from None
     return is_required or require_tokens

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from trypact_shop.access import OPERATOR
 from trypact_shop.cli.calls import connected
-from trypact_shop.cli.credentials import write_credentials
+from trypact_shop.cli.credentials import OPEN_WARNING, write_credentials
 from trypact_shop.cli.errors import Failure
-from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE
+from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE, token_path
 from trypact_shop.runtime.endpoints import (
     CONSOLE,
     CONSOLE_VARIABLE,
@@ -119,8 +120,9 @@ def up(
 ) -> None:
     """Run all participants, a payment gateway and the web pages until interrupted.
 
-    Without --coordinator it also runs `trypact dev`, unless a coordinator runs at the default
-    address. An empty shop gets sample data: goods, buyers, sellers and the platform.
+    Without --coordinator it also runs a `trypact dev` that requires tokens, unless a coordinator
+    runs at the default address. An empty shop gets sample data: goods, buyers, sellers and the
+    platform.
     Each service gets its own credentials, as with `trypact shop credentials`.
     If a process ends, all other processes keep running, and the command that restarts it is
     printed. On a loopback address, the platform's pages can stop and start services.
@@ -147,9 +149,7 @@ def up(
     click.echo("starting the shop", err=True)
     with Children(Path(data), credentials) as children:
         try:
-            if not has_coordinator:
-                children.add_coordinator(coordinator).start()
-            write_credentials(coordinator, credentials)
+            access = _prepare_coordinator(children, coordinator, is_own=not has_coordinator)
             environment = _start(
                 children, coordinator, gateway, payment_http, storefront, settings, dict(databases)
             )
@@ -159,7 +159,7 @@ def up(
                 str(error).splitlines()[0],
                 "The end of the log has the details.",
             ) from None
-        _announce(children, environment.get(CONSOLE_VARIABLE))
+        _announce(children, access, environment.get(CONSOLE_VARIABLE))
         try:
             while True:
                 name = children.wait_any()
@@ -179,7 +179,23 @@ def _settings() -> dict[str, str]:
     return {name: text for name, text in os.environ.items() if name.startswith(shared)}
 
 
-def _announce(children: "Children", console_url: str | None) -> None:
+def _prepare_coordinator(children: "Children", address: str, *, is_own: bool) -> str:
+    """Start the shop's own coordinator, and write the credentials; return a note on its access.
+
+    Another coordinator is never made to require tokens, because it may have other clients.
+    """
+    if is_own:
+        children.add_coordinator(address).start()
+    if not write_credentials(address, children.credentials, require_tokens=is_own):
+        return OPEN_WARNING
+    token = shlex.quote(str(token_path(children.credentials, OPERATOR)))
+    return (
+        f"`trypact tx` needs: export TRYPACT_TOKEN_FILE={token}\n"
+        "Sign in to the console with the token in that file."
+    )
+
+
+def _announce(children: "Children", access: str, console_url: str | None) -> None:
     """Add sample data to an empty shop; print the processes, the accounts and the web pages."""
     from trypact_shop import seed as seeds
 
@@ -193,6 +209,7 @@ def _announce(children: "Children", console_url: str | None) -> None:
     if children.credentials != Path(FOLDER):
         setting = f"{FOLDER_VARIABLE}={shlex.quote(str(children.credentials))}"
         click.echo(f"Other commands of the shop need: export {setting}", err=True)
+    click.echo(access, err=True)
     pages = [f"{name} http://{children.all[at].endpoint}" for name, at in _PAGES.items()]
     if console_url:
         pages.append(f"console {console_url}")

@@ -14,7 +14,7 @@ import msgspec
 
 from trypact_shop.access import RIGHTS, methods_of, server_of
 from trypact_shop.contracts.errors import Invalid, Unauthenticated
-from trypact_shop.credentials import FOLDER_VARIABLE, configured_folder, write_secret
+from trypact_shop.credentials import FOLDER_VARIABLE, configured_folder, token_path, write_secret
 
 METADATA_KEY = "trypact-shop-key"
 _FILE = "keys.json"
@@ -50,15 +50,29 @@ def load_keys(name: str, folder: Path | None = None) -> Keys:
 
 
 def write_keys(folder: Path) -> None:
-    """Write the keys of all services; existing keys stay valid. Raises Invalid or OSError."""
+    """Write the keys of all services. Raises Invalid or OSError.
+
+    Existing keys stay valid, unless a file of their caller or of their server is missing. That
+    service may have been compromised, and knows both the keys that it sends and those it receives.
+    """
+    old = {name: _kept_keys(name, folder) for name in RIGHTS}
     keys = {name: Keys() for name in RIGHTS}
     for name in RIGHTS:
-        old = load_keys(name, folder) if (folder / name / _FILE).exists() else Keys()
         for server in sorted(set(map(server_of, methods_of(name)))):
-            key = keys[name].sends[server] = old.sends.get(server) or secrets.token_hex(32)
+            key = old[name].sends.get(server, "")
+            if old[server].accepts.get(_hash(key)) != name:
+                key = secrets.token_hex(32)
+            keys[name].sends[server] = key
             keys[server].accepts[_hash(key)] = name
     for name, own in keys.items():
         write_secret(folder / name / _FILE, msgspec.json.format(msgspec.json.encode(own)))
+
+
+def _kept_keys(name: str, folder: Path) -> Keys:
+    lacks_token = bool(RIGHTS[name].scopes) and not token_path(folder, name).exists()
+    if lacks_token or not (folder / name / _FILE).exists():
+        return Keys()
+    return load_keys(name, folder)
 
 
 def with_key(channel: Any, keys: Keys, server: str) -> Any:

@@ -6,7 +6,7 @@ from typing import Any
 
 from trypact.protocol.admin_socket import local_socket
 from trypact.protocol.channels import Channel, Connector
-from trypact.protocol.metadata import AUTHORIZATION, BEARER, token_metadata
+from trypact.protocol.metadata import AUTHORIZATION, BEARER, Metadata, token_metadata
 from trypact.v1 import access_pb2, access_pb2_grpc
 
 from trypact_shop.access import RIGHTS
@@ -32,9 +32,14 @@ class TokenIssuer:
     """
 
     def __init__(self, coordinator: str, admin_token: str = "") -> None:
-        own = ((AUTHORIZATION, BEARER + admin_token),)
-        self._metadata = own if admin_token else token_metadata()
-        self._channel = Channel(Connector(None), local_socket(coordinator.split(",")[0].strip()))
+        first = coordinator.split(",")[0].strip()
+        address = local_socket(first)
+        # The socket would reject a token of another coordinator.
+        self._metadata: Metadata = ()
+        if address == first:
+            own = ((AUTHORIZATION, BEARER + admin_token),)
+            self._metadata = own if admin_token else token_metadata()
+        self._channel = Channel(Connector(None), address)
         self._stub: Any = access_pb2_grpc.AccessServiceStub(self._channel)  # type: ignore[call-overload]
 
     def close(self) -> None:
@@ -69,7 +74,7 @@ class TokenIssuer:
         valid = [each for each in known if _is_valid(each, now_us)]
         if not valid:
             if stored is not None and stored.HasField("revoked_at"):
-                why = f"the token {name} was revoked; delete {path} to create a new one"
+                why = f"the token {name} was revoked; delete {path.parent} to replace its secrets"
                 raise PreconditionFailed(why)
             write_secret(path, self._call("CreateToken", name=name, scopes=scopes).secret.encode())
             return
@@ -78,7 +83,8 @@ class TokenIssuer:
             added, removed = sorted(set(scopes) - granted), sorted(granted - set(scopes))
             self._call("UpdateToken", name=name, add_scopes=added, remove_scopes=removed)
         if stored not in valid:
-            write_secret(path, self._call("RotateToken", name=name).secret.encode())
+            # Without an overlap, because the previous token may be stolen.
+            write_secret(path, self._call("RotateToken", name=name, overlap_ms=0).secret.encode())
 
     def _call(self, method: str, **fields: Any) -> Any:
         request = getattr(access_pb2, f"{method}Request")(**fields)

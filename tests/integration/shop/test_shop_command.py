@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 import signal
 import socket
 from collections.abc import Callable
@@ -13,11 +14,14 @@ import httpx
 import psycopg
 import pytest
 from trypact import SyncClient
+from trypact.errors import Unauthenticated
 from trypact_coordinator.cli.main import main
 from trypact_shop import seed
+from trypact_shop.cli import processes
 from trypact_shop.cli.errors import CONFLICT
 from trypact_shop.credentials.tokens import TokenIssuer
 from trypact_shop.demo.cluster import ShopCluster, wait_for
+from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Child, Children, find_trypact
 from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
@@ -457,6 +461,7 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     up = Child("up", [*command, "--coordinator", coordinator.endpoint], "", tmp_path)
     up.launch(environment)
     wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 90)
+    assert "warning: the coordinator accepts callers without a token" in up.tail()
     assert "  kiln, harbour     ship orders and answer returns" in up.tail()
     # The last line repeats the addresses of the storefront and the gateway.
     assert up.tail(20).count("127.0.0.1:") == len(ENDPOINTS) + 2 * len(["storefront", "gateway"])
@@ -509,18 +514,60 @@ def test_shop_credentials_restores_the_table_and_keeps_valid_secrets(
         assert (code, "a token that has the scope admin" in err) == (1, True)
 
         token("update", "shop-coupon", "--add-scope", "initiator:balance.*")
-        (folder / "balance/token").unlink()
         assert run(*words, folder)[0] == 0
-        assert [path for path, text in files().items() if first[path] != text] == [
-            folder / "balance/token"
-        ]
+        assert files() == first
         assert "balance.*" not in token("list", "-o", "jsonl")
+
+        shutil.rmtree(folder / "balance")
+        assert run(*words, folder)[0] == 0
+        assert {path.parent.name for path, text in files().items() if first[path] != text} == {
+            "balance",
+            "operator",
+            "storefront",
+        }
+        monkeypatch.setenv("TRYPACT_TOKEN", first[folder / "balance/token"])
+        with SyncClient(coordinator.endpoint) as client, pytest.raises(Unauthenticated):
+            client.actions()
+        monkeypatch.delenv("TRYPACT_TOKEN")
 
         token("revoke", "shop-coupon")
         code, _, err = run(*words, folder)
-        assert (code, f"was revoked; delete {folder / 'coupon/token'}" in err) == (1, True)
-        (folder / "coupon/token").unlink()
+        assert (code, f"was revoked; delete {folder / 'coupon'} to" in err) == (1, True)
+        shutil.rmtree(folder / "coupon")
         assert run(*words, folder)[0] == 0
+
+
+@pytest.mark.usefixtures("cluster")
+def test_shop_up_requires_tokens_at_its_own_coordinator_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class WithoutPages(Children):
+        """The HTTP ports of `trypact dev` may be in use."""
+
+        def add_coordinator(self, listen: str) -> Child:
+            child = super().add_coordinator(listen)
+            child.variables |= {"TRYPACT_HTTP_LISTEN": "off", "TRYPACT_CONSOLE_LISTEN": "off"}
+            return child
+
+    token = tmp_path / "credentials/operator/token"
+    with closing(Ports(1)) as ports:
+        address = f"127.0.0.1:{ports.numbers[0]}"
+        tx_list = ["tx", "list", "--server", address]
+        # Its second start follows another coordinator, in a terminal with the operator's token.
+        for is_own in (True, False, True):
+            with WithoutPages(tmp_path) as children, monkeypatch.context() as patch:
+                if not is_own:
+                    serve = [find_trypact(), "serve", "--journal", f"sqlite:///{tmp_path}/other.db"]
+                    children.add("other", serve, address).start()
+                patch.setenv("TRYPACT_TOKEN_FILE", str(token))
+                note = processes._prepare_coordinator(children, address, is_own=is_own)
+                patch.delenv("TRYPACT_TOKEN_FILE")
+                # Not as a file, because this process caches its previous content.
+                patch.setenv("TRYPACT_TOKEN", token.read_text())
+                assert main(tx_list) == 0
+                patch.delenv("TRYPACT_TOKEN")
+                assert (main(tx_list) != 0) == is_own, capsys.readouterr()
+                assert (f"export TRYPACT_TOKEN_FILE={token}" if is_own else "warning: ") in note
 
 
 def test_shop_command_explains_missing_and_foreign_keys(

@@ -9,6 +9,8 @@ import trypact_shop
 from trypact_shop import seed
 from trypact_shop.access import OPERATOR, RIGHTS, STOREFRONT, methods_of
 from trypact_shop.contracts.business import STOCK
+from trypact_shop.credentials import token_path, write_secret
+from trypact_shop.credentials.keys import METADATA_KEY, load_keys, write_keys
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
 SHOP = Path(trypact_shop.__path__[0])
@@ -100,3 +102,24 @@ def test_rights_have_exactly_the_methods_that_a_caller_uses(caller: str) -> None
 
 def test_rights_give_each_method_a_caller() -> None:
     assert set().union(*map(methods_of, RIGHTS)) == set(all_methods())
+
+
+@pytest.mark.parametrize("deleted", ["token", "keys.json"])
+def test_keys_that_a_service_knows_are_replaced_when_one_of_its_files_is_deleted(
+    tmp_path: Path, deleted: str
+) -> None:
+    def write() -> dict[tuple[str, str], str]:
+        write_keys(tmp_path)
+        keys = {name: load_keys(name, tmp_path) for name in RIGHTS}
+        sent = {(name, at): key for name in keys for at, key in keys[name].sends.items()}
+        assert all(keys[at].caller_of({METADATA_KEY: sent[name, at]}) == name for name, at in sent)
+        assert sum(len(each.accepts) for each in keys.values()) == len(sent)
+        return sent
+
+    for name in RIGHTS:
+        write_secret(token_path(tmp_path, name), b"token")
+    before = write()
+    (tmp_path / "order" / deleted).unlink()
+
+    replaced = {pair for pair, key in write().items() if key != before[pair]}
+    assert replaced == {pair for pair in before if "order" in pair}
