@@ -306,8 +306,10 @@ class Registration:
         kind, message = type(error).__name__, str(error)
         if isinstance(error, grpc.aio.AioRpcError):
             kind, message = error.code().name, error.details() or ""
+        # Each denial names another missing scope.
+        cause = message if kind == grpc.StatusCode.PERMISSION_DENIED.name else kind
         # The channel logs the faults of its connection.
-        if kind != self._last_error and not isinstance(error, ConnectionFailed):
+        if cause != self._last_error and not isinstance(error, ConnectionFailed):
             logger.warning(
                 "registering %s with the coordinator at %s failed and is retried: %s: %s",
                 self._request.participant,
@@ -315,7 +317,7 @@ class Registration:
                 kind,
                 message,
             )
-        self._last_error = kind
+        self._last_error = cause
 
 
 async def _local_address(target: str, family: socket.AddressFamily) -> str:
