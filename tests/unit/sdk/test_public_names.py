@@ -25,7 +25,7 @@ NOT_IMPORTED = {
 }  # fmt: skip
 # Each takes several milliseconds of the 250 that an import may take.
 NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.otel", "trypact.testing"}
-# All exported names together load 51 modules of trypact; a few more are acceptable.
+# All exported names together load 67 modules of trypact; a few more are acceptable.
 MODULES_MAX = 70
 
 
