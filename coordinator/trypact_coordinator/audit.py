@@ -56,8 +56,8 @@ class AuditEntry(msgspec.Struct, frozen=True, gc=False):
     detail: str = ""
     # "" without a token.
     token_id: str = ""
-    # "socket" for a caller of the Unix socket, "coordinator" if another one forwarded the call, or
-    # what the caller declares: "cli", "console" or "api".
+    # "socket" for a caller of the Unix socket, "coordinator" if another one forwarded the call, and
+    # "api" otherwise.
     client: str = ""
     # The network address of the caller.
     peer: str = ""

@@ -169,7 +169,11 @@ def rotate(
 @click.argument("name")
 @remote_options
 def revoke(name: str, server: str, timeout: int) -> None:
-    """Revoke all tokens of a service or person."""
+    """Revoke all tokens of a service or person.
+
+    The instances that they have registered are removed, and so are their subscriptions. To keep
+    the messages of a service that stays, use `trypact token rotate NAME --overlap 0s` instead.
+    """
     from trypact.v1 import access_pb2
 
     with connected(local_socket(server), timeout) as remote:

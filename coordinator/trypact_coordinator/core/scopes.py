@@ -41,6 +41,11 @@ SCOPES = (
     PAYLOADS,
     ADMIN,
 )
+# What a denial says if the request does not show the narrowest scope.
+_UNSPECIFIC = {
+    INITIATOR: (INITIATOR, f". The scope {INITIATOR}:PATTERN would allow only some actions"),
+    PARTICIPANT: (f"{PARTICIPANT}:NAME", ". Replace NAME with the name of the participant"),
+}
 
 
 class JoinedCall(NamedTuple):
@@ -87,6 +92,12 @@ class Rights:
         """Require one of these scopes. The error names the first."""
         if not any(map(self.has, scopes)):
             raise self._lacks(scopes[0])
+
+    def require_participant(self, name: str) -> None:
+        """Require the right to act as a participant."""
+        if not self.has(f"{PARTICIPANT}:{name}"):
+            check_participant(name)
+            raise self._lacks(f"{PARTICIPANT}:{name}")
 
     def may_name(self, name: str) -> bool:
         """Return whether the caller's branches may name an action or a topic."""
@@ -182,7 +193,7 @@ class Rights:
         return False
 
     def _lacks(self, scope: str) -> NotAllowed:
-        scope = f"{PARTICIPANT}:NAME" if scope == PARTICIPANT else scope
+        scope, remark = _UNSPECIFIC.get(scope, (scope, ""))
         if self._is_certificate:
             return NotAllowed(
                 f"the certificate of {self.name!r} lacks the scope {scope}; issue one with a URI "
@@ -191,7 +202,7 @@ class Rights:
         command = shlex.join(["trypact", "token", "update", self.name, "--add-scope", scope])
         return NotAllowed(
             f"the token of {self.name!r} lacks the scope {scope}; an administrator grants it with "
-            f"`{command}`"
+            f"`{command}`{remark}"
         )
 
 

@@ -49,7 +49,7 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
-from trypact_coordinator.core.scopes import INITIATOR, PARTICIPANT, UNRESTRICTED, JoinedCall, Rights
+from trypact_coordinator.core.scopes import INITIATOR, UNRESTRICTED, JoinedCall, Rights
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
@@ -730,7 +730,7 @@ class Coordinator:
         branch = tx.branch(branch_id)
         if branch is None:
             raise UnknownBranch(f"transaction {xid} has no branch {branch_id!r}")
-        rights.require(f"{PARTICIPANT}:{branch.spec.participant}")
+        rights.require_participant(branch.spec.participant)
         is_outstanding = OUTSTANDING_OPERATION.get(branch.state) is operation
         tx = await self._driver.request(xid, Reported(branch_id, operation, answer))
         return tx.decision, is_outstanding

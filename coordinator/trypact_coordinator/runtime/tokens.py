@@ -90,11 +90,13 @@ class Tokens:
             self._reserved_prefixes = reserved_prefixes(chain(*newest.values()))
         return self._reserved_prefixes
 
+    def find(self, secret: str) -> Token | None:
+        """Return the token that a caller has sent, even if it was revoked or has expired."""
+        return self._by_hash.get(_hash(secret)) if self._by_hash else None
+
     def authenticate(self, secret: str) -> Token | None:
         """Return the token that a caller has sent, or None if it is not valid."""
-        if not self._by_hash:
-            return None
-        token = self._by_hash.get(_hash(secret))
+        token = self.find(secret)
         if token is None or not self.is_valid(token):
             return None
         now = self._clock.now()

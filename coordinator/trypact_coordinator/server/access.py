@@ -1,12 +1,12 @@
 """Decides which callers may call which methods of the coordinator.
 
 `SCOPES` has the scopes of every method; a method without an entry is rejected. Some rights depend
-on the request, for example on the name of a participant. The services check those with the
-`Rights` of `current_caller`.
+on a transaction, for example on its owner. The services check those with the `Rights` of
+`current_caller`.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from trypact_coordinator.core.scopes import (
     rights_of,
 )
 from trypact_coordinator.core.scopes import SCOPES as TOKEN_SCOPES
+from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.ports import Token
 from trypact_coordinator.runtime.tokens import Tokens
 
@@ -136,10 +137,6 @@ class Caller(NamedTuple):
         """Raise NotAllowed unless the caller has one of these scopes."""
         self.rights.require(*scopes)
 
-    def require_participant(self, name: str) -> None:
-        """Raise NotAllowed unless the caller may act as a participant."""
-        self.require(f"{PARTICIPANT}:{name}")
-
 
 # Marks a request that another coordinator forwards; the value is the signed address of its
 # sender. It is not forwarded again.
@@ -157,6 +154,12 @@ _caller: ContextVar[Caller] = ContextVar("caller", default=_WITHOUT_TOKEN)
 def has_token(context: Any) -> bool:
     """Return whether a gRPC call has a token, valid or not."""
     return AUTHORIZATION in dict(context.invocation_metadata() or ())
+
+
+def bearer_token(context: Any) -> str:
+    """Return the token that a gRPC call has, valid or not; "" without one."""
+    header: str = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
+    return header.removeprefix(BEARER)
 
 
 def current_caller() -> Caller:
@@ -184,7 +187,7 @@ class AccessControl:
     def _is_open(self) -> bool:
         return not (self._requires_token or self._tokens.are_required)
 
-    def authorize(self, method: str, context: Any) -> Caller:
+    def authorize(self, method: str, context: Any, request: object) -> Caller:
         """Return the sender of a gRPC call, and make it the current caller.
 
         Raises Unauthenticated or NotAllowed.
@@ -212,7 +215,12 @@ class AccessControl:
                 raise Unauthenticated
         # A denied call is recorded with its caller too.
         _caller.set(caller)
-        caller.require(*scopes)
+        if scopes == (PARTICIPANT,) and hasattr(request, "participant"):
+            caller.rights.require_participant(request.participant)
+        elif not caller.has_any(scopes):
+            # The denial names the narrowest scope that the request needs.
+            caller.rights.require_branches(_named_branches(request))
+            caller.require(*scopes)
         return caller
 
     def authorize_http(self, header: str) -> None:
@@ -252,6 +260,13 @@ class AccessControl:
             if token is not None:
                 return Caller(token)
         return _WITHOUT_TOKEN if self._is_open else None
+
+
+def _named_branches(request: Any) -> Iterator[BranchSpec]:
+    """Yield the actions and topics that a request of an initiator names."""
+    branches = [request.branch] if hasattr(request, "branch") else getattr(request, "branches", ())
+    for branch in branches:
+        yield BranchSpec(branch.id, Kind.TCC, branch.action, topic=branch.topic)
 
 
 def certificate_token(uris: Iterable[str]) -> Token | None:

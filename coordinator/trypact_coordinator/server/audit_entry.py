@@ -14,8 +14,6 @@ from trypact_coordinator.server.forwarding import forwarded_for
 UNAUTHENTICATED = "unauthenticated"
 _DETAIL_BYTES_MAX = 1024
 _PEER_BYTES_MAX = 128
-# The start of the header `user-agent` -> the column `client`.
-_CLIENTS = {"trypact-cli": "cli", "trypact-console": "console"}
 
 
 def audit_entry(
@@ -45,8 +43,7 @@ def audit_entry(
     elif context.peer().startswith("unix:"):
         client = SOCKET
     else:
-        agent = dict(context.invocation_metadata() or ()).get("user-agent", "")
-        client = _CLIENTS.get(str(agent).partition(" ")[0].partition("/")[0], "api")
+        client = "api"
     return AuditEntry(
         at=coordinator.clock.now(),
         actor=shorten(caller.name or actor or SOCKET_ACTOR, ACTOR_BYTES_MAX),

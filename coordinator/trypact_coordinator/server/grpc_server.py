@@ -13,6 +13,7 @@ import grpc
 import structlog
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
+from msgspec.structs import replace
 from trypact.protocol.admin_socket import OFF, socket_path
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS, ping_options
@@ -39,7 +40,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.server.access import AccessControl, Caller, has_token
+from trypact_coordinator.server.access import AccessControl, Caller, bearer_token, has_token
 from trypact_coordinator.server.access_service import AccessService
 from trypact_coordinator.server.admin.service import AdminService
 from trypact_coordinator.server.admin_socket import bind_admin_socket
@@ -226,32 +227,32 @@ class Server:
             return self._coordinator.readiness.request()
         return nullcontext()
 
-    async def _admit(self, method: str, context: Any) -> Caller:
+    async def _admit(self, method: str, context: Any, request: object) -> Caller:
         expected = dict(context.invocation_metadata() or ()).get(INSTALLATION)
         if expected and self._ready and expected != self._installation:
             own = self._installation or "of a journal in memory"
             raise OtherInstallation(
                 f"the coordinator belongs to the installation {own}, not to {expected}"
             )
-        caller = await self._authorize(method, context)
+        caller = await self._authorize(method, context, request)
         if expected == "" and self._installation:
             await context.send_initial_metadata(((INSTALLATION, self._installation),))
         return caller
 
-    async def _authorize(self, method: str, context: Any) -> Caller:
+    async def _authorize(self, method: str, context: Any, request: object) -> Caller:
         if method.startswith(_HEALTH):
             return Caller()
         if not self._ready or self._access is None:
             raise Starting
         try:
-            return self._access.authorize(method, context)
+            return self._access.authorize(method, context, request)
         except Unauthenticated:
             if not has_token(context) or self._coordinator is None:
                 raise
             # Another coordinator may have created the token.
             if not await self._coordinator.exchange():
                 raise
-        return self._access.authorize(method, context)
+        return self._access.authorize(method, context, request)
 
     async def _forward(self, method: str, request: Any, held: HeldElsewhere, context: Any) -> bytes:
         """Forward a request; see `Forwarder.forward`."""
@@ -281,6 +282,9 @@ class Server:
                 result=DENIED,
                 detail=str(error),
             )
+            if token := self._coordinator.tokens.find(bearer_token(context)):
+                # An operator needs to see that a revoked token is still in use, and where.
+                entry = replace(entry, actor=token.name, token_id=token.id)
             self._coordinator.audit.on_denied(entry)
 
     async def _set_health(self, status: health_pb2.HealthCheckResponse.ServingStatus) -> None:

@@ -4,8 +4,8 @@ Only this module aborts RPCs.
 """
 
 import asyncio
-from collections.abc import AsyncIterable, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, aclosing
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from typing import Any, NoReturn, TypeAlias
 
 import grpc
@@ -55,8 +55,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     It forwards a unary call whose transaction is driven by another coordinator.
 
     Args:
-        admit: returns the caller for the full name of a method and the call's context; raises to
-            reject the call.
+        admit: returns the caller for the full name of a method, the call's context and its request,
+            which is None for a stream; raises to reject the call.
         serving: returns the context manager around an admitted call of a method; it raises to
             reject or to end the call.
         is_valid: whether a stream or a call in progress may continue.
@@ -67,7 +67,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
 
     def __init__(
         self,
-        admit: Callable[[str, Any], Awaitable[Caller]],
+        admit: Callable[[str, Any, object], Awaitable[Caller]],
         serving: Callable[[str], AbstractAsyncContextManager[None]],
         is_valid: Callable[[Caller], bool],
         on_denied: Callable[[str, Any, CoordinatorError], None],
@@ -77,7 +77,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         self._serving = serving
         self._forward = forward
         self._on_denied = on_denied
-        self._is_valid = is_valid
+        self._access = _AccessWatch(is_valid)
         self._wrapped: dict[str, _Handler] = {}
 
     async def intercept_service(
@@ -114,10 +114,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         async def wrapped(requests: AsyncIterable[object], context: Any) -> None:
             responses = None
             try:
-                caller = await self._admit(method, context)
+                caller = await self._admit(method, context, None)
                 async with (
                     self._serving(method),
-                    _EndedUnless(lambda: self._is_valid(caller)),
+                    self._access.call(caller),
                     aclosing(serve(requests, context)) as responses,
                 ):
                     async for response in responses:
@@ -152,10 +152,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             return response if isinstance(response, bytes) else serialize(response)
 
         async def process(request: object, context: Any) -> object:
-            caller = await self._admit(method, context)
+            caller = await self._admit(method, context, request)
             if isinstance(request, UndecodableRequest):
                 raise InvalidArgument("request", f"is not a valid message of {method}")
-            async with self._serving(method), _EndedUnless(lambda: self._is_valid(caller)):
+            async with self._serving(method), self._access.call(caller):
                 try:
                     return await serve(request, context)
                 except HeldElsewhere as held:
@@ -184,30 +184,46 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         )
 
 
-class _EndedUnless:
-    """Ends an `async with` block with _AccessEnded when a condition becomes false."""
+class _AccessWatch:
+    """Ends the calls in progress whose caller has lost its rights.
 
-    def __init__(self, condition: Callable[[], bool]) -> None:
-        self._condition = condition
-        self._timeout = asyncio.timeout(None)
-        self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(RECHECK_SECONDS, self._check)
+    One timer checks all calls, because a timer for each would cost more than the other checks of a
+    call together.
+    """
 
-    async def __aenter__(self) -> None:
-        await self._timeout.__aenter__()
+    def __init__(self, is_valid: Callable[[Caller], bool]) -> None:
+        self._is_valid = is_valid
+        self._calls: dict[asyncio.Timeout, Caller] = {}
+        self._is_scheduled = False
 
-    async def __aexit__(self, *error: Any) -> None:
-        self._timer.cancel()
+    @asynccontextmanager
+    async def call(self, caller: Caller) -> AsyncIterator[None]:
+        """Run the block of one call. Raises _AccessEnded."""
+        interruption = asyncio.timeout(None)
         try:
-            await self._timeout.__aexit__(*error)
+            async with interruption:
+                self._calls[interruption] = caller
+                self._schedule()
+                yield
         except TimeoutError:
-            raise _AccessEnded from None
+            if interruption.expired():
+                raise _AccessEnded from None
+            raise
+        finally:
+            self._calls.pop(interruption, None)
+
+    def _schedule(self) -> None:
+        if self._calls and not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_later(RECHECK_SECONDS, self._check)
 
     def _check(self) -> None:
-        if self._condition():
-            self._timer = self._loop.call_later(RECHECK_SECONDS, self._check)
-        else:
-            self._timeout.reschedule(self._loop.time())
+        self._is_scheduled = False
+        for interruption, caller in list(self._calls.items()):
+            if not self._is_valid(caller):
+                del self._calls[interruption]
+                interruption.reschedule(0)
+        self._schedule()
 
 
 async def _abort(context: Any, status: status_pb2.Status) -> NoReturn:

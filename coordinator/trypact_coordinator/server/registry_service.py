@@ -68,7 +68,6 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self, request: registry_pb2.RegisterRequest, context: object
     ) -> registry_pb2.RegisterResponse:
         """Register an instance and its actions in the journal, and call its endpoint back."""
-        current_caller().require_participant(request.participant)
         caller = current_caller()
         instance = replace(
             wire.instance_of(request, self._coordinator.clock.now()),
@@ -102,7 +101,6 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self, request: registry_pb2.RenewRequest, context: object
     ) -> registry_pb2.RenewResponse:
         """Record a heartbeat."""
-        current_caller().require_participant(request.participant)
         check_size("instance", request.instance, limits.INSTANCE_BYTES_MAX)
         known = await self._registry.renew(
             request.participant,
@@ -135,7 +133,6 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         self, request: registry_pb2.DeregisterRequest, context: object
     ) -> registry_pb2.DeregisterResponse:
         """Deregister an instance. It may receive calls of open transactions until it lapses."""
-        current_caller().require_participant(request.participant)
         async with self._limited():
             await self._registry.deregister(
                 request.participant, request.instance, request.process_id, _credential()

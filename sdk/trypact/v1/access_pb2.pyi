@@ -502,9 +502,7 @@ class AuditRow(_message.Message):
     detail: _builtins.str
     token_id: _builtins.str
     client: _builtins.str
-    """"socket", "coordinator" if another one forwarded the call, or what the caller declares: "cli",
-    "console" or "api".
-    """
+    """"socket", "coordinator" if another one forwarded the call, or "api"."""
     peer: _builtins.str
     """The network address of the caller."""
     previous_hashes: _builtins.str

@@ -59,7 +59,7 @@ async def test_audit_lists_commands_by_actor_command_xid_and_day(tmp_path: Path)
 
         written = await run("audit", "list", "-o", "csv", server=server)
         rows = list(csv.DictReader(io.StringIO(written.out)))
-        assert [row["client"] for row in rows] == ["cli"] * 3
+        assert [row["client"] for row in rows] == ["api"] * 3
         # A spreadsheet does not evaluate it.
         assert rows[1]["reason"] == "'=1+1"
 

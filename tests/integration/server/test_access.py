@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 from trypact.v1 import access_pb2, access_pb2_grpc, admin_pb2, initiator_pb2, registry_pb2
+from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.core.errors import Unauthenticated
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server import interceptor
@@ -94,6 +95,44 @@ async def test_participant_token_cannot_register_another_participant(harness: Ha
     assert "`trypact token update payment --add-scope participant:mail`" in found[0].message
     names = [view.name for view in harness.coordinator.registry.overview()]
     assert names == ["inventory", "payment"]
+
+
+@pytest.mark.parametrize("scope", ["initiator:inventory.reserve", "participant:mail"])
+async def test_denial_names_the_narrowest_scope_when_the_token_has_none_of_its_kind(
+    harness: Harness, scope: str
+) -> None:
+    await create_token(harness, "root", "admin")
+    token = metadata(await create_token(harness, "new", "viewer"))
+
+    async def call() -> None:
+        if scope.startswith("initiator"):
+            request = initiator_pb2.ExecuteRequest(
+                begin={"xid": "t", "name": "t"}, branches=[branch()], wait_until=2
+            )
+            await harness.transactions.Execute(request, metadata=token)
+        else:
+            renewal = registry_pb2.RenewRequest(participant="mail", instance="1")
+            await harness.registry.Renew(renewal, metadata=token)
+
+    with refused("PERMISSION_DENIED", "NOT_ALLOWED") as found:
+        await call()
+    await harness.coordinator.tokens.update("new", [scope], [])
+    await call()
+
+    assert found[0].message.endswith(f"`trypact token update new --add-scope {scope}`")
+
+
+async def test_audit_row_of_a_denied_call_names_its_revoked_token(harness: Harness) -> None:
+    await create_token(harness, "root", "admin")
+    token = await create_token(harness, "ada", "viewer")
+    await harness.coordinator.tokens.revoke("ada")
+
+    with refused("UNAUTHENTICATED", "UNAUTHENTICATED"):
+        await harness.admin.ListCauses(admin_pb2.ListCausesRequest(), metadata=metadata(token))
+    await harness.coordinator.audit.close()
+
+    (row,) = await harness.coordinator.audit.find(AuditQuery("ada"), (1 << 62, 0, 0), 10)
+    assert (row.entry.result, row.entry.token_id) == ("denied", token.split("_")[1])
 
 
 async def test_results_are_shown_only_with_the_scope_payloads(harness: Harness) -> None:
