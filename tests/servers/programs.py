@@ -51,10 +51,12 @@ PROGRAMS = {
         f"{CACHE}/kafka:{_PATH}",
         advice="install Java 17 and Maven, and run tools/servers.sh",
     ),
-    # Fetches the jars of Kafka.
-    "maven": Program(("mvn",), "default-jre-headless maven"),
+    # Builds the library for Java, and fetches the jars of Kafka.
+    "maven": Program(("mvn", "javac"), "default-jdk-headless maven"),
     "chromium": Program(("chromium",), "chromium"),
     "node": Program(("node", "npm"), "nodejs npm"),
+    "go": Program(("go",), "golang-go", f"{_PATH}:/usr/local/go/bin"),
+    "nginx": Program(("nginx",), "nginx-light"),
     "promtool": Program(("promtool",), "prometheus", f"{Path(sys.executable).parent}:{_PATH}"),
     "systemd": Program(("systemd-analyze",), "systemd"),
     "curl": Program(("curl",), "curl"),

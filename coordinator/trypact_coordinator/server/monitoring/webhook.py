@@ -5,9 +5,6 @@ The headers are those of https://www.standardwebhooks.com, whose libraries verif
 
 import asyncio
 import base64
-import binascii
-import hashlib
-import hmac
 import json
 import urllib.error
 import urllib.request
@@ -15,10 +12,11 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from trypact.protocol.signatures import key_of, signed_headers
+
 _TIMEOUT_S = 5.0
 # The statuses of a proxy whose server is down.
 _GATEWAY_ERRORS = (502, 503, 504)
-_SECRET_PREFIX = "whsec_"  # noqa: S105 - the prefix of all secrets
 
 
 class WebhookFailed(Exception):
@@ -47,7 +45,7 @@ class Webhook:
         if credentials:
             pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
             self._headers["authorization"] = f"Basic {base64.b64encode(pair).decode()}"
-        self._key = _decode(secret)
+        self._keys = [key_of(secret)] if secret else []
 
     async def send(self, message_id: str, timestamp_s: int, body: dict[str, Any]) -> None:
         """Send a notification. Raises WebhookFailed.
@@ -58,15 +56,7 @@ class Webhook:
             body: the content.
         """
         data = json.dumps(body, ensure_ascii=False).encode()
-        headers = {
-            **self._headers,
-            "webhook-id": message_id,
-            "webhook-timestamp": str(timestamp_s),
-        }
-        if self._key:
-            signed = f"{message_id}.{timestamp_s}.".encode() + data
-            digest = hmac.digest(self._key, signed, hashlib.sha256)
-            headers["webhook-signature"] = f"v1,{base64.b64encode(digest).decode()}"
+        headers = self._headers | signed_headers(self._keys, message_id, timestamp_s, data)
         request = urllib.request.Request(self._url, data, headers, method="POST")  # noqa: S310
         await asyncio.to_thread(_post, request)
 
@@ -89,12 +79,3 @@ def _post(request: urllib.request.Request) -> None:
         if isinstance(error, urllib.error.HTTPError) and error.code not in _GATEWAY_ERRORS:
             raise WebhookRejected(message) from None
         raise WebhookFailed(message) from None
-
-
-def _decode(secret: str) -> bytes:
-    if not secret.startswith(_SECRET_PREFIX):
-        return secret.encode()
-    try:
-        return base64.b64decode(secret.removeprefix(_SECRET_PREFIX), validate=True)
-    except binascii.Error as error:
-        raise ValueError(f"has no base64 text after {_SECRET_PREFIX}") from error
