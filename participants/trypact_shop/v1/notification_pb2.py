@@ -24,13 +24,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"trypact_shop/v1/notification.proto\x12\x0ftrypact_shop.v1\"\x16\n\x14GetSentTotalsRequest\"%\n\x15GetSentTotalsResponse\x12\x0c\n\x04sent\x18\x01 \x01(\x03\x32u\n\x13NotificationService\x12^\n\rGetSentTotals\x12%.trypact_shop.v1.GetSentTotalsRequest\x1a&.trypact_shop.v1.GetSentTotalsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"trypact_shop/v1/notification.proto\x12\x0ftrypact_shop.v1\"\x16\n\x14GetSentTotalsRequest\"%\n\x15GetSentTotalsResponse\x12\x0c\n\x04sent\x18\x01 \x01(\x03\x32u\n\x13NotificationService\x12^\n\rGetSentTotals\x12%.trypact_shop.v1.GetSentTotalsRequest\x1a&.trypact_shop.v1.GetSentTotalsResponseB[\n\x0ftrypact_shop.v1B\x11NotificationProtoP\x01Z3trypact.example/proto/trypact_shop/v1;trypactshopv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'trypact_shop.v1.notification_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\017trypact_shop.v1B\021NotificationProtoP\001Z3trypact.example/proto/trypact_shop/v1;trypactshopv1'
   _globals['_GETSENTTOTALSREQUEST']._serialized_start=55
   _globals['_GETSENTTOTALSREQUEST']._serialized_end=77
   _globals['_GETSENTTOTALSRESPONSE']._serialized_start=79
