@@ -178,7 +178,8 @@ def background_examples() -> list[Example]:
         Example(
             "inventory.release",
             "The periodic stock check releases the stock of a cancelled or missing order. A later"
-            " `order.cancel` succeeds, and does not release it again.",
+            " `order.cancel` succeeds, and does not release it again. The message is only"
+            " sent for a cancelled order.",
             Release(7, 0).branches(),
         ),
         Example(

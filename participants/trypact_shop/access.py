@@ -2,6 +2,9 @@
 
 `trypact shop up` and `trypact shop credentials` create the tokens and the keys from this table, and
 the services check each call of their own gRPC methods against it.
+
+Only one service may name each action and topic, so a participant knows the sender of each call.
+Other services report to the order service, which checks the report and builds the branches itself.
 """
 
 from collections.abc import Mapping
@@ -25,8 +28,7 @@ OPERATOR = "operator"
 WAREHOUSE = "warehouse"
 
 RIGHTS: Mapping[str, Rights] = {
-    # It starts all flows except those of a payment. It needs `inventory.deduct` only to check that
-    # the action is registered before it accepts an order.
+    # It starts all flows that change an order.
     "order": Rights(
         scopes="""
             participant:order
@@ -35,7 +37,7 @@ RIGHTS: Mapping[str, Rights] = {
             initiator:order.settle initiator:order.expire initiator:order.receive_due
             initiator:order.settle_due initiator:order.return_due
             initiator:order.created initiator:order.paid initiator:order.cancelled
-            initiator:order.refunded
+            initiator:order.refunded initiator:order.pay
             initiator:inventory.reserve initiator:inventory.deduct initiator:inventory.release
             initiator:inventory.return initiator:inventory.write_off
             initiator:coupon.use initiator:coupon.give_back
@@ -48,6 +50,7 @@ RIGHTS: Mapping[str, Rights] = {
             initiator:checkout.clear_cart initiator:notification.send
             xid:order- xid:order.cancel- xid:order.reprice- xid:order.refund- xid:order.ship-
             xid:order.receive- xid:order.return- xid:order.settle- xid:order.settle_timer-
+            xid:order.pay- xid:inventory.release-
         """,
         calls={
             "CouponService": "GetCoupon",
@@ -55,34 +58,22 @@ RIGHTS: Mapping[str, Rights] = {
             "MemberService": "GetUser",
         },
     ),
-    # It marks orders as paid, and delivers their goods.
+    # It reports payments, and refunds those that their order refuses.
     "payment": Rights(
         scopes="""
             participant:payment
-            initiator:order.pay initiator:order.paid initiator:payment.refund
-            initiator:inventory.deduct initiator:member.extend initiator:supplier.recharge
-            initiator:notification.send
-            xid:order.pay- xid:payment.refund-
+            initiator:payment.refund initiator:notification.send_refund
+            xid:payment.refund-
         """,
-        calls={"OrderService": "GetOrder"},
+        calls={"OrderService": "GetOrder PayOrder"},
         reads={
             "OrderService.GetOrder": """
-                order.order_id order.buyer_user_id order.status order.business order.extra
+                order.order_id order.buyer_user_id order.status
                 order.price_cents order.pay_amount_cents
-                order.shops.items.sku_id order.shops.items.quantity
-            """
+            """,
         },
     ),
-    # It releases the stock of cancelled and missing orders.
-    "inventory": Rights(
-        scopes="""
-            participant:inventory
-            initiator:inventory.release initiator:order.cancelled
-            xid:inventory.release-
-        """,
-        calls={"OrderService": "GetOrder"},
-        reads={"OrderService.GetOrder": "order.status"},
-    ),
+    "inventory": Rights(scopes="participant:inventory", calls={"OrderService": "ReleaseStock"}),
     "dispatch": Rights(
         scopes="""
             participant:dispatch

@@ -11,9 +11,8 @@ import pytest
 from sqlalchemy import select
 from trypact_shop.dispatch import actions as dispatch
 from trypact_shop.flows import cancel
-from trypact_shop.inventory import __main__ as inventory
 from trypact_shop.member import actions as member
-from trypact_shop.order import actions
+from trypact_shop.order import actions, changes
 from trypact_shop.order.actions import payment_order, refund
 from trypact_shop.order.actions.payment_order import Pay
 from trypact_shop.order.tables import orders
@@ -118,10 +117,7 @@ def test_simulation_detects_pieces_that_are_locked_after_the_cancellation(
 def test_simulation_detects_a_stock_check_that_releases_open_orders(
     simulated: Simulator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def is_cancelled(order_id: int) -> bool:
-        return True
-
-    monkeypatch.setattr(inventory, "cancelled_orders", lambda channel: is_cancelled)
+    monkeypatch.setattr(changes, "_needs_no_stock", lambda order: True)
     assert_detected(simulated, "stock of an open order was released")
 
 

@@ -12,7 +12,7 @@ import pytest
 from grpc.aio import AioRpcError
 from sqlalchemy import update
 from trypact_shop.gateway.faults import CallbackFault, ResponseFault
-from trypact_shop.inventory.jobs import cancelled_orders
+from trypact_shop.inventory.jobs import release_by
 from trypact_shop.order.tables import order_submission
 from trypact_shop.payment.lost_callbacks import REQUEST_PAUSE_S, REQUESTED_MAX
 from trypact_shop.seed import GOODS
@@ -442,8 +442,7 @@ async def test_stock_check_keeps_the_stock_of_a_pending_order(market: Market, de
     assert order.status == order_pb2.ORDER_STATUS_PENDING
     assert not has_begun(market, "inventory.release")
     assert await available(market) == before - 2
-    is_cancelled = market.stub(cancelled_orders, "order")
-    assert not await is_cancelled(order.order_id)
+    assert not await market.stub(release_by, "order")(order.order_id)
 
     await pay(await buying)
 

@@ -68,19 +68,16 @@ class Business:
         if self.is_final and self.take_back:
             raise Invalid("take_back", repr(self.take_back), "empty, because the delivery is final")
 
-    def check_actions(
-        self, registered: Mapping[str, Collection[Kind]], steps: Sequence[str] = _STEPS
-    ) -> None:
-        """Raise PreconditionFailed unless `Client.actions` has the actions of these steps."""
-        for field in steps:
+    def check_actions(self, registered: Mapping[str, Collection[Kind]]) -> None:
+        """Raise PreconditionFailed unless `Client.actions` has the action of each step."""
+        for field in _STEPS:
             action = getattr(self, field)
             kind = Kind.SAGA if field == "deliver" and self.is_final else Kind.TCC
             if action and kind not in registered.get(action, ()):
-                tokens = "shop-order and shop-payment" if field == "deliver" else "shop-order"
                 raise PreconditionFailed(
                     f"order type {self.type} needs the action {action} for {kind} branches, which"
                     " no participant has registered, or for which a token lacks the scope; start"
-                    f" its participant, correct the type, or grant initiator:{action} to {tokens}"
+                    f" its participant, correct the type, or grant initiator:{action} to shop-order"
                     " in trypact_shop/access.py and run `trypact shop credentials`"
                 )
 

@@ -23,3 +23,5 @@ class SendRequest:
 
 # For notices.
 SEND = Action("notification.send", request=SendRequest)
+# It ignores `flow`, so that the payment service cannot send the texts of the order service.
+SEND_REFUND = Action("notification.send_refund", request=SendRequest)

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
-from trypact import Branch, saga
+from trypact import Branch, notice, saga
 
-from trypact_shop.contracts import payment
+from trypact_shop.contracts import notification, payment
 from trypact_shop.flows.flow import Flow
 
 
@@ -21,7 +21,8 @@ class RefundPayment(Flow):
         return f"{self.order_id}-{self.refund_id}"
 
     def branches(self) -> list[Branch]:
+        text = notification.SendRequest(self.order_id, self.buyer_user_id, self.name)
         return [
             saga(payment.REFUND, payment.RefundRequest(self.refund_id), id="payment", pivot=True),
-            self.sms(),
+            notice(notification.SEND_REFUND, text, id="sms"),
         ]

@@ -14,13 +14,17 @@ class Release(Flow):
 
     name = "inventory.release"
 
+    # False for a missing order. It is not reported as cancelled, because a new order can get its
+    # number before the message is delivered.
+    is_cancelled: bool = True
+
     @property
     def key(self) -> str:
         return str(self.order_id)
 
     def branches(self) -> list[Branch]:
-        unlock = dispatch.DispatchRequest(self.order_id)
-        return [
-            tcc(inventory.RELEASE, inventory.OrderStockRequest(self.order_id), id="stock"),
-            message(topic=topics.ORDER_CANCELLED, payload=unlock, id="cancelled"),
-        ]
+        branches = [tcc(inventory.RELEASE, inventory.OrderStockRequest(self.order_id), id="stock")]
+        if self.is_cancelled:
+            unlock = dispatch.DispatchRequest(self.order_id)
+            branches.append(message(topic=topics.ORDER_CANCELLED, payload=unlock, id="cancelled"))
+        return branches

@@ -8,12 +8,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import trypact
 from sqlalchemy import Engine
 from trypact.participant.server import AddServices
 
 from trypact_shop.inventory import actions, queries, tables
-from trypact_shop.inventory.jobs import CHECK_STOCK_AFTER_S, cancelled_orders, check_stock
+from trypact_shop.inventory.jobs import CHECK_STOCK_AFTER_S, check_stock, release_by
 from trypact_shop.runtime.endpoints import CHECK_STOCK_AFTER_VARIABLE, seconds_of
 from trypact_shop.runtime.rpc import channel_to
 from trypact_shop.runtime.service import Service, run
@@ -25,13 +24,8 @@ from trypact_shop.v1 import inventory_pb2_grpc
 async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddServices]:
     """Serve the queries, and check the stock periodically."""
     check_after_s = seconds_of(CHECK_STOCK_AFTER_VARIABLE, CHECK_STOCK_AFTER_S)
-    async with (
-        trypact.Client(coordinator) as client,
-        channel_to("order", caller=actions.NAME) as orders,
-    ):
-        checking = asyncio.create_task(
-            check_stock(engine, client, cancelled_orders(orders), check_after_s)
-        )
+    async with channel_to("order", caller=actions.NAME) as orders:
+        checking = asyncio.create_task(check_stock(engine, release_by(orders), check_after_s))
         servicer = queries.InventoryService(engine)
         add = inventory_pb2_grpc.add_InventoryServiceServicer_to_server
         yield lambda server: add(servicer, server)

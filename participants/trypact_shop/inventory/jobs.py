@@ -1,7 +1,8 @@
 """Releases reserved stock whose order is cancelled or missing.
 
 Normally the transactions of an order release its stock. This job finds stock that was locked by
-hand, or whose order was deleted from a restored database.
+hand, or whose order was deleted from a restored database. The order service decides whether
+the stock is released.
 """
 
 import asyncio
@@ -9,14 +10,11 @@ import logging
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 
-import grpc
-import trypact
 from grpc.aio import AioRpcError, Channel
 from sqlalchemy import Engine, select
 from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 
-from trypact_shop.flows.release import Release
 from trypact_shop.inventory.tables import stock_work_detail
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
@@ -26,15 +24,13 @@ logger = logging.getLogger(__name__)
 CHECK_STOCK_AFTER_S = 3_000
 # The time between two checks in seconds.
 INTERVAL_S = 600.0
-_TIMEOUT_S = 5.0
+_TIMEOUT_S = 60.0
 
-# Returns whether an order is cancelled or missing. Raises AioRpcError.
-IsCancelled = Callable[[int], Awaitable[bool]]
+# Releases the stock of an order, and returns whether it was released. Raises AioRpcError.
+Release = Callable[[int], Awaitable[bool]]
 
 
-async def check_stock(
-    engine: Engine, client: trypact.Client, is_cancelled: IsCancelled, check_after_s: int
-) -> None:
+async def check_stock(engine: Engine, release: Release, check_after_s: int) -> None:
     """Call `release_cancelled` at each interval."""
     while True:
         await asyncio.sleep(min(INTERVAL_S, check_after_s))
@@ -42,14 +38,12 @@ async def check_stock(
             seconds=check_after_s
         )
         try:
-            await release_cancelled(engine, client, is_cancelled, locked_before)
-        except (SQLAlchemyError, AioRpcError, trypact.TrypactError) as error:
+            await release_cancelled(engine, release, locked_before)
+        except (SQLAlchemyError, AioRpcError) as error:
             logger.warning("the check of the stock is repeated later: %s", error)
 
 
-async def release_cancelled(
-    engine: Engine, client: trypact.Client, is_cancelled: IsCancelled, locked_before: datetime
-) -> list[int]:
+async def release_cancelled(engine: Engine, release: Release, locked_before: datetime) -> list[int]:
     """Release the stock of cancelled and missing orders; return these orders.
 
     Stock of an undecided transaction is "reserved", not "locked", and stays so. The release has no
@@ -68,26 +62,18 @@ async def release_cancelled(
 
     released = []
     for order_id in await asyncio.to_thread(find):
-        if await is_cancelled(order_id):
-            logger.warning("the stock of order %d is released: it is cancelled", order_id)
-            # The inventory does not store the buyer.
-            await Release(order_id, buyer_user_id=0).run(client)
+        if await release(order_id):
+            logger.warning("the stock of the cancelled or missing order %d was released", order_id)
             released.append(order_id)
     return released
 
 
-def cancelled_orders(orders: Channel) -> IsCancelled:
+def release_by(orders: Channel) -> Release:
     """Return a function that calls the order service."""
     stub = order_pb2_grpc.OrderServiceStub(orders)
 
-    async def is_cancelled(order_id: int) -> bool:
-        request = order_pb2.GetOrderRequest(order_id=order_id)
-        try:
-            order = (await stub.GetOrder(request, timeout=_TIMEOUT_S)).order
-        except AioRpcError as error:
-            if error.code() is grpc.StatusCode.NOT_FOUND:
-                return True
-            raise
-        return order.status == order_pb2.ORDER_STATUS_CANCELLED
+    async def release(order_id: int) -> bool:
+        request = order_pb2.ReleaseStockRequest(order_id=order_id)
+        return bool((await stub.ReleaseStock(request, timeout=_TIMEOUT_S)).released)
 
-    return is_cancelled
+    return release

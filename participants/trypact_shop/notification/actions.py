@@ -1,4 +1,4 @@
-"""The notification participant's action: notify a user."""
+"""The notification participant's actions: notify a user."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -9,7 +9,7 @@ from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
 
-from trypact_shop.contracts.notification import SEND, SendRequest
+from trypact_shop.contracts.notification import SEND, SEND_REFUND, SendRequest
 from trypact_shop.notification.tables import outbox, sent_log
 from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S
 from trypact_shop.runtime.bulk_insert import insert_all
@@ -35,7 +35,8 @@ _TEXTS = {
 def participant(fence: Fence, *, by_sms: bool = False) -> Participant:
     """Return the participant with all its actions. Without `by_sms`, texts are only logged."""
     notification = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    notification.notice(SEND, batch=True)(send if by_sms else log)
+    for action in (SEND, SEND_REFUND):
+        notification.notice(action, batch=True)(send if by_sms else log)
     return notification
 
 
@@ -59,14 +60,16 @@ def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
     outbox.add_many(connection, messages)
 
 
+def _flow(call: Call[SendRequest]) -> str:
+    return "payment.refund" if call.action == SEND_REFUND.name else call.request.flow
+
+
 def _texts(calls: Sequence[Call[SendRequest]]) -> list[dict[str, Any]]:
     return [
         {
             "user_id": call.request.user_id,
             "order_id": call.request.order_id,
-            "text": _TEXTS[call.request.flow, str(call.decision)].format(
-                order_id=call.request.order_id
-            ),
+            "text": _TEXTS[_flow(call), str(call.decision)].format(order_id=call.request.order_id),
         }
         for call in calls
     ]

@@ -1,4 +1,4 @@
-"""Runs the flows that change an order: cancel, reprice, refund, ship, receive, settle."""
+"""Runs the flows that change an order: pay, cancel, reprice, refund, ship, receive, settle."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,8 +21,10 @@ from trypact_shop.contracts.order import (
 )
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.flow import Flow, Refused, wait_for_flow
+from trypact_shop.flows.pay import Pay
 from trypact_shop.flows.receive import RETURN_WITHIN_S, Receive
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder, refund_key, return_key
+from trypact_shop.flows.release import Release
 from trypact_shop.flows.return_timer import ANSWER_WITHIN_S, ReturnTimer
 from trypact_shop.flows.settle_timer import SettleTimer
 from trypact_shop.flows.ship import RECEIVED_AFTER_S, Ship
@@ -88,6 +90,30 @@ class OrderChanges:
         self._get = get
         self._commission = commission
         self._terms = terms
+
+    async def pay(
+        self, order_id: int, pay_id: int, amount_cents: int, price_cents: int
+    ) -> Refused | None:
+        """Record a payment, and deliver the goods; return the refusal."""
+        order = await self._find(order_id)
+        if order is None:
+            return Refused("order", f"unknown_order: there is no order {order_id}")
+        if order.status == order_pb2.ORDER_STATUS_PENDING:
+            # A pending order can lack the goods that the flow delivers.
+            raise NotAnswering(f"order {order_id} is being created; repeat the request")
+        flow = Pay(order_id, order.buyer_user_id, Sale.of(order), pay_id, amount_cents, price_cents)
+        return await _known(flow.run(self._client))
+
+    async def release_stock(self, order_id: int) -> bool:
+        """Release the stock of an order if it is cancelled or missing; return whether it was."""
+        order = await self._find(order_id)
+        if order is None:
+            flow = Release(order_id, buyer_user_id=0, is_cancelled=False)
+        elif _needs_no_stock(order):
+            flow = Release(order_id, order.buyer_user_id)
+        else:
+            return False
+        return await _known(flow.run(self._client)) is None
 
     async def cancel(self, order_id: int, reason: str) -> Changed:
         """Cancel an unpaid order."""
@@ -344,6 +370,13 @@ class OrderChanges:
         callers.current().check_shop(shop.shop_id, f"order {shop_order_id}")
         return order
 
+    async def _find(self, order_id: int) -> order_pb2.Order | None:
+        checks.identity("order_id", order_id)
+        try:
+            return await self._get(order_id)
+        except NotFound:
+            return None
+
     async def _run(self, flow: Flow) -> Changed:
         """Run a flow; return the order after it, and the refusal."""
         refused = await _known(flow.run(self._client))
@@ -366,6 +399,10 @@ async def _known(running: Awaitable[_Result]) -> _Result:
         return await running
     except trypact.TrypactError as error:
         raise NotAnswering(f"{error}; repeat the request") from error
+
+
+def _needs_no_stock(order: order_pb2.Order) -> bool:
+    return order.status == order_pb2.ORDER_STATUS_CANCELLED
 
 
 def _outdated(order: order_pb2.Order, version: int) -> PreconditionFailed:

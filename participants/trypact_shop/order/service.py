@@ -21,6 +21,7 @@ from trypact_shop.contracts.errors import (
 )
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import ClientType, Recipient
+from trypact_shop.flows.flow import Refused
 from trypact_shop.order import businesses, queries, seller_notes, snapshots
 from trypact_shop.order import submit as submission
 from trypact_shop.order.changes import Changed, OrderChanges, Terms
@@ -76,6 +77,22 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
         order = _order_request(request.order)
         priced = await self._price(order)
         return order_pb2.PriceOrderResponse(order=queries.preview(priced.preview(order)))
+
+    async def PayOrder(  # noqa: N802
+        self, request: order_pb2.PayOrderRequest, context: Any
+    ) -> order_pb2.PayOrderResponse:
+        """Record a payment; refuse it if the order is not open, or has another amount."""
+        refused = await self.changes.pay(
+            request.order_id, request.pay_id, request.amount_cents, request.price_cents
+        )
+        return order_pb2.PayOrderResponse(refusal=_refusal(refused))
+
+    async def ReleaseStock(  # noqa: N802
+        self, request: order_pb2.ReleaseStockRequest, context: Any
+    ) -> order_pb2.ReleaseStockResponse:
+        """Release the stock of a cancelled or missing order."""
+        released = await self.changes.release_stock(request.order_id)
+        return order_pb2.ReleaseStockResponse(released=released)
 
     async def CancelOrder(  # noqa: N802
         self, request: order_pb2.CancelOrderRequest, context: Any
@@ -357,9 +374,11 @@ def _visible(order: order_pb2.Order) -> order_pb2.Order:
 def _answer(changed: Changed) -> tuple[order_pb2.Order, order_pb2.Refusal | None]:
     """Return the order after a change, and the refusal."""
     order, refused = changed
-    order = _visible(order)
+    return _visible(order), _refusal(refused)
+
+
+def _refusal(refused: Refused | None) -> order_pb2.Refusal | None:
     if refused is None:
-        return order, None
+        return None
     code, _, _ = refused.reason.partition(":")
-    refusal = order_pb2.Refusal(participant=refused.participant, code=code, reason=refused.reason)
-    return order, refusal
+    return order_pb2.Refusal(participant=refused.participant, code=code, reason=refused.reason)

@@ -78,12 +78,12 @@ async def run_service(
 ) -> AsyncIterator[tuple[AddServices, Starlette]]:
     """Run the background jobs; provide the gRPC service and the HTTP application."""
     interval_s = seconds_of(QUERY_INTERVAL_VARIABLE, QUERY_INTERVAL_S)
-    cashier = Cashier(engine, client, orders, gateways)
+    cashier = Cashier(engine, orders, gateways)
     completer = actions.participant(SqlAlchemyFence(engine)).completer(client)
     requests = GatewayPublisher(engine, completer, gateways)
     trades = TradeQueries(engine, gateways, now_s)
     async with (
-        Relay(engine, tables.outbox, FlowPublisher(engine, client), config=_FLOWS),
+        Relay(engine, tables.outbox, FlowPublisher(engine, client, orders), config=_FLOWS),
         Relay(engine, tables.gateway_request, requests, config=_REQUESTS),
     ):
         jobs = [

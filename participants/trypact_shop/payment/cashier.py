@@ -3,13 +3,11 @@
 from typing import Any
 
 import grpc
-import trypact
 from sqlalchemy import Engine, Row
 from sqlalchemy.exc import IntegrityError
 from trypact.clock import now_us
 
 from trypact_shop.contracts import validation as checks
-from trypact_shop.contracts.business import STOCK, Business, Sale
 from trypact_shop.contracts.errors import NotAnswering, NotFound, PreconditionFailed
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import Gateways, Page, choose
@@ -30,16 +28,12 @@ class Cashier:
 
     Args:
         engine: of the payment participant's database.
-        client: of the coordinator.
         orders: the order service.
         gateways: by their names.
     """
 
-    def __init__(
-        self, engine: Engine, client: trypact.Client, orders: grpc.aio.Channel, gateways: Gateways
-    ) -> None:
+    def __init__(self, engine: Engine, orders: grpc.aio.Channel, gateways: Gateways) -> None:
         self._engine = engine
-        self._client = client
         self._gateways = gateways
         self._orders = order_pb2_grpc.OrderServiceStub(orders)
 
@@ -71,18 +65,4 @@ class Cashier:
         if order.status != order_pb2.ORDER_STATUS_CREATED:
             status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
             raise PreconditionFailed(f"order {order_id} is {status}; allowed: CREATED")
-        sale = Sale.of(order)
-        if sale.business != STOCK and sale.business.deliver:
-            await self._check_delivery(sale.business)
-        return Bill(sale, order.pay_amount_cents, order.price_cents)
-
-    async def _check_delivery(self, business: Business) -> None:
-        """Raise NotAnswering unless this service may name the action that delivers the goods.
-
-        The coordinator would reject `order.pay` only after the buyer has paid.
-        """
-        try:
-            business.check_actions(await self._client.actions(), ["deliver"])
-        except (PreconditionFailed, trypact.TrypactError) as error:
-            # The order stays open, and the same request succeeds when the scope is granted.
-            raise NotAnswering(f"the order cannot be paid now: {error}") from error
+        return Bill(order_id, order.buyer_user_id, order.pay_amount_cents, order.price_cents)

@@ -5,18 +5,16 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+import grpc.aio
 import trypact
 from sqlalchemy import Connection, Engine, select
 from sqlalchemy.exc import SQLAlchemyError
-from trypact import payload
 from trypact.errors import NotPending, ParticipantError
 from trypact.outbox import Delivered, PublishResult, Sent, Unknown
 from trypact.participant.completion import AsyncPendingCompleter
 from trypact.protocol.text import shorten
 
-from trypact_shop.contracts.business import Sale
 from trypact_shop.contracts.errors import NotAnswering
-from trypact_shop.flows.pay import Pay
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import Gateways, RefundRefused
@@ -24,6 +22,7 @@ from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Status, pay_order, refund
 from trypact_shop.runtime.database import in_thread
 from trypact_shop.runtime.topic_publisher import TopicPublisher
+from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 logger = logging.getLogger(__name__)
 
@@ -41,27 +40,33 @@ class FlowPublisher(TopicPublisher):
     Args:
         engine: of the payment participant's database.
         client: of the coordinator.
+        orders: the order service.
     """
 
-    def __init__(self, engine: Engine, client: trypact.Client) -> None:
+    def __init__(self, engine: Engine, client: trypact.Client, orders: grpc.aio.Channel) -> None:
         self._engine = engine
         self._client = client
+        self._orders = order_pb2_grpc.OrderServiceStub(orders)
         self.topics = {"order.pay": self._pay, "payment.refund": self._refund}
 
     async def _pay(self, request: dict[str, int]) -> PublishResult:
-        """Run `order.pay`; refund the payment if a participant refuses it."""
+        """Report a payment to its order; refund the payment if it is refused."""
         row = await in_thread(self._engine, payments.lock, request["pay_id"])
-        sale = payload.decode(row.sale.encode(), Sale)
-        pay = Pay(row.order_id, row.buyer_user_id, sale, row.pay_id, row.paid_cents, row.cost_cents)
+        paid = order_pb2.PayOrderRequest(
+            order_id=row.order_id,
+            pay_id=row.pay_id,
+            amount_cents=row.paid_cents,
+            price_cents=row.cost_cents,
+        )
         try:
             async with asyncio.timeout(_FLOW_WAIT_S):
-                refused = await pay.run(self._client)
+                answer = await self._orders.PayOrder(paid)
         except TimeoutError:
             return Sent("order.pay is not decided")
-        if refused is None:
-            await in_thread(self._engine, payments.accept, row.pay_id)
+        if answer.HasField("refusal"):
+            await in_thread(self._engine, payments.give_back, row.pay_id, answer.refusal.reason)
         else:
-            await in_thread(self._engine, payments.give_back, row.pay_id, refused.reason)
+            await in_thread(self._engine, payments.accept, row.pay_id)
         return Delivered()
 
     async def _refund(self, request: dict[str, int]) -> PublishResult:

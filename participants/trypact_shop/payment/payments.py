@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import Connection, Row, func, insert, select, update
-from trypact import Refuse, RetryLater, payload
+from trypact import Refuse, RetryLater
 from trypact.outbox import Message
 
-from trypact_shop.contracts.business import Sale
 from trypact_shop.contracts.errors import PreconditionFailed
 from trypact_shop.payment.gateways import EXPIRES_AFTER_S, Receipt
 from trypact_shop.payment.tables import Status, outbox, pay_flow, pay_order, refund
@@ -22,7 +21,8 @@ from trypact_shop.runtime.database import BUSY_RETRY_S, insert_numbered
 class Bill:
     """The order's part in a payment."""
 
-    sale: Sale
+    order_id: int
+    buyer_user_id: int
     amount_cents: int
     # The order's price after discounts.
     cost_cents: int
@@ -34,10 +34,9 @@ def open_payment(connection: Connection, bill: Bill, gateway: str, now: int) -> 
     `now` is in seconds since 1970. Raises PreconditionFailed if a payment has arrived, because
     the order still counts as unpaid until `order.pay` is confirmed.
     """
-    goods = bill.sale.goods
-    rows = lock_of_order(connection, goods.order_id)
+    rows = lock_of_order(connection, bill.order_id)
     if any(row.status in (Status.RECEIVED, Status.ACCEPTED) for row in rows):
-        raise PreconditionFailed(f"a payment of order {goods.order_id} has arrived already")
+        raise PreconditionFailed(f"a payment of order {bill.order_id} has arrived already")
     for row in rows:
         is_open = row.status == Status.OPEN and row.expire_time > now
         has_price = (row.amount_cents, row.cost_cents) == (bill.amount_cents, bill.cost_cents)
@@ -46,14 +45,13 @@ def open_payment(connection: Connection, bill: Bill, gateway: str, now: int) -> 
     pay_id = insert_numbered(
         connection,
         pay_order,
-        order_id=goods.order_id,
+        order_id=bill.order_id,
         gateway=gateway,
-        buyer_user_id=goods.buyer_user_id,
-        sale=payload.encode(bill.sale).decode(),
+        buyer_user_id=bill.buyer_user_id,
         cost_cents=bill.cost_cents,
         amount_cents=bill.amount_cents,
         # A closed trade cannot be paid again, so each payment has a trade of its own.
-        out_trade_no=f"{goods.order_id}_{len(rows) + 1}",
+        out_trade_no=f"{bill.order_id}_{len(rows) + 1}",
         expire_time=now + EXPIRES_AFTER_S,
     )
     return lock(connection, pay_id)

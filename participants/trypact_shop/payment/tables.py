@@ -65,8 +65,6 @@ pay_order = Table(
     Column("buyer_user_id", BigInteger, nullable=False),
     # The order's price after discounts.
     Column("cost_cents", BigInteger, nullable=False),
-    # The goods and the business of the order (JSON); see `trypact_shop.contracts.business`.
-    Column("sale", Text, nullable=False),
     # "alipay" or "wechat".
     Column("gateway", String(16), nullable=False),
     # The merchant's number of the trade, and the gateway's number once it is paid.

@@ -46,6 +46,16 @@ class OrderServiceStub(object):
                 request_serializer=trypact__shop_dot_v1_dot_order__pb2.PriceOrderRequest.SerializeToString,
                 response_deserializer=trypact__shop_dot_v1_dot_order__pb2.PriceOrderResponse.FromString,
                 _registered_method=True)
+        self.PayOrder = channel.unary_unary(
+                '/trypact_shop.v1.OrderService/PayOrder',
+                request_serializer=trypact__shop_dot_v1_dot_order__pb2.PayOrderRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_order__pb2.PayOrderResponse.FromString,
+                _registered_method=True)
+        self.ReleaseStock = channel.unary_unary(
+                '/trypact_shop.v1.OrderService/ReleaseStock',
+                request_serializer=trypact__shop_dot_v1_dot_order__pb2.ReleaseStockRequest.SerializeToString,
+                response_deserializer=trypact__shop_dot_v1_dot_order__pb2.ReleaseStockResponse.FromString,
+                _registered_method=True)
         self.CancelOrder = channel.unary_unary(
                 '/trypact_shop.v1.OrderService/CancelOrder',
                 request_serializer=trypact__shop_dot_v1_dot_order__pb2.CancelOrderRequest.SerializeToString,
@@ -148,6 +158,21 @@ class OrderServiceServicer(object):
 
     def PriceOrder(self, request, context):
         """Returns the prices of an order without submitting it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PayOrder(self, request, context):
+        """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
+        After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseStock(self, request, context):
+        """Releases the stock of a cancelled or missing order; does nothing for other orders. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -289,6 +314,16 @@ def add_OrderServiceServicer_to_server(servicer, server):
                     servicer.PriceOrder,
                     request_deserializer=trypact__shop_dot_v1_dot_order__pb2.PriceOrderRequest.FromString,
                     response_serializer=trypact__shop_dot_v1_dot_order__pb2.PriceOrderResponse.SerializeToString,
+            ),
+            'PayOrder': grpc.unary_unary_rpc_method_handler(
+                    servicer.PayOrder,
+                    request_deserializer=trypact__shop_dot_v1_dot_order__pb2.PayOrderRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_order__pb2.PayOrderResponse.SerializeToString,
+            ),
+            'ReleaseStock': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseStock,
+                    request_deserializer=trypact__shop_dot_v1_dot_order__pb2.ReleaseStockRequest.FromString,
+                    response_serializer=trypact__shop_dot_v1_dot_order__pb2.ReleaseStockResponse.SerializeToString,
             ),
             'CancelOrder': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelOrder,
@@ -432,6 +467,60 @@ class OrderService(object):
             '/trypact_shop.v1.OrderService/PriceOrder',
             trypact__shop_dot_v1_dot_order__pb2.PriceOrderRequest.SerializeToString,
             trypact__shop_dot_v1_dot_order__pb2.PriceOrderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PayOrder(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.OrderService/PayOrder',
+            trypact__shop_dot_v1_dot_order__pb2.PayOrderRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_order__pb2.PayOrderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseStock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact_shop.v1.OrderService/ReleaseStock',
+            trypact__shop_dot_v1_dot_order__pb2.ReleaseStockRequest.SerializeToString,
+            trypact__shop_dot_v1_dot_order__pb2.ReleaseStockResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,12 @@ class OrderServiceStub:
     """
     PriceOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.PriceOrderRequest, _order_pb2.PriceOrderResponse]
     """Returns the prices of an order without submitting it."""
+    PayOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.PayOrderRequest, _order_pb2.PayOrderResponse]
+    """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
+    After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+    """
+    ReleaseStock: _grpc.UnaryUnaryMultiCallable[_order_pb2.ReleaseStockRequest, _order_pb2.ReleaseStockResponse]
+    """Releases the stock of a cancelled or missing order; does nothing for other orders. Idempotent."""
     CancelOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.CancelOrderRequest, _order_pb2.CancelOrderResponse]
     """Cancels an unpaid order: stock, coupon and balance are given back. Idempotent."""
     RepriceOrder: _grpc.UnaryUnaryMultiCallable[_order_pb2.RepriceOrderRequest, _order_pb2.RepriceOrderResponse]
@@ -98,6 +104,12 @@ class OrderServiceAsyncStub(OrderServiceStub):
     """
     PriceOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.PriceOrderRequest, _order_pb2.PriceOrderResponse]  # type: ignore[assignment]
     """Returns the prices of an order without submitting it."""
+    PayOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.PayOrderRequest, _order_pb2.PayOrderResponse]  # type: ignore[assignment]
+    """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
+    After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+    """
+    ReleaseStock: _aio.UnaryUnaryMultiCallable[_order_pb2.ReleaseStockRequest, _order_pb2.ReleaseStockResponse]  # type: ignore[assignment]
+    """Releases the stock of a cancelled or missing order; does nothing for other orders. Idempotent."""
     CancelOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.CancelOrderRequest, _order_pb2.CancelOrderResponse]  # type: ignore[assignment]
     """Cancels an unpaid order: stock, coupon and balance are given back. Idempotent."""
     RepriceOrder: _aio.UnaryUnaryMultiCallable[_order_pb2.RepriceOrderRequest, _order_pb2.RepriceOrderResponse]  # type: ignore[assignment]
@@ -164,6 +176,24 @@ class OrderServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_order_pb2.PriceOrderResponse, _abc.Awaitable[_order_pb2.PriceOrderResponse]]:
         """Returns the prices of an order without submitting it."""
+
+    @_abc_1.abstractmethod
+    def PayOrder(
+        self,
+        request: _order_pb2.PayOrderRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_order_pb2.PayOrderResponse, _abc.Awaitable[_order_pb2.PayOrderResponse]]:
+        """Records a payment that has arrived, and delivers the goods. Idempotent for the same request.
+        After UNAVAILABLE or DEADLINE_EXCEEDED the outcome is unknown; repeat the request.
+        """
+
+    @_abc_1.abstractmethod
+    def ReleaseStock(
+        self,
+        request: _order_pb2.ReleaseStockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_order_pb2.ReleaseStockResponse, _abc.Awaitable[_order_pb2.ReleaseStockResponse]]:
+        """Releases the stock of a cancelled or missing order; does nothing for other orders. Idempotent."""
 
     @_abc_1.abstractmethod
     def CancelOrder(

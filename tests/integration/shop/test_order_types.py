@@ -6,7 +6,7 @@ from datetime import date
 import pytest
 from trypact.clock import now_us
 from trypact.testing import Environment
-from trypact_shop.contracts.business import Business, Sale
+from trypact_shop.contracts.business import Business
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Item
@@ -52,7 +52,7 @@ class VirtualGoodsShop(RefundShop):
 
     async def pay_for(self, order: order_pb2.Order) -> order_pb2.Order:
         """Pay an order at the gateway."""
-        bill = Bill(Sale.of(order), order.pay_amount_cents, order.price_cents)
+        bill = Bill(order.order_id, order.buyer_user_id, order.pay_amount_cents, order.price_cents)
         with self.engine.begin() as connection:
             number = open_payment(connection, bill, "alipay", 0).out_trade_no
         await self.sandbox.pay("alipay", number, order.pay_amount_cents)

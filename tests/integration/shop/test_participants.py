@@ -8,7 +8,6 @@ from sqlalchemy.exc import DBAPIError
 from trypact import Decision, Kind
 from trypact.call import Ok
 from trypact.payload import decode
-from trypact_shop.contracts.business import Delivery
 from trypact_shop.contracts.inventory import ReserveResult
 
 from tests.integration.shop import harnesses
@@ -537,15 +536,6 @@ def test_order_refuses_a_payment_of_another_amount(harness_of: HarnessOf) -> Non
     assert reason == "wrong_amount: order 7 costs 5.00 yuan, 4.99 were paid"
 
 
-def test_order_refuses_a_payment_with_another_delivery(harness_of: HarnessOf) -> None:
-    harness = harness_of(harnesses.ORDER)
-    harness.confirm("create", harnesses.an_order(), "a")
-    for delivery in set(Delivery) - {Delivery.PARCEL}:
-        payment = harnesses.PAYMENT | {"delivery": delivery}
-        reason = harness.refusal_of("try", "pay", payment, delivery.name)
-        assert reason == f"wrong_delivery: order 7 has the delivery PARCEL, not {delivery.name}"
-
-
 def test_order_without_an_open_amount_is_paid_at_once(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.ORDER)
     harness.confirm("create", harnesses.an_order() | {"money_paid_cents": 1100}, "a")
@@ -660,3 +650,10 @@ def test_notification_has_a_text_for_each_flow(harness_of: HarnessOf, flow: str)
     request = {"order_id": 7, "user_id": 1, "flow": flow}
     harness.call("deliver", "send", request, "a", Kind.NOTICE, Decision.CONFIRM)
     assert "order 7" in harness.one("sent_log")["text"]
+
+
+def test_notification_of_a_refund_cannot_have_another_text(harness_of: HarnessOf) -> None:
+    harness = harness_of(harnesses.NOTIFICATION)
+    request = {"order_id": 7, "user_id": 1, "flow": "order.cancel"}
+    harness.call("deliver", "send_refund", request, "a", Kind.NOTICE, Decision.CONFIRM)
+    assert harness.one("sent_log")["text"] == "Your payment of order 7 has been refunded."

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
 
-import grpc.aio
 import httpx
 import pytest
+from sqlalchemy import insert
 from trypact import TransactionCancelled, tcc
 from trypact.outbox import Relay
 from trypact.testing import Environment
@@ -18,7 +18,9 @@ from trypact_shop.contracts.order import ItemRefund, RefundRequest
 from trypact_shop.flows.cancel import Cancel
 from trypact_shop.flows.flow import wait_for_flow
 from trypact_shop.flows.refund_order import GoodsAfterRefund, RefundOrder
+from trypact_shop.order.service import OrderService
 from trypact_shop.order.tables import Status as OrderStatus
+from trypact_shop.order.tables import order_submission
 from trypact_shop.payment import payments
 from trypact_shop.payment.cashier import Cashier
 from trypact_shop.payment.gateways import EXPIRES_AFTER_S, RefundRefused
@@ -34,10 +36,12 @@ from trypact_shop.payment.payments import Bill
 from trypact_shop.payment.reconciliation import Difference, reconcile
 from trypact_shop.payment.tables import Status, gateway_request, outbox
 from trypact_shop.payment.web import application
+from trypact_shop.v1.order_pb2_grpc import add_OrderServiceServicer_to_server
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture
 from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.shop_sim.in_process_grpc import InProcessServer
 from tests.unit.shop.payment_sandbox import NOTIFY_URL, PaymentSandbox
 
 ORDER_ID = 7
@@ -60,21 +64,31 @@ class Shop:
         self.engine = opened["payment"].engine
         self.sandbox = PaymentSandbox(httpx.ASGITransport(self._serve_callback))
         self.gateways, self.trades = self.sandbox.gateways, self.sandbox.gateway.trades
-        cashier = Cashier(self.engine, env, grpc.aio.insecure_channel("127.0.0.1:1"), self.gateways)
+        self._orders: Any = InProcessServer()
+        service = OrderService(opened["order"].engine, env, harnesses.FixedPrices())
+        add_OrderServiceServicer_to_server(service, self._orders)
+        cashier = Cashier(self.engine, self._orders, self.gateways)
         self._web = application(self.engine, cashier, self.gateways, PaymentLinks(b"secret"))
 
     async def _serve_callback(self, *arguments: Any) -> None:
         await self._web(*arguments)
 
+    def add_submission(self) -> None:
+        """Insert the row through which the order service finds the order."""
+        row = {"request_id": "r", "order_id": ORDER_ID, "buyer_user_id": 1}
+        with self.opened["order"].engine.begin() as connection:
+            connection.execute(insert(order_submission).values(**row, request="", priced=""))
+
     async def place(self) -> None:
         """Create an order with 5.00 to pay, and reserve its stock."""
+        self.add_submission()
         lines = {"order_id": ORDER_ID, "lines": [{"sku_id": 1, "quantity": 2}]}
         branches = [tcc("order.create", harnesses.an_order()), tcc("inventory.reserve", lines)]
         await self.env.execute("order.submit", branches)
 
     def open(self, opened_at: int = 0, gateway: str = "alipay") -> str:
         """Open a payment at a time in seconds; return the number of its trade."""
-        bill = Bill(harnesses.SALE, amount_cents=CENTS, cost_cents=1100)
+        bill = Bill(ORDER_ID, 1, amount_cents=CENTS, cost_cents=1100)
         with self.engine.begin() as connection:
             row = payments.open_payment(connection, bill, gateway, opened_at)
         return str(row.out_trade_no)
@@ -96,7 +110,7 @@ class Shop:
     async def run_jobs(self) -> None:
         """Run the flows that the callbacks requested, and the requests to the gateway."""
         completer = self.opened["payment"].participant.completer(self.env)
-        flows = FlowPublisher(self.engine, self.env)
+        flows = FlowPublisher(self.engine, self.env, self._orders)
         requests = GatewayPublisher(self.engine, completer, self.gateways)
         while (
             await Relay(self.engine, outbox, flows).drain()

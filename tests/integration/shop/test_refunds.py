@@ -17,7 +17,6 @@ from trypact_shop.order.tables import (
     ReturnReason,
     ReturnState,
     order_return,
-    order_submission,
     outbox,
     rating,
 )
@@ -78,14 +77,9 @@ class RefundShop(Shop):
             tcc("balance.freeze", freeze | {"amount": 600}),
             tcc("balance.freeze_coins", freeze | {"amount": 49}),
         ]
-        with self.orders.begin() as connection:
-            connection.execute(
-                insert(order_submission).values(
-                    request_id="r", order_id=ORDER_ID, buyer_user_id=1, request="", priced=""
-                )
-            )
+        self.add_submission()
         await self.env.execute("order.submit", branches)
-        bill = Bill(harnesses.SALE, amount_cents=2851, cost_cents=3500)
+        bill = Bill(ORDER_ID, 1, amount_cents=2851, cost_cents=3500)
         with self.engine.begin() as connection:
             row = open_payment(connection, bill, "alipay", 0)
         await self.sandbox.pay("alipay", row.out_trade_no, 2851)

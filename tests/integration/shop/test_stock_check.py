@@ -3,11 +3,13 @@
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
+from sqlalchemy import insert
 from trypact import tcc
 from trypact.clock import now_us
 from trypact.testing import Environment
 from trypact_shop.inventory.jobs import release_cancelled
-from trypact_shop.order.tables import Status
+from trypact_shop.order.service import OrderService
+from trypact_shop.order.tables import order_submission
 
 from tests.integration.shop import harnesses
 from tests.integration.shop.harnesses import Fixture
@@ -21,15 +23,15 @@ async def test_stock_check_releases_only_the_stock_of_cancelled_orders(
     dispatch = harness_of(harnesses.DISPATCH)
     participants = [each.participant for each in (orders, inventory, dispatch)]
 
-    async def is_cancelled(order_id: int) -> bool:
-        rows = {row["order_id"]: row for row in orders.rows("orders")["orders"]}
-        return order_id not in rows or rows[order_id]["status"] == Status.CANCELLED
-
     def reserve(order_id: int) -> dict[str, object]:
         return {"order_id": order_id, "lines": [{"sku_id": 2, "quantity": 1}]}
 
     async with Environment(participants) as env:
+        release = OrderService(orders.engine, env, harnesses.FixedPrices()).changes.release_stock
         for order_id in (7, 8):
+            row = {"request_id": str(order_id), "order_id": order_id, "buyer_user_id": 1}
+            with orders.engine.begin() as connection:
+                connection.execute(insert(order_submission).values(**row, request="", priced=""))
             create = tcc("order.create", harnesses.an_order(order_id))
             await env.execute("order.submit", [create, tcc("inventory.reserve", reserve(order_id))])
         # An order without its flow, one that is missing, and an undecided one.
@@ -39,7 +41,7 @@ async def test_stock_check_releases_only_the_stock_of_cancelled_orders(
         now = datetime.fromtimestamp(now_us() / 1e6, UTC)
 
         async def check(at: datetime) -> list[int]:
-            return await release_cancelled(inventory.engine, env, is_cancelled, at)
+            return await release_cancelled(inventory.engine, release, at)
 
         assert await check(now - timedelta(hours=1)) == []
         assert sorted(await check(now + timedelta(hours=1))) == [7, 9]
@@ -51,4 +53,5 @@ async def test_stock_check_releases_only_the_stock_of_cancelled_orders(
         assert states == {7: "released", 8: "locked", 9: "released", 10: "reserved"}
         await env.run_until_idle()
         requested = dispatch.rows()["trypact_outbox"]
-        assert [row["topic"] for row in requested] == ["unlock", "unlock"]
+        # Only the cancelled order: a new order can get the number of the missing order.
+        assert [row["topic"] for row in requested] == ["unlock"]

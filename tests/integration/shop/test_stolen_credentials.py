@@ -32,15 +32,13 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.flows.flow import Flow
 from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.v1 import (
-    inventory_pb2,
     member_pb2,
     member_pb2_grpc,
     order_pb2,
     order_pb2_grpc,
-    payment_pb2,
 )
 
-from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
+from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 from tests.unit.shop.test_access import all_methods
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
@@ -48,14 +46,11 @@ pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 VIEWERS = ("operator", "console", "prometheus")
 TOPICS = ("order.created", "order.paid", "order.cancelled", "order.refunded")
 SUBSCRIBERS = {"dispatch": TOPICS, "member": ("order.paid", "order.refunded")}
-# The services that may name an action or a topic. For all others, it is the order service alone.
+# The only service that may name an action or a topic. For all others, it is the order service.
 INITIATORS = {
-    name: services.split()
-    for names, services in {
-        "order.pay payment.refund": "payment",
-        "order.paid inventory.deduct member.extend supplier.recharge": "order payment",
-        "notification.send": "order payment",
-        "inventory.release order.cancelled": "order inventory",
+    name: service
+    for names, service in {
+        "payment.refund notification.send_refund": "payment",
         "warehouse.lock warehouse.deduct warehouse.unlock": "dispatch",
         "warehouse.put_back warehouse.ship": "dispatch",
         # Only the messages of a topic reach these.
@@ -65,17 +60,11 @@ INITIATORS = {
     for name in names.split()
 }
 # The owners of xids. All other flows belong to the order service.
-OWNERS = {
-    "order": "order",
-    "order.pay": "payment",
-    "payment.refund": "payment",
-    "inventory.release": "inventory",
-    "dispatch": "dispatch",
-}
+OWNERS = {"order": "order", "payment.refund": "payment", "dispatch": "dispatch"}
 CALLS = {
     "order": "GetCoupon GetGoods GetShops GetUser",
-    "payment": "GetOrder",
-    "inventory": "GetOrder",
+    "payment": "GetOrder PayOrder",
+    "inventory": "ReleaseStock",
     "dispatch": "GetOrderStock GetShopOrders",
     "warehouse": "ShipOrder",
     "checkout": "GetGoods ListAddresses PriceOrder SubmitOrder",
@@ -84,6 +73,7 @@ CALLS = {
 NOT_FOR_THE_STOREFRONT = """
     Deposit IssueCoupon SaveShop RegisterOrderBusiness BlockBuyer SubmitOrder PriceOrder OpenPayment
     PackShipment ListShipments GetLocalStock GetOrderStock GetShopOrders GetUser GetCoupon
+    PayOrder ReleaseStock
 """
 NOTE = "leave it with the neighbour"
 DENIED, UNKNOWN = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED
@@ -164,7 +154,7 @@ def branch_attacks(channel: grpc.Channel, thief: str, actions: list[str]) -> Ite
     stub = initiator_pb2_grpc.TransactionServiceStub(channel)
     begin = initiator_pb2.Begin(xid="x", name="attack")
     for name in (*actions, *TOPICS):
-        if thief not in INITIATORS.get(name, ["order"]):
+        if thief != INITIATORS.get(name, "order"):
             target = {"topic" if name in TOPICS else "action": name}
             kind = "MESSAGE" if name in TOPICS else "TCC"
             branch = transaction_pb2.Branch(id="b", kind=f"BRANCH_KIND_{kind}", **target)
@@ -302,18 +292,15 @@ def test_services_return_only_the_fields_that_a_caller_needs(
         return with_key(channels[server], load_keys(caller, cluster.children.credentials), server)
 
     query = order_pb2.GetOrderRequest(order_id=victim.order.order_id)
-    of_inventory, of_payment, of_storefront = (
+    of_payment, of_storefront = (
         order_pb2_grpc.OrderServiceStub(channel(caller, "order")).GetOrder(query, TIMEOUT).order
-        for caller in ("inventory", "payment", "storefront")
+        for caller in ("payment", "storefront")
     )
     members = member_pb2_grpc.MemberServiceStub(channel("notification", "member"))
     request = member_pb2.ListAddressesRequest(user_id=victim.buyer.user_id)
 
-    assert of_inventory == order_pb2.Order(status=order_pb2.ORDER_STATUS_PAID)
     assert [NOTE in str(each) for each in (of_payment, of_storefront)] == [False, True]
-    assert list(of_payment.shops[0].items) == [
-        order_pb2.OrderItem(sku_id=victim.buyer.sku_id, quantity=2)
-    ]
+    assert (of_payment.status, list(of_payment.shops)) == (order_pb2.ORDER_STATUS_PAID, [])
     assert list(members.ListAddresses(request, TIMEOUT).addresses) == [
         member_pb2.Address(recipient={"mobile": RECIPIENT["mobile"]})
     ]
@@ -330,29 +317,47 @@ def test_member_service_lets_the_storefront_create_only_new_buyers(
     assert status_of(stub.Register, request, ()) is DENIED
 
 
-def test_payment_is_not_opened_when_its_token_may_not_deliver_the_goods(
-    cluster: ShopCluster,
+def orders_as(cluster: ShopCluster, channels: dict[str, grpc.Channel], thief: str) -> Any:
+    keys = load_keys(thief, cluster.children.credentials)
+    return order_pb2_grpc.OrderServiceStub(with_key(channels["order"], keys, "order"))
+
+
+def test_order_service_checks_each_report_against_the_order(
+    cluster: ShopCluster, channels: dict[str, grpc.Channel]
 ) -> None:
-    buyer = Buyer(cluster)
-    # Only the order service has the scope for this action.
-    business = order_pb2.OrderBusiness(type=7_701, name="Unpayable", deliver="member.shorten")
-    cluster.order.RegisterOrderBusiness(
-        order_pb2.RegisterOrderBusinessRequest(business=business), timeout=TIMEOUT
+    """Each service sends the one report that it may send, but a false one."""
+    payer = Payer(cluster)
+    payer.wait_for_local_stock((2, 0, 0))
+    order_id = payer.order_id
+    order = cluster.order.GetOrder(order_pb2.GetOrderRequest(order_id=order_id), TIMEOUT).order
+    inventory, payment, warehouse = (
+        orders_as(cluster, channels, name) for name in ("inventory", "payment", "warehouse")
     )
-    query = inventory_pb2.GetGoodsRequest(sku_ids=[buyer.sku_id])
-    (goods,) = cluster.inventory.GetGoods(query, timeout=TIMEOUT).goods
-    goods.order_type = business.type
-    change = inventory_pb2.AddStockRequest(goods=goods, warehouse_id=1)
-    cluster.inventory.AddStock(change, timeout=TIMEOUT)
-    order_id = buyer.submit_until_answered(buyer.request(money_paid_cents=0)).order_id
 
-    with pytest.raises(grpc.RpcError, match=r"member\.shorten to shop-order and shop-payment"):
-        cluster.payment.OpenPayment(
-            payment_pb2.OpenPaymentRequest(order_id=order_id), timeout=TIMEOUT
+    def pay(pay_id: int, amount_cents: int, price_cents: int) -> str:
+        request = order_pb2.PayOrderRequest(
+            order_id=order_id, pay_id=pay_id, amount_cents=amount_cents, price_cents=price_cents
         )
+        return str(payment.PayOrder(request, TIMEOUT).refusal.code)
 
-    cancel = order_pb2.CancelOrderRequest(order_id=order_id, reason="unpayable")
-    assert not cluster.order.CancelOrder(cancel, timeout=TIMEOUT).HasField("refusal")
+    def ship() -> str:
+        request = order_pb2.ShipOrderRequest(
+            shop_order_id=order.shops[0].order_id, express_company="SF", parcel_number="SF1"
+        )
+        return str(warehouse.ShipOrder(request, TIMEOUT).refusal.code)
+
+    release = order_pb2.ReleaseStockRequest(order_id=order_id)
+    assert not inventory.ReleaseStock(release, TIMEOUT).released
+    assert pay(1, 1, order.price_cents) == "wrong_amount"
+    # The points are calculated from the price.
+    assert pay(2, order.pay_amount_cents, 1_000_000) == "repriced"
+    assert ship() == "illegal_ship"
+    assert (payer.stock(), payer.local_stock()) == ((8, 2, 0), (2, 0, 0))
+
+    assert not payer.cancel().HasField("refusal")
+    assert pay(3, order.pay_amount_cents, order.price_cents) == "illegal_pay"
+    assert ship() == "illegal_ship"
+    assert payer.holds_nothing()
 
 
 def test_credentials_are_private_and_in_one_file_each(cluster: ShopCluster) -> None:

@@ -100,6 +100,13 @@ def test_rights_have_exactly_the_methods_that_a_caller_uses(caller: str) -> None
     assert methods_of(caller) == {name for name in all_methods() if name.partition(".")[2] in used}
 
 
+def test_rights_give_each_action_and_topic_one_initiator() -> None:
+    scopes = [scope for rights in RIGHTS.values() for scope in rights.scopes.split()]
+    named = [scope for scope in scopes if scope.startswith("initiator:")]
+
+    assert {scope for scope in named if named.count(scope) > 1} == set()
+
+
 def test_rights_give_each_method_a_caller() -> None:
     assert set().union(*map(methods_of, RIGHTS)) == set(all_methods())
 

@@ -4,10 +4,9 @@ from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
 from sqlalchemy import Connection, Row, and_, func
-from trypact import Call, Refuse, payload
+from trypact import Call, Refuse
 
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.contracts.business import STOCK, Business
 from trypact_shop.contracts.order import EndRequest, PayRequest
 from trypact_shop.order import deliveries
 from trypact_shop.order.marks import Change, illegal, lock, mark, settle, settling
@@ -67,7 +66,7 @@ class Pay(_Move):
     source, target = Status.CREATED, Status.PAID
 
     def check(self, request: PayRequest, order: Row[Any]) -> None:
-        """Refuse a payment whose amount, price or kind of delivery is not the order's."""
+        """Refuse a payment whose amount or price is not the order's."""
         if request.amount_cents != order.pay_amount_cents:
             raise Refuse(
                 f"wrong_amount: order {order.order_id} costs {yuan(order.pay_amount_cents)} yuan,"
@@ -75,12 +74,6 @@ class Pay(_Move):
             )
         if request.price_cents != order.price_cents:
             raise Refuse(f"repriced: the payment is for an earlier price of order {order.order_id}")
-        business = payload.decode(order.business.encode(), Business) if order.business else STOCK
-        if request.delivery != business.delivery:
-            raise Refuse(
-                f"wrong_delivery: order {order.order_id} has the delivery {business.delivery.name},"
-                f" not {request.delivery.name}"
-            )
 
     def also(self, request: PayRequest) -> dict[str, Any]:
         """Return the status and the payment's columns."""
