@@ -1,9 +1,12 @@
 # The sample shop on one machine: three coordinators, the participants, PostgreSQL and Redis.
 #   (umask 077; for name in POSTGRES ORDER INVENTORY COUPON BALANCE MEMBER NOTIFICATION PAYMENT \
-#       DISPATCH WAREHOUSE SUPPLIER; do echo "${name}_PASSWORD=$(openssl rand -hex 16)"
+#       DISPATCH WAREHOUSE SUPPLIER SAMPLE SANDBOX SMS EXPRESS; do
+#       echo "${name}_PASSWORD=$(openssl rand -hex 16)"
 #   done > deploy/.env)
 #   docker compose -f deploy/compose.yaml up --build
 #   docker compose -f deploy/compose.yaml run --rm operator shop seed
+# The sample accounts have the password SAMPLE_PASSWORD. At the sandbox of the gateways, sign in as
+# `operator` with SANDBOX_PASSWORD.
 # The service `credentials` creates the tokens and keys, and each other service mounts only its own.
 # This needs Docker 26 or later. Ports are published on loopback only;
 # http://127.0.0.1:7080/metrics has a coordinator's metrics, for the token `prometheus/token`.
@@ -128,6 +131,7 @@ services:
       TRYPACT_SHOP_PAYMENT: payment:7000
       TRYPACT_SHOP_CHECKOUT: checkout:7000
       TRYPACT_SHOP_WAREHOUSE: warehouse:7000
+      TRYPACT_SHOP_SAMPLE_PASSWORD: ${SAMPLE_PASSWORD:?}
     volumes:
       - <<: *own-credentials
         target: /run/credentials/operator
@@ -240,7 +244,7 @@ services:
       TRYPACT_SHOP_DATABASE:
         postgresql://shop_notification:${NOTIFICATION_PASSWORD:?}@postgres/shop_notification
       TRYPACT_SHOP_MEMBER: member:7000
-      TRYPACT_SHOP_SMS: http://payment:7071/sms
+      TRYPACT_SHOP_SMS: http://sms:${SMS_PASSWORD:?}@payment:7071/sms
     volumes:
       - <<: *own-credentials
         target: /run/credentials/notification
@@ -278,6 +282,8 @@ services:
     network_mode: service:payment
     environment:
       TRYPACT_SHOP_LISTEN: 0.0.0.0:7071
+      TRYPACT_SHOP_SANDBOX_USERS:
+        operator:${SANDBOX_PASSWORD:?} sms:${SMS_PASSWORD:?} express:${EXPRESS_PASSWORD:?}
       TRYPACT_SHOP_KEYS: /var/lib/trypact/keys
     volumes: [keys:/var/lib/trypact]
     healthcheck:
@@ -285,7 +291,7 @@ services:
         - CMD
         - python
         - -c
-        - import urllib.request; urllib.request.urlopen("http://127.0.0.1:7071/bill.csv")
+        - import socket; socket.create_connection(("127.0.0.1", 7071))
       interval: 5s
       timeout: 3s
       start_period: 10s
@@ -344,7 +350,7 @@ services:
       TRYPACT_SHOP_ADVERTISE: dns:///warehouse:7000
       TRYPACT_SHOP_DATABASE:
         postgresql://shop_warehouse:${WAREHOUSE_PASSWORD:?}@postgres/shop_warehouse
-      TRYPACT_SHOP_EXPRESS: http://payment:7071/express
+      TRYPACT_SHOP_EXPRESS: http://express:${EXPRESS_PASSWORD:?}@payment:7071/express
       TRYPACT_SHOP_ORDER: order:7000
     volumes:
       - <<: *own-credentials

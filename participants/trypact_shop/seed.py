@@ -283,10 +283,10 @@ def register_order_types(order: grpc.Channel) -> None:
         stub.RegisterOrderBusiness(request, timeout=TIMEOUT_S)
 
 
-def register(member: grpc.Channel, buyer: Buyer) -> None:
+def register(member: grpc.Channel, buyer: Buyer, password: str = PASSWORD) -> None:
     """Create a buyer's account for the web pages, with an address. Raises grpc.RpcError."""
     stub = member_pb2_grpc.MemberServiceStub(member)
-    account = member_pb2.RegisterRequest(user_id=buyer.user_id, name=buyer.name, password=PASSWORD)
+    account = member_pb2.RegisterRequest(user_id=buyer.user_id, name=buyer.name, password=password)
     stub.Register(account, timeout=TIMEOUT_S)
     recipient = order_pb2.Recipient(
         name=f"Buyer {buyer.user_id}",
@@ -297,7 +297,7 @@ def register(member: grpc.Channel, buyer: Buyer) -> None:
     stub.SaveAddress(member_pb2.SaveAddressRequest(address=address), timeout=TIMEOUT_S)
 
 
-def register_staff(member: grpc.Channel) -> None:
+def register_staff(member: grpc.Channel, password: str = PASSWORD) -> None:
     """Create the accounts of the platform and of each shop's seller. Raises grpc.RpcError."""
     requests = [
         member_pb2.RegisterRequest(
@@ -315,7 +315,7 @@ def register_staff(member: grpc.Channel) -> None:
     ]
     stub = member_pb2_grpc.MemberServiceStub(member)
     for request in requests:
-        request.password = PASSWORD
+        request.password = password
         stub.Register(request, timeout=TIMEOUT_S)
 
 

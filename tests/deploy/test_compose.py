@@ -29,6 +29,14 @@ PARTICIPANTS = {
     *("order", "inventory", "coupon", "balance", "member", "notification", "payment", "checkout"),
     *("dispatch", "warehouse", "supplier"),
 }
+# The passwords that a service gets beside that of its own database.
+OTHER_PASSWORDS = {
+    "coordinator": ["POSTGRES"],
+    "operator": ["SAMPLE"],
+    "gateway": ["SANDBOX", "SMS", "EXPRESS"],
+    "notification": ["SMS"],
+    "warehouse": ["EXPRESS"],
+}
 
 
 @cache
@@ -107,7 +115,9 @@ def test_compose_environment_variables_exist() -> None:
 
 def test_compose_databases_are_created() -> None:
     script = (ROOT / "deploy/postgres/databases.sql").read_text()
-    created = set(re.findall(r"CREATE DATABASE (\w+) ", script))
+    names = set(re.findall(r"\('shop_(\w+)', :'\1'\)", script))
+    assert all(f"\\getenv {name} {name.upper()}_PASSWORD\n" in script for name in names)
+    created = {f"shop_{name}" for name in names}
     created.add(services()["postgres"]["environment"]["POSTGRES_DB"])
     used = set(re.findall(r"@postgres/(\w+)", COMPOSE.read_text()))
 
@@ -161,9 +171,22 @@ def test_compose_services_get_only_their_own_credentials() -> None:
         assert found == ([(name, own, True)] if name in RIGHTS else []), name
         has_token = name in RIGHTS and RIGHTS[name].scopes
         assert environment.get("TRYPACT_TOKEN_FILE") == (f"{own}/token" if has_token else None)
-        passwords = set(re.findall(r"(\w+)_PASSWORD", str(service)))
-        assert passwords <= {"POSTGRES" if name == "coordinator" else name.upper()}, name
+        passwords = set(re.findall(r"\{(\w+)_PASSWORD", str(service)))
+        assert passwords <= {name.upper(), *OTHER_PASSWORDS.get(name, ())}, name
         assert "env_file" not in service
+
+
+def test_compose_sandbox_and_sample_accounts_have_generated_passwords() -> None:
+    def setting(service: str, name: str) -> str:
+        return str(services()[service]["environment"][f"TRYPACT_SHOP_{name}"])
+
+    operator, sms, express = setting("gateway", "SANDBOX_USERS").split()
+    assert operator == "operator:${SANDBOX_PASSWORD:?}"
+    assert setting("notification", "SMS").startswith(f"http://{sms}@")
+    assert setting("warehouse", "EXPRESS").startswith(f"http://{express}@")
+    assert setting("operator", "SAMPLE_PASSWORD") == "${SAMPLE_PASSWORD:?}"
+    command = COMPOSE.read_text().partition("; do")[0]
+    assert set(re.findall(r"\{(\w+)_PASSWORD", COMPOSE.read_text())) <= set(command.split())
 
 
 def test_compose_postgres_is_healthy_only_when_it_accepts_tcp_connections() -> None:

@@ -1,6 +1,7 @@
 """`trypact shop credentials`: writes the tokens and the keys of all services."""
 
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +57,9 @@ def write_credentials(coordinator: str, folder: Path, *, require_tokens: bool = 
     try:
         write_keys(folder)
         admin_token = admin.read_text().strip() if admin.exists() else ""
-        with closing(TokenIssuer(coordinator, admin_token)) as issuer:
+        with closing(
+            TokenIssuer(coordinator, admin_token, partial(click.echo, err=True))
+        ) as issuer:
             is_required = issuer.write_tokens(folder)
             if require_tokens and not is_required:
                 write_secret(admin, issuer.require_tokens().encode())

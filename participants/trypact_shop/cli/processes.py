@@ -186,6 +186,8 @@ def _prepare_coordinator(children: "Children", address: str, *, is_own: bool) ->
     """
     if is_own:
         children.add_coordinator(address).start()
+        journal = f"the journal {children.journal}, not that of `trypact dev`"
+        click.echo(f"The shop's own coordinator uses {journal}.", err=True)
     if not write_credentials(address, children.credentials, require_tokens=is_own):
         return OPEN_WARNING
     token = shlex.quote(str(token_path(children.credentials, OPERATOR)))
@@ -352,17 +354,24 @@ def _require_coordinator(coordinator: str) -> None:
     show_default=True,
     help="Number of buyers.",
 )
-def seed(buyers: int) -> None:
+@click.option(
+    "--password",
+    envvar="TRYPACT_SHOP_SAMPLE_PASSWORD",
+    default="",
+    help="Password of the new accounts. The default is public, so set it if other hosts or"
+    " containers can reach the web pages.",
+)
+def seed(buyers: int, password: str) -> None:
     """Add goods of two shops, buyers with money and coupons, the sellers and the platform."""
-    _seed(buyers, endpoint_of)
-    _print_accounts(buyers)
+    _seed(buyers, endpoint_of, password)
+    _print_accounts(buyers, is_public=not password)
 
 
-def _seed(buyers: int, address_of: Callable[[str], str]) -> None:
+def _seed(buyers: int, address_of: Callable[[str], str], password: str = "") -> None:
     """Add sample data to the services at the given addresses. Raises Failure."""
     from trypact_shop import seed as seeds
 
-    everyone = seeds.buyers(buyers)
+    everyone, password = seeds.buyers(buyers), password or seeds.PASSWORD
     with _channel("inventory", address_of("inventory")) as inventory:
         seeds.stock_goods(inventory)
     with _channel("order", address_of("order")) as order:
@@ -375,13 +384,13 @@ def _seed(buyers: int, address_of: Callable[[str], str]) -> None:
             seeds.issue_coupons(coupon, buyer)
     with _channel("member", address_of("member")) as member:
         for buyer in everyone:
-            seeds.register(member, buyer)
-        seeds.register_staff(member)
+            seeds.register(member, buyer, password)
+        seeds.register_staff(member, password)
     stocked = f"{len(seeds.GOODS)} goods stocked; {buyers} buyers with money and coupons."
     click.echo(stocked, err=True)
 
 
-def _print_accounts(buyers: int) -> None:
+def _print_accounts(buyers: int, *, is_public: bool = True) -> None:
     from trypact_shop import seed as seeds
 
     accounts = {
@@ -389,7 +398,8 @@ def _print_accounts(buyers: int) -> None:
         ", ".join(shop.seller for shop in seeds.SHOPS): "ship orders and answer returns",
         seeds.PLATFORM: "reviews returns, decides appeals, stops services",
     }
-    click.echo(f"Sample accounts, with the password {seeds.PASSWORD}:", err=True)
+    password = f"the password {seeds.PASSWORD}" if is_public else "your password"
+    click.echo(f"Sample accounts, with {password}:", err=True)
     for names, work in accounts.items():
         click.echo(f"  {names:<18}{work}", err=True)
 

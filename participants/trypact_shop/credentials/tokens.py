@@ -1,6 +1,6 @@
 """Creates the tokens of the services at the coordinator, with the scopes of `access.py`."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,9 +29,16 @@ class TokenIssuer:
         coordinator: its address, or several addresses with commas. The administrator's socket of a
             local coordinator is preferred, because it needs no token.
         admin_token: by default, the token of the environment.
+        report: receives a line for each token whose scopes are reset.
     """
 
-    def __init__(self, coordinator: str, admin_token: str = "") -> None:
+    def __init__(
+        self,
+        coordinator: str,
+        admin_token: str = "",
+        report: Callable[[str], None] = lambda line: None,
+    ) -> None:
+        self._report = report
         first = coordinator.split(",")[0].strip()
         address = local_socket(first)
         # The socket would reject a token of another coordinator.
@@ -82,6 +89,11 @@ class TokenIssuer:
         if granted != set(scopes):
             added, removed = sorted(set(scopes) - granted), sorted(granted - set(scopes))
             self._call("UpdateToken", name=name, add_scopes=added, remove_scopes=removed)
+            changes = [
+                *(f"removed {each}" for each in removed),
+                *(f"added {each}" for each in added),
+            ]
+            self._report(f"Reset the scopes of {name} to those of access.py: {', '.join(changes)}.")
         if stored not in valid:
             # Without an overlap, because the previous token may be stolen.
             write_secret(path, self._call("RotateToken", name=name, overlap_ms=0).secret.encode())

@@ -247,9 +247,14 @@ class Children:
         self.all[name] = Child(name, command, listen, self.logs, self._ends.put)
         return self.all[name]
 
+    @property
+    def journal(self) -> Path:
+        """The journal of the coordinator that `add_coordinator` adds."""
+        return self.folder / "journal.db"
+
     def add_coordinator(self, listen: str) -> Child:
         """Add a coordinator for development; its journal is in the folder."""
-        journal = f"sqlite:///{self.folder / 'journal.db'}"
+        journal = f"sqlite:///{self.journal}"
         return self.add("coordinator", [find_trypact(), "dev", "--journal", journal], listen)
 
     def add_participants(

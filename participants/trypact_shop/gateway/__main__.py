@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -66,19 +67,29 @@ class FastClock:
     show_default=True,
     help="Divides the delays of callbacks: the first repetition comes after 240 s / SPEED.",
 )
-def gateway(listen: str, keys: Path, data: Path, speed: float) -> None:
+@click.option(
+    "--user",
+    "users",
+    envvar="TRYPACT_SHOP_SANDBOX_USERS",
+    multiple=True,
+    help="NAME:PASSWORD of the user operator, sms or express. Without any user, each client can pay"
+    " and read the text messages.",
+)
+def gateway(listen: str, keys: Path, data: Path, speed: float, users: Sequence[str]) -> None:
     """Run a sandbox of the payment gateways Alipay and WeChat Pay."""
     logging.basicConfig(
         stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
     try:
-        asyncio.run(_serve(listen, keys, data, FastClock(speed)))
+        asyncio.run(_serve(listen, keys, data, FastClock(speed), users))
     except Invalid as error:
         raise click.UsageError(str(error)) from None
 
 
-async def _serve(listen: str, keys: Path, data: Path, clock: FastClock) -> None:
+async def _serve(
+    listen: str, keys: Path, data: Path, clock: FastClock, users: Sequence[str]
+) -> None:
     loaded = load_gateway_keys(keys)
     # Callbacks go to the shop directly, without the proxy of the environment.
     async with httpx.AsyncClient(trust_env=False) as http:
@@ -86,7 +97,7 @@ async def _serve(listen: str, keys: Path, data: Path, clock: FastClock) -> None:
             bind(listen) as http_socket,
             open_trades(data / "gateway.db", first=int(clock.now()) * 1_000) as trades,
         ):
-            sandbox = Gateway(loaded, trades, clock, http)
+            sandbox = Gateway(loaded, trades, clock, http, users)
             await serve_until_signal(sandbox.app, http_socket, listen)
             await sandbox.callbacks.close()
 

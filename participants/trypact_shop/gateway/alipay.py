@@ -110,7 +110,7 @@ class Alipay:
 
         def call() -> Response:
             if method == "alipay.data.dataservice.bill.downloadurl.query":
-                url = f"{request.base_url}bill.csv?gateway={self.name}"
+                url = f"{request.base_url}{self._trades.bill_path}?gateway={self.name}"
                 return respond({"code": "10000", "msg": "Success", "bill_download_url": url})
             return respond(self._call(method, business))
 

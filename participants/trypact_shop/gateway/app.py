@@ -1,6 +1,8 @@
 """The sandbox as an HTTP application: the gateways' APIs, the cashier page and fault injection."""
 
+from collections.abc import Sequence
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -19,6 +21,7 @@ from trypact_shop.gateway.faults import CallbackFault, ResponseFault
 from trypact_shop.gateway.providers import Providers
 from trypact_shop.gateway.responses import Responses
 from trypact_shop.gateway.trades import Trades
+from trypact_shop.gateway.users import OPERATOR, Users
 from trypact_shop.gateway.wechat import WeChatPay
 from trypact_shop.runtime.gateway_keys import GatewayKeys
 from trypact_shop.runtime.http_server import show_error
@@ -34,15 +37,23 @@ class Gateway:
         trades: the trades of both gateways.
         clock: the time and its passing.
         http: sends the callbacks.
+        users: entries NAME:PASSWORD; without any, all unsigned requests are allowed.
     """
 
     def __init__(
-        self, keys: GatewayKeys, trades: Trades, clock: Clock, http: httpx.AsyncClient
+        self,
+        keys: GatewayKeys,
+        trades: Trades,
+        clock: Clock,
+        http: httpx.AsyncClient,
+        users: Sequence[str] = (),
     ) -> None:
         self._clock = clock
         self._templates = Jinja2Templates(Path(__file__).with_name("templates"))
         self.responses = Responses()
-        self.providers = Providers()
+        known = Users(users)
+        for_operator = partial(known.only, OPERATOR)
+        self.providers = Providers(known)
         self.trades = trades
         shared = (keys.shop, self.trades, self.responses, clock.now)
         alipay = Alipay(keys.alipay, *shared)
@@ -53,11 +64,14 @@ class Gateway:
                 *alipay.routes,
                 *wechat.routes,
                 *self.providers.routes,
-                Route("/cashier/{number}", self._show_cashier),
-                Route("/cashier/{number}", self._pay, methods=["POST"]),
-                Route("/cashier/{number}/callback", self._call_back, methods=["POST"]),
-                Route("/faults", self._set_faults, methods=["POST"]),
-                Route("/bill.csv", self._show_bill),
+                Route("/cashier/{number}", for_operator(self._show_cashier)),
+                Route("/cashier/{number}", for_operator(self._pay), methods=["POST"]),
+                Route(
+                    "/cashier/{number}/callback", for_operator(self._call_back), methods=["POST"]
+                ),
+                Route("/faults", for_operator(self._set_faults), methods=["POST"]),
+                Route("/bill.csv", for_operator(self._show_bill)),
+                Route(f"/{trades.bill_path}", self._show_bill),
             ],
             exception_handlers={ShopError: show_error},
         )

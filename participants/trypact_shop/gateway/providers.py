@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.gateway.responses import Responses
+from trypact_shop.gateway.users import EXPRESS, OPERATOR, SMS, Users
 from trypact_shop.runtime.providers import (
     ParcelNumber,
     ParcelNumberRequest,
@@ -26,17 +27,20 @@ RequestT = TypeVar("RequestT")
 class Providers:
     """Serves `/sms` and `/express`.
 
+    Args:
+        users: may call the routes.
+
     Attributes:
         responses: injects faults into both.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, users: Users) -> None:
         self.responses = Responses()
         self._messages: dict[str, TextMessage] = {}
         self.routes = [
-            Route("/sms", self._list_messages),
-            Route("/sms", self._send_message, methods=["POST"]),
-            Route("/express", self._issue_parcel_number, methods=["POST"]),
+            Route("/sms", users.only(OPERATOR, self._list_messages)),
+            Route("/sms", users.only(SMS, self._send_message), methods=["POST"]),
+            Route("/express", users.only(EXPRESS, self._issue_parcel_number), methods=["POST"]),
         ]
 
     async def _list_messages(self, request: Request) -> Response:

@@ -4,6 +4,7 @@ Times are seconds since 1970, passed as `now`; amounts are in cents.
 """
 
 import itertools
+import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
@@ -82,6 +83,8 @@ class Trades:
         self._save = save
         # If set, the APIs return no trade before it is paid, like Alipay before the buyer's login.
         self.exist_only_when_paid = False
+        # The secret address of the bill, which the APIs return for a signed request.
+        self.bill_path = f"bills/{secrets.token_hex(16)}.csv"
 
     def open(self, trade: Trade) -> Trade:
         """Add a trade at the first request with its number; return the trade of that number.

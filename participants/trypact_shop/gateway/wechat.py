@@ -172,7 +172,9 @@ class WeChatPay:
         return 200, {"out_refund_no": number, "out_trade_no": trade.out_trade_no, "status": status}
 
     def _bill(self, request: Request, content: dict[str, Any]) -> Answer:
-        return 200, {"download_url": f"{request.base_url}bill.csv?gateway={self.name}"}
+        return 200, {
+            "download_url": f"{request.base_url}{self._trades.bill_path}?gateway={self.name}"
+        }
 
 
 def _transaction(trade: Trade) -> dict[str, Any]:

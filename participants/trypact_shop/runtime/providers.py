@@ -58,13 +58,18 @@ class Provider:
 
     Args:
         name: for error messages.
-        url: of the API.
+        url: of the API. It can have a user and a password.
         http: sends the requests.
     """
 
     def __init__(self, name: str, url: str, http: httpx.AsyncClient) -> None:
         self._name = name
-        self._url = url
+        parsed = httpx.URL(url)
+        # httpx logs the URL of each request.
+        self._url = parsed.copy_with(username="", password="")
+        self._auth = (
+            (parsed.username, parsed.password) if parsed.userinfo else httpx.USE_CLIENT_DEFAULT
+        )
         self._http = http
 
     async def call(self, request: msgspec.Struct, response_type: type[ResponseT]) -> ResponseT:
@@ -74,7 +79,9 @@ class Provider:
         """
         body = msgspec.to_builtins(request)
         try:
-            response = await self._http.post(self._url, json=body, timeout=TIMEOUT_S)
+            response = await self._http.post(
+                self._url, json=body, auth=self._auth, timeout=TIMEOUT_S
+            )
             if response.is_success:
                 return msgspec.json.decode(response.content, type=response_type)
         except httpx.TimeoutException:

@@ -375,6 +375,8 @@ def test_shop_command_reconciles_payments(buyer: Buyer, run: Run) -> None:
 
 def test_shop_seed_creates_buyable_goods(run: Run) -> None:
     assert run("seed", "--buyers", 2)[0] == 0
+    code, _, err = run("seed", "--buyers", 2, "--password", "not public")
+    assert (code, "buyer1" in err) == (CONFLICT, True), "buyer1 has the public password"
     assert run("place", "1002:2", 1003, "--buyer", 1, "--coupon", 101, "--interactive")[0] == 0
 
 
@@ -514,7 +516,11 @@ def test_shop_credentials_restores_the_table_and_keeps_valid_secrets(
         assert (code, "a token that has the scope admin" in err) == (1, True)
 
         token("update", "shop-coupon", "--add-scope", "initiator:balance.*")
-        assert run(*words, folder)[0] == 0
+        code, _, err = run(*words, folder)
+        reset = (
+            "Reset the scopes of shop-coupon to those of access.py: removed initiator:balance.*."
+        )
+        assert (code, err.count("Reset"), reset in err) == (0, 1, True)
         assert files() == first
         assert "balance.*" not in token("list", "-o", "jsonl")
 
@@ -561,6 +567,7 @@ def test_shop_up_requires_tokens_at_its_own_coordinator_only(
                     children.add("other", serve, address).start()
                 patch.setenv("TRYPACT_TOKEN_FILE", str(token))
                 note = processes._prepare_coordinator(children, address, is_own=is_own)
+                assert (f"the journal {tmp_path}/journal.db" in capsys.readouterr().err) == is_own
                 patch.delenv("TRYPACT_TOKEN_FILE")
                 # Not as a file, because this process caches its previous content.
                 patch.setenv("TRYPACT_TOKEN", token.read_text())

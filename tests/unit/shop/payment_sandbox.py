@@ -36,15 +36,21 @@ class PaymentSandbox:
     Args:
         merchant: receives the callbacks.
         clock: by default one whose waits take no time.
+        users: of the sandbox, as NAME:PASSWORD.
     """
 
     shop_key = new_key()
     keys = GatewayKeys(new_key(), new_key(), b"0123456789abcdef" * 2, shop_key.public_key())
 
-    def __init__(self, merchant: httpx.AsyncBaseTransport, clock: Clock | None = None) -> None:
+    def __init__(
+        self,
+        merchant: httpx.AsyncBaseTransport,
+        clock: Clock | None = None,
+        users: tuple[str, ...] = (),
+    ) -> None:
         self.clock = clock or VirtualClock()
         self.gateway = Gateway(
-            self.keys, Trades(first=1), self.clock, httpx.AsyncClient(transport=merchant)
+            self.keys, Trades(first=1), self.clock, httpx.AsyncClient(transport=merchant), users
         )
         transport = TimeoutTransport(self.gateway.app)
         self.http = httpx.AsyncClient(transport=transport, base_url="http://gateway")

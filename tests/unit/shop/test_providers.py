@@ -1,7 +1,10 @@
 """The client of the providers of text messages and parcel numbers, and their sandbox."""
 
+import logging
+
 import httpx
 import pytest
+from starlette.routing import Route
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
 from trypact_shop.gateway import providers
 from trypact_shop.runtime.endpoints import SMS_VARIABLE
@@ -66,3 +69,36 @@ async def test_provider_needs_an_http_url(monkeypatch: pytest.MonkeyPatch, url: 
     with pytest.raises(Invalid, match=r"TRYPACT_SHOP_SMS: (is not an HTTP URL|has an invalid)"):
         async with open_provider("sms", SMS_VARIABLE):
             pass
+
+
+async def test_sandbox_with_users_serves_each_unsigned_route_to_one_user() -> None:
+    names = ("operator", "sms", "express")
+    users = tuple(f"{name}:{name}-secret" for name in names)
+    sandbox = PaymentSandbox(httpx.AsyncBaseTransport(), users=users)
+    senders = {("POST", "/sms"): "sms", ("POST", "/express"): "express"}
+    signed = ("/gateway.do", "/v3/", f"/{sandbox.gateway.trades.bill_path}")
+    routes = [each for each in sandbox.gateway.app.routes if isinstance(each, Route)]
+    unsigned = [
+        (m, r.path) for r in routes for m in r.methods or () if not r.path.startswith(signed)
+    ]
+    assert {("GET", "/sms"), ("GET", "/bill.csv"), ("POST", "/faults"), *senders} <= set(unsigned)
+
+    for method, path in unsigned:
+        user = senders.get((method, path), "operator")
+        attempts = [("", ""), (user, "wrong"), *((name, f"{name}-secret") for name in names)]
+        for auth in attempts:
+            response = await sandbox.http.request(method, path, auth=auth)
+            assert (response.status_code != 401) == (auth == (user, f"{user}-secret")), (path, auth)
+        assert (await sandbox.http.request(method, path)).status_code == 401
+    assert [await each.bill() for each in sandbox.gateways.values()] == [[], []]
+
+
+async def test_provider_sends_the_password_of_its_url_without_logging_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "httpx")
+    http = PaymentSandbox(httpx.AsyncBaseTransport(), users=("sms:secret",)).http
+    sms = Provider("sms", "http://sms:secret@gateway/sms", http)
+
+    assert await sms.call(TextMessage("x", "138", "paid"), SentMessage) == SentMessage("x")
+    assert ("/sms" in caplog.text, "secret" in caplog.text) == (True, False)
