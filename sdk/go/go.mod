@@ -1,0 +1,3 @@
+module trypact.example/trypact
+
+go 1.21
