@@ -77,6 +77,8 @@ LIMIT_DESCRIPTIONS = {
     "sign-ins of one caller in a minute that get their own row in the audit log",
     "AUDIT_ADDRESSES_MAX": "Addresses of callers without a token that get their own limits for the "
     "audit log in a minute",
+    "AUDIT_TARGETS_MAX": "Combinations of caller, command and target in a minute whose commands "
+    "are limited; further ones are audited without a limit",
     "LABELS_MAX": "Labels of one transaction",
     "LABEL_KEY_BYTES_MAX": "The key of a label; visible ASCII",
     "LABEL_VALUE_BYTES_MAX": "The value of a label",
@@ -96,6 +98,12 @@ LIMIT_DESCRIPTIONS = {
     "TIMELINE_ENTRIES_MAX": "Entries of one transaction's timeline; new ones replace the middle",
     "PAGE_SIZE_MAX": "Transactions on one page of a search, and xids in one `GetDecisions`",
     "ENDPOINT_BYTES_MAX": "A participant's endpoint",
+    "ENDPOINT_ADDRESSES_MAX": "Addresses of an endpoint's host name to which the coordinator "
+    "connects",
+    "EARLIER_CALL_KEYS_MAX": "Rotations of its call key that an instance can miss and still accept "
+    "calls",
+    "SURPLUS_ANSWERS_MAX": "Answers on a participant's stream beyond two for each call; a further "
+    "one ends the stream",
     "INSTANCE_BYTES_MAX": "The name of a participant's instance",
     "INSTANCES_MAX": "Instances of one participant",
     "PARTICIPANTS_MAX": "Participants of one coordinator",
@@ -105,7 +113,8 @@ LIMIT_DESCRIPTIONS = {
     "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
     "FAST_RETRIES_MAX": "Failed calls of an operation after which the shortest delay of a RETRY "
     "answer grows by 10 ms with each failure, up to 1 s",
-    "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach one participant",
+    "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "
+    "participants of one token",
     "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations that a participant reports",
     "TOKENS_MAX": "Tokens that are neither revoked nor expired",
     "SCOPES_MAX": "Scopes of one token",

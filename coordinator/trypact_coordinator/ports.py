@@ -92,7 +92,7 @@ class Health(msgspec.Struct, frozen=True, gc=False):
     # The participants that it has checked, without and with a response.
     unreachable: tuple[str, ...] = ()
     reached: tuple[str, ...] = ()
-    # The unreachable participants that it has called in this term.
+    # The unreachable participants that it has called in this term, and may hand over for.
     awaited: tuple[str, ...] = ()
     # Its time, which is ahead of the database's after that clock was set back.
     time: int = 0

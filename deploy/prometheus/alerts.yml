@@ -21,6 +21,14 @@ groups:
           summary: "The coordinator at {{ $labels.instance }} is not ready and rejects requests."
           description: "`trypact cluster` and its log show the cause. It needs no restart."
 
+      - alert: TrypactParticipantCutOff
+        expr: trypact_coordinator_lacks_participants == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a participant that another one reaches."
+          description: "`trypact cluster` shows which one. Check the network to it."
+
       - alert: TrypactStuck
         # Every coordinator exports the number in the whole journal.
         expr: max by (job) (trypact_stuck_transactions) > 0

@@ -26,6 +26,7 @@ HEALTHY: Series = {
     "up": "1+0x90",
     # A failover of the journal.
     "trypact_coordinator_ready": "1+0x56 0 0 0 0 1+0x29",
+    "trypact_coordinator_lacks_participants": "0+0x90",
     "trypact_stuck_transactions": "0+0x90",
     "trypact_branches_stuck_total{participant=inventory}": "0+0x90",
     # Another participant's branches became stuck earlier.
@@ -65,6 +66,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
     "TrypactNotReady": (
         {"trypact_coordinator_ready": "1 0+0x89"},
         "The coordinator at c:7080 is not ready and rejects requests.",
+    ),
+    "TrypactParticipantCutOff": (
+        {"trypact_coordinator_lacks_participants": "0 1+0x89"},
+        "c:7080 cannot reach a participant that another one reaches.",
     ),
     "TrypactStuck": (
         {"trypact_stuck_transactions": "2+0x90"},

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from trypact.protocol.limits import HANDOVERS_PER_HOUR_MAX
 from trypact.testing.crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
+from trypact_coordinator.ports import Credential, Instance
 
 from tests.sim.cluster import CLUSTER_SETTINGS, ClusterProcess, ClusterSimulation, Gate
 from tests.sim.workload import SITES
@@ -37,6 +38,7 @@ class GrayFailure(ClusterSimulation):
         heartbeat_timeout_ms=1_500,
         registry_exchange_interval_ms=150,
     )
+    credential = Credential()
 
     def __init__(
         self, seed: int, gates: "Callable[[GrayFailure], Iterable[Gate]]", seconds: float | None
@@ -69,7 +71,7 @@ class GrayFailure(ClusterSimulation):
 
         async def send(process: ClusterProcess) -> None:
             async with process.coordinator.readiness.request():
-                await process.coordinator.registry.renew(site, "i1")
+                await process.coordinator.registry.renew(site, "i1", credential=self.credential)
 
         await asyncio.sleep(0.1 + 0.4 * self.rng.random())
         for host in cycle(reversed(range(self.coordinators))):
@@ -142,7 +144,7 @@ def test_isolated_coordinator_leaves_clients_and_heartbeats_to_the_others():
 def test_coordinator_hands_its_transactions_over_when_only_it_cannot_reach_a_participant():
     for run in runs(lambda run: [run.routes[BUSY, A]]):
         assert [process.host for process in run.stepped_down] == [BUSY]
-        assert run.problems == ["", "", f"cannot reach {A}"]
+        assert run.problems == ["", "", ""]
 
 
 def test_coordinator_is_ready_again_when_it_reaches_the_participant():
@@ -151,22 +153,30 @@ def test_coordinator_is_ready_again_when_it_reaches_the_participant():
         assert run.problems == ["", "", ""]
 
 
-def test_participant_that_alternates_between_coordinators_causes_few_handovers():
-    class Alternating(GrayFailure):
-        async def _inject_faults(self) -> None:
-            await super()._inject_faults()
-            for turn in range(2 * HANDOVERS_PER_HOUR_MAX + 2):
-                await asyncio.sleep(2)
-                self.routes[turn % 2, A].close()
-                await asyncio.sleep(1)
-                self.routes[1 - turn % 2, A].open()
+class OneToken(GrayFailure):
+    """All participants have registered with the same token."""
 
-    run = Alternating(1, lambda run: [run.routes[1, A]], None)
+    credential = Credential(name="thief")
+
+    async def _supervise(self) -> None:
+        for row in list(self.store.objects[Instance].values()):
+            self.store.put(replace(row, credential=self.credential))
+        await super()._supervise()
+
+
+def test_participants_of_one_token_cause_few_handovers_when_they_force_turns():
+    run = OneToken(1, lambda run: [run.routes[0, A], run.routes[1, B]], 20)
     run.coordinators = 2
     run.run()
 
     handovers = Counter(process.host for process in run.stepped_down)
     assert max(handovers.values()) == HANDOVERS_PER_HOUR_MAX
+
+
+def test_participant_that_accepts_one_coordinator_leaves_the_others_in_service():
+    for run in runs(lambda run: [run.routes[host, A] for host in (1, 2)]):
+        assert max(Counter(process.host for process in run.stepped_down).values()) == 1
+        assert run.problems == ["", "", ""]
 
 
 def test_coordinators_keep_their_work_when_none_reaches_a_participant():
@@ -177,7 +187,7 @@ def test_coordinators_keep_their_work_when_none_reaches_a_participant():
 def test_healthy_coordinator_takes_over_when_two_others_miss_different_participants():
     for run in runs(lambda run: [run.routes[1, A], run.routes[2, B]]):
         assert sorted(process.host for process in run.stepped_down) == [1, 2]
-        assert run.problems == ["", f"cannot reach {A}", f"cannot reach {B}"]
+        assert run.problems == ["", "", ""]
 
 
 @pytest.mark.parametrize("count", [2, 3])

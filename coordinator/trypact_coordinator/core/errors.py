@@ -282,7 +282,9 @@ class HeldElsewhere(JournalError):
     reason = "HELD_ELSEWHERE"
     retry_after_ms = 200
 
-    def __init__(self, address: str = "") -> None:
+    def __init__(self, address: str = "", *, is_new: bool = False) -> None:
+        # Whether the transaction does not exist, and that coordinator should start it.
+        self.is_new = is_new
         # Where that coordinator is reached; "" while no coordinator has taken the transaction over.
         self.address = address
         super().__init__()

@@ -15,6 +15,7 @@ import structlog
 from msgspec.structs import replace
 from trypact.protocol.limits import (
     AUDIT_ADDRESSES_MAX,
+    AUDIT_TARGETS_MAX,
     AUDITED_CALLS_MAX,
     AUDITED_CALLS_WITHOUT_EFFECT_MAX,
 )
@@ -48,8 +49,6 @@ log = structlog.get_logger(__name__)
 
 # The limits apply to the calls within this time.
 INTERVAL_SECONDS = 60.0
-# The commands on further targets in an interval are not limited.
-_TARGETS_MAX = 10_000
 # The rows that are verified at a time, which takes the event loop a few milliseconds.
 _PAGE_SIZE = 200
 _END = ((1 << 63) - 1, 0, 0)
@@ -180,7 +179,7 @@ class AuditLog:
             raise
         finally:
             # A command takes effect even if its caller cancels the call.
-            if changed and (key in counts or len(counts) < _TARGETS_MAX):
+            if changed and (key in counts or len(counts) < AUDIT_TARGETS_MAX):
                 counts[key] += 1
 
     async def close(self) -> None:

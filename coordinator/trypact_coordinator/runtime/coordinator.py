@@ -259,7 +259,7 @@ class Coordinator:
             self._journal.cluster,
             self._lease,
             self._health,
-            lambda: not self.readiness.problem,
+            lambda: not (self.readiness.problem or self.readiness.lacks_participants),
             self._on_renewed,
             self._on_taken_over,
             self._on_fatal,
@@ -277,6 +277,7 @@ class Coordinator:
             self.membership,
             self.writer,
             reachability,
+            self.registry.live_credentials,
             self.stats,
             lambda: self._sweeper.read_error,
             self._postpone_expiry,
@@ -290,6 +291,7 @@ class Coordinator:
             self._admission,
             self.registry,
             self._registry_exchange,
+            self.readiness,
             self.tokens.reserved_prefixes,
             self.clock,
             self.policy,
@@ -321,10 +323,10 @@ class Coordinator:
         """
         began_at, term_id = self.clock.elapsed(), self.ids.new()
         self.term = term = await self._journal.open(owner, address, term_id)
-        self.membership.start(term, term_id, address)
         self._lease.renewed(began_at)
         self.clock.observe(term.database_time)
-        self._follow_clocks(await self.membership.read_members())
+        await self.membership.start(term, term_id, address)
+        self._follow_clocks(self.membership.members)
         self._driver.start_term(term.epoch)
         self._sweeper.add_shards(term.shards)
         self.pruner.start()

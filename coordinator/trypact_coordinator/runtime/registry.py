@@ -65,8 +65,6 @@ log = structlog.get_logger(__name__)
 
 # The number of open transactions that are searched for removed actions.
 _SEARCHED_MAX = 1_000
-# Calls carry so many earlier keys too, because an instance may have missed several rotations.
-_EARLIER_KEYS_MAX = 3
 _NO_CREDENTIAL = Credential()
 
 
@@ -315,7 +313,7 @@ class Registry:
             return replace(instance, call_keys=(key,))
         keys, until = previous.call_keys, previous.previous_key_until
         if keys[-1:] != (key,):
-            keys = (*keys[-_EARLIER_KEYS_MAX:], key)
+            keys = (*keys[-limits.EARLIER_CALL_KEYS_MAX :], key)
             until = self._clock.now() + 2 * self._exchange_interval_us
         return replace(instance, call_keys=keys, previous_key_until=until)
 
@@ -646,6 +644,15 @@ class Registry:
         """Return the addresses of a participant's live instances."""
         known = self._participants.get(participant)
         return [endpoint.address for endpoint in known.live(self._clock.now())] if known else []
+
+    def live_credentials(self, participant: str) -> set[str]:
+        """Return the names of the credentials of a participant's live instances.
+
+        An instance without a credential counts under the name of the participant.
+        """
+        known, now = self._participants.get(participant), self._clock.now()
+        live = [i for i in known.instances.values() if known.is_live(i, now)] if known else []
+        return {instance.credential.name or participant for instance in live}
 
     def overview(self) -> tuple[ParticipantView, ...]:
         """Return every participant, by name."""

@@ -34,6 +34,7 @@ from trypact_coordinator.core.errors import (
     CannotListen,
     CoordinatorError,
     HeldElsewhere,
+    NotReady,
     OtherInstallation,
     Starting,
     Unauthenticated,
@@ -263,6 +264,12 @@ class Server:
                 self._coordinator.stats.not_forwarded += 1
                 if not held.address:
                     self._coordinator.membership.take_over_soon()
+            if held.is_new:
+                # Unlike HeldElsewhere, this makes the client select another coordinator.
+                raise NotReady(
+                    "This coordinator cannot reach a participant, and cannot forward the request. "
+                    "Repeat it at another coordinator."
+                ) from None
             raise
 
     def _is_valid(self, caller: Caller) -> bool:

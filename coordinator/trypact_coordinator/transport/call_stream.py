@@ -12,7 +12,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from grpc.aio import EOF  # type: ignore[attr-defined]
 from msgspec.structs import replace
-from trypact.protocol.limits import METADATA_BYTES_MAX
+from trypact.protocol.limits import METADATA_BYTES_MAX, SURPLUS_ANSWERS_MAX
 from trypact.protocol.send_buffer import SendBuffer
 from trypact.v1 import participant_pb2
 
@@ -32,9 +32,6 @@ _TIMEOUT_INTERVAL = 0.05
 # The number of timed-out calls of one stream whose late answers are accepted. At 256 concurrent
 # calls with a timeout of 5 s, these are the calls of at least 80 s.
 TIMED_OUT_CALLS_MAX = 4_096
-# A stream ends if it returns so many more answers and empty messages than twice its calls. One
-# message can contain two million empty answers, which would block the event loop for seconds.
-SURPLUS_ANSWERS_MAX = 1_000
 # Approximate size of a call without its payload.
 _CALL_BYTES = 256
 _TIMED_OUT = Unknown("DEADLINE_EXCEEDED: no answer within the call's timeout", Failure.TIMED_OUT)

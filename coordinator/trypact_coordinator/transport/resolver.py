@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from trypact.protocol.channels import Target
 from trypact.protocol.connection_faults import Fault, describe
+from trypact.protocol.limits import ENDPOINT_ADDRESSES_MAX
 
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
@@ -20,9 +21,6 @@ from trypact_coordinator.transport.permitted_endpoints import (
     parse_endpoint,
     unmapped,
 )
-
-# gRPC opens a connection for each address, and a participant may control the DNS record.
-ADDRESSES_MAX = 16
 
 
 class NoTarget(Exception):
@@ -48,7 +46,9 @@ class Resolver:
                 return Target(f"unix:{parsed.path}")
         elif parsed is not None and (addresses := await self._permitted_addresses(parsed)):
             host = parsed.name or _host(addresses[0])
-            return Target(_uri(addresses[:ADDRESSES_MAX], parsed.port), f"{host}:{parsed.port}")
+            return Target(
+                _uri(addresses[:ENDPOINT_ADDRESSES_MAX], parsed.port), f"{host}:{parsed.port}"
+            )
         raise NoTarget(Fault.ENDPOINT_NOT_PERMITTED)
 
     async def _permitted_addresses(self, parsed: ParsedEndpoint) -> list[IpAddress]:

@@ -25,6 +25,8 @@ ACTOR_BYTES_MAX = 128
 AUDITED_CALLS_MAX = 300
 AUDITED_CALLS_WITHOUT_EFFECT_MAX = 20
 AUDIT_ADDRESSES_MAX = 5
+# The commands on further targets in a minute are not limited.
+AUDIT_TARGETS_MAX = 10_000
 LABELS_MAX = 16
 LABEL_KEY_BYTES_MAX = 64
 LABEL_VALUE_BYTES_MAX = 256
@@ -53,6 +55,13 @@ TIMELINE_ENTRIES_MAX = 1024
 PAGE_SIZE_MAX = 1000
 
 ENDPOINT_BYTES_MAX = 256
+# gRPC opens a connection for each address, and a participant may control the DNS record.
+ENDPOINT_ADDRESSES_MAX = 16
+# Calls carry so many earlier keys too, because an instance may have missed several rotations.
+EARLIER_CALL_KEYS_MAX = 3
+# A stream ends if it returns so many more answers and empty messages than twice its calls. One
+# message can contain two million empty answers, which would block the event loop for seconds.
+SURPLUS_ANSWERS_MAX = 1_000
 INSTANCE_BYTES_MAX = 128
 INSTANCES_MAX = 256
 PARTICIPANTS_MAX = 1024
@@ -64,7 +73,8 @@ REGISTRATIONS_PER_SECOND_MAX = 10
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
 
-# The handovers of one coordinator in an hour because it cannot reach one participant.
+# The handovers of one coordinator in an hour because it cannot reach the participants of one
+# credential.
 HANDOVERS_PER_HOUR_MAX = 3
 
 # Tokens that are neither revoked nor expired.

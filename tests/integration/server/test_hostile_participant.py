@@ -15,11 +15,11 @@ from structlog.testing import capture_logs
 from trypact.fence import SqlAlchemyFence
 from trypact.participant import registration
 from trypact.protocol import limits
+from trypact.protocol.limits import SURPLUS_ANSWERS_MAX
 from trypact.v1 import admin_pb2, initiator_pb2, participant_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.core.sentences import CONCEALED
 from trypact_coordinator.core.transaction import AnswerKind, Failure
 from trypact_coordinator.ports import Instance
-from trypact_coordinator.transport.call_stream import SURPLUS_ANSWERS_MAX
 
 from tests.integration.server.harness import TCC, Harness, branch, refused, run_harness
 from tests.integration.server.scripted_participant import (

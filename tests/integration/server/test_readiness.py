@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 import sqlite3
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -44,6 +45,18 @@ async def until_health_is(channel: grpc.aio.Channel, *, serving: bool) -> None:
                 return
 
 
+async def metric(url: str, name: str) -> float | None:
+    page = await asyncio.to_thread(httpx.get, f"{url}/metrics", timeout=SECONDS_MAX)
+    found = re.search(rf"^{name} (.*)$", page.text, re.MULTILINE)
+    return float(found[1]) if found else None
+
+
+async def until_lacks_participants(url: str, value: int) -> None:
+    async with asyncio.timeout(SECONDS_MAX):
+        while await metric(url, "trypact_coordinator_lacks_participants") != value:
+            pass
+
+
 async def probes(url: str) -> list[int]:
     async with httpx.AsyncClient(base_url=url, timeout=SECONDS_MAX) as http:
         return [(await http.get(path)).status_code for path in ("/healthz", "/readyz")]
@@ -71,6 +84,8 @@ async def assert_rejects_and_resumes(journal: str, fault: Fault, problem: str) -
                     while await probes(server.http_url) != [200, 503]:
                         pass
                     while problem not in (await run("cluster", server=server.address)).out:
+                        pass
+                    while "is not ready , because it" not in await overview_of(server.address):
                         pass
             await until_health_is(harness.channel, serving=True)
             assert (await retrying).decision is trypact.Decision.CANCEL
@@ -204,14 +219,15 @@ async def test_coordinator_hands_over_until_it_reaches_the_participant(
         async with other_database_between_terms(processes[0], journal, postgres_url, http_url):
             assert (await client.execute("order", [tcc("stock.reserve")])).confirmed
 
-        channel = await stack.enter_async_context(grpc.aio.insecure_channel(cut))
         async with asyncio.timeout(SECONDS_MAX):
-            while "not ready: cannot reach stock" not in (await run("cluster", server=healthy)).out:
+            while await probes(http_url) != [200, 200]:
                 pass
-        assert await probes(http_url) == [200, 503]
-        assert "is not ready , because it cannot reach stock." in await overview_of(cut)
-        page = await asyncio.to_thread(httpx.get, f"{http_url}/metrics", timeout=60)
-        assert "trypact_coordinator_ready 0.0" in page.text
+        await until_lacks_participants(http_url, 1)
+        async with trypact.Client(cut, request_timeout=90) as only_cut:
+            assert (await only_cut.execute("order", [tcc("stock.reserve")])).confirmed
+            async with only_cut.transaction("order") as tx:
+                await tx.try_("stock.reserve")
+        assert await metric(http_url, "trypact_transactions_started_total") == 0
         (tmp_path / cut[-5:] / "stock").symlink_to(reachable)
-        await until_health_is(channel, serving=True)
+        await until_lacks_participants(http_url, 0)
         assert not any(process.has_ended for process in processes)

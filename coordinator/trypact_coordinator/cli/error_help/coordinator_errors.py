@@ -261,8 +261,8 @@ COORDINATOR_ERRORS = {
         "operator",
         "Give the client the addresses of all coordinators. `trypact cluster` shows the cause.",
         "This coordinator cannot reach a participant or cannot use the journal, and another "
-        "coordinator can. It has handed its transactions over, and rejects requests until the "
-        "fault ends. The SDK repeats the request at another coordinator, with the same xid.",
+        "coordinator can. It hands its transactions over, or could not forward a new one. The SDK "
+        "repeats the request at another coordinator, with the same xid.",
         "This coordinator cannot reach inventory. The request may have been applied. Repeat it, "
         "at another coordinator if there is one.",
         "NotReady",

@@ -10,6 +10,7 @@ from functools import partial
 
 from trypact_coordinator.core.errors import (
     CoordinatorError,
+    HeldElsewhere,
     KindNotServed,
     ParticipantUnavailable,
     ShuttingDown,
@@ -28,6 +29,7 @@ from trypact_coordinator.runtime.active_transaction import Condition
 from trypact_coordinator.runtime.admission.controller import AdmissionController
 from trypact_coordinator.runtime.admission.start_request import LocalStartRequest, StartRequest
 from trypact_coordinator.runtime.admission.xid_lookup import LookupResult, XidLookup
+from trypact_coordinator.runtime.cluster.readiness import Readiness
 from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.registry import Registry
@@ -54,6 +56,7 @@ class Starter:
         admission: detects overload.
         registry: has the participants and topics.
         registry_exchange: loads the registrations with other coordinators.
+        readiness: detects that another coordinator should start a transaction.
         reserved_prefixes: returns the prefixes of xids that tokens have reserved.
         clock: the journal's time.
         policy: the core's durations and budgets.
@@ -70,6 +73,7 @@ class Starter:
         admission: AdmissionController,
         registry: Registry,
         registry_exchange: RegistryExchange,
+        readiness: Readiness,
         reserved_prefixes: Callable[[], tuple[str, ...]],
         clock: Clock,
         policy: Policy,
@@ -82,6 +86,7 @@ class Starter:
         self._registry = registry
         self._xid_lookup = XidLookup(journal)
         self._registry_exchange = registry_exchange
+        self._readiness = readiness
         self._reserved_prefixes = reserved_prefixes
         self._clock = clock
         self._policy = policy
@@ -193,6 +198,7 @@ class Starter:
             check_spec(spec)
             check_branches(branches, interactive=spec.interactive)
             raise
+        self._readiness.require_reachable(branches, interactive=spec.interactive)
         return begin(spec, branches, self._clock.now(), self._driver.epoch, self._policy)
 
     def _join(self, request: StartRequest) -> None:
@@ -238,7 +244,9 @@ class Starter:
             request.reply(error)
 
     def _reject(self, request: StartRequest, error: CoordinatorError) -> None:
-        self._stats.on_rejected(error.reason)
+        # A request for another coordinator is forwarded.
+        if not isinstance(error, HeldElsewhere):
+            self._stats.on_rejected(error.reason)
         request.reply(error)
 
 

@@ -67,7 +67,7 @@ class Membership:
         cluster: has the leases and the shards; None if this coordinator is the only member.
         lease: is extended by each heartbeat.
         health: returns what each heartbeat saves for the other coordinators.
-        is_ready: whether this coordinator can drive further transactions.
+        takes_shards: whether this coordinator should drive further transactions.
         on_renewed: called after each heartbeat, with all members.
         on_taken_over: called with shards that this coordinator has taken over.
         on_fatal: called with an error after which this coordinator must stop.
@@ -78,7 +78,7 @@ class Membership:
         cluster: Cluster | None,
         lease: Lease,
         health: Callable[[], Health],
-        is_ready: Callable[[], bool],
+        takes_shards: Callable[[], bool],
         on_renewed: Callable[[Sequence[Member]], Awaitable[None]],
         on_taken_over: Callable[[Sequence[int]], None],
         on_fatal: Callable[[CoordinatorError], None],
@@ -86,7 +86,7 @@ class Membership:
         self._cluster = cluster
         self._lease = lease
         self._health = health
-        self._is_ready = is_ready
+        self._takes_shards = takes_shards
         self._on_renewed = on_renewed
         self._on_taken_over = on_taken_over
         self._on_fatal = on_fatal
@@ -105,11 +105,12 @@ class Membership:
         # Epoch of another coordinator with the address of this one -> its first known heartbeat.
         self._same_address: dict[int, int] = {}
 
-    def start(self, term: Term, term_id: str, address: str) -> None:
-        """Begin with the term of this coordinator."""
+    async def start(self, term: Term, term_id: str, address: str) -> None:
+        """Begin with the term of this coordinator, and read the members. Raises JournalError."""
         self._lease.epoch = term.epoch
         if self._cluster is None:
             self.members = (Member(term.epoch, term_id, term.owner, address, 0, len(term.shards)),)
+        self.members = await self.read_members()
 
     async def read_members(self) -> Sequence[Member]:
         """Return the current members, including those that started after the last heartbeat."""
@@ -179,7 +180,7 @@ class Membership:
                 )
             else:
                 self._detector.defer(member)
-        limit = self._detector.shards_to_take_over(members) if self._is_ready() else 0
+        limit = self._detector.shards_to_take_over(members) if self._takes_shards() else 0
         if limit or self._takeover_failed:
             self._takeover_failed = True
             shards = await cluster.take_over(limit)

@@ -1,17 +1,23 @@
 """Decides whether this coordinator serves requests, and fails them when it does not.
 
 A coordinator is not ready while its lease is not valid or its records are not written. It is also
-not ready while another coordinator is better; see `StepDownRule`. It then ends its term, because
-shards move only from a coordinator without a lease.
+not ready while only another coordinator can use the journal; see `StepDownRule`. It ends its term
+to hand transactions over, because shards move only from a coordinator without a lease.
 """
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
 import structlog
 
-from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable, NotReady
+from trypact_coordinator.core.errors import (
+    CoordinatorError,
+    HeldElsewhere,
+    JournalUnavailable,
+    NotReady,
+)
+from trypact_coordinator.core.transaction import BranchSpec
 from trypact_coordinator.ports import Health
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
@@ -35,6 +41,7 @@ class Readiness:
         membership: has the health of the other coordinators.
         writer: shows whether records are written.
         reachability: shows which participants respond.
+        credentials_of: returns the names of the credentials of a participant's live instances.
         stats: has the number of written batches.
         read_error: returns why the last search for due transactions failed, or "".
         on_resumed: called with the seconds for which this coordinator was not ready.
@@ -51,6 +58,7 @@ class Readiness:
         membership: Membership,
         writer: GroupCommit,
         reachability: Reachability,
+        credentials_of: Callable[[str], Iterable[str]],
         stats: RuntimeStats,
         read_error: Callable[[], str],
         on_resumed: Callable[[float], None],
@@ -60,11 +68,12 @@ class Readiness:
         self._membership = membership
         self._writer = writer
         self._reachability = reachability
+        self._credentials_of = credentials_of
         self._stats = stats
         self._read_error = read_error
         self._on_resumed = on_resumed
         self._on_fatal = on_fatal
-        self._rule = StepDownRule(lease.duration_s)
+        self._rule = StepDownRule(lease.duration_s, credentials_of)
         self._damping = FlapDamping()
         self.problem = ""
         self.lacks_journal = False
@@ -82,17 +91,27 @@ class Readiness:
             can_read=not self._read_error(),
             can_write=self._writer.stalled_for() is None,
             batches=self._stats.batch_records.count,
-            unreachable=self._compared(self._reachability.unreachable),
+            unreachable=self._reachability.unreachable,
             reached=self._reachability.reached,
-            awaited=self._compared(self._reachability.awaited),
+            awaited=tuple(name for name in self._reachability.awaited if not self._is_damped(name)),
         )
 
-    def _compared(self, participants: tuple[str, ...]) -> tuple[str, ...]:
-        """Return those that may end this term. All of them may keep a new term from serving."""
-        if not self._was_ready or self._has_handed_over:
-            return participants
+    def _is_damped(self, participant: str) -> bool:
         now = self._lease.elapsed()
-        return tuple(name for name in participants if not self._damping.is_damped(name, now))
+        return all(self._damping.is_damped(each, now) for each in self._credentials_of(participant))
+
+    @property
+    def lacks_participants(self) -> bool:
+        """Whether another coordinator reaches more participants, and should take over shards."""
+        return self._rule.lacks_participants
+
+    def require_reachable(self, branches: Sequence[BranchSpec], *, interactive: bool) -> None:
+        """Raise HeldElsewhere if another coordinator should start a new transaction."""
+        if not self._reachability.unreachable:
+            return
+        participants = None if interactive else {branch.participant for branch in branches}
+        if better := self._rule.better_for(participants):
+            raise HeldElsewhere(better.address, is_new=True)
 
     @contextlib.asynccontextmanager
     async def request(self) -> AsyncIterator[None]:
@@ -115,14 +134,14 @@ class Readiness:
             self._requests.pop(interruption, None)
 
     def inherit(self, unreachable: Sequence[str], damping: FlapDamping | None = None) -> None:
-        """Begin as not ready if the previous term could not reach some participants.
+        """Begin with the participants that the previous term could not reach.
 
         `damping` has the handovers of the earlier terms, and receives that of this one.
         """
         self._damping = damping or self._damping
         self._reachability.unreachable = tuple(unreachable)
-        self._rule.applies = bool(unreachable)
-        self._update("")
+        self._rule.inherit(unreachable)
+        self._compare()
 
     async def run(self, on_change: Callable[[], Awaitable[None]]) -> None:
         """Check until cancelled, and call `on_change` after each change of `problem`."""
@@ -144,31 +163,32 @@ class Readiness:
                 name for other in others for name in other.health.unreachable
             )
 
+    def _compare(self) -> None:
+        others = self._membership.running_others()
+        self._rule.observe(self.health(), self._lease.epoch, others, self._lease.elapsed())
+
     def _check(self) -> bool:
         """Update `problem`, and end the term if others can continue; return whether it changed."""
         rule, before = self._rule, self.problem
-        others = self._membership.running_others()
-        rule.observe(self.health(), self._lease.epoch, others, self._lease.elapsed())
+        self._compare()
         self._update(self._lease_problem() or self._write_problem())
         self._was_ready |= not self.problem
         may_have_transactions = self._was_ready or self._stats.batch_records.count > 0
-        if rule.applies and rule.better and may_have_transactions:
-            self._count_handover()
-            self._on_fatal(NotReady(f"this coordinator {self.problem}, unlike {rule.better}"))
+        if rule.successor and may_have_transactions and not self._has_handed_over:
+            self._hand_over()
         return self.problem != before
 
-    def _count_handover(self) -> None:
-        if self._has_handed_over:
-            return
+    def _hand_over(self) -> None:
         self._has_handed_over, now = True, self._lease.elapsed()
-        for name in sorted(self._rule.missed):
+        for name in sorted(self._rule.blamed):
             self._damping.on_handover(name, now)
             if self._damping.is_damped(name, now):
                 log.error(
-                    "participant causes too many handovers, and causes no more for up to an hour",
-                    participant=name,
-                    remedy="repair the network to it, or revoke its token",
+                    "credential causes too many handovers, and causes no more for up to an hour",
+                    credential=name,
+                    remedy="repair the network to its participants, or revoke the token",
                 )
+        self._on_fatal(NotReady(f"this coordinator {self.problem}, unlike {self._rule.successor}"))
 
     def _lease_problem(self) -> str:
         # Two checks, so that a process that was paused can renew its lease in between.
@@ -186,12 +206,12 @@ class Readiness:
         return ""
 
     def _disadvantage(self) -> str:
-        """Return why another coordinator is better; "" if none is."""
-        if not self._rule.applies:
-            return ""
-        if self.health().uses_journal:
+        """Return why this coordinator leaves all requests to another one; "" if it does not."""
+        if self._rule.lacks_journal:
+            return f"cannot use the journal ({self._read_error() or 'no response'})"
+        if self._rule.successor:
             return f"cannot reach {', '.join(self._reachability.unreachable)}"
-        return f"cannot use the journal ({self._read_error() or 'no response'})"
+        return ""
 
     def _update(self, journal_problem: str) -> None:
         before, problem = self.problem, journal_problem or self._disadvantage()

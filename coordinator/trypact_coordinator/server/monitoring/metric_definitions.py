@@ -130,6 +130,10 @@ METRICS = {
     "trypact_coordinator_ready": Metric(
         MetricType.GAUGE, "1 while this coordinator is ready, and 0 while it rejects all requests."
     ),
+    "trypact_coordinator_lacks_participants": Metric(
+        MetricType.GAUGE,
+        "1 while this coordinator leaves work to another one that reaches more participants.",
+    ),
     "trypact_coordinators": Metric(
         MetricType.GAUGE, "Coordinators that use the journal, according to this one."
     ),

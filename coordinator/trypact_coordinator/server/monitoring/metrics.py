@@ -95,6 +95,8 @@ class _RuntimeCollector(Collector):
         if coordinator.term is not None:
             yield _family("trypact_coordinator_epoch", {(): coordinator.term.epoch})
             yield _family("trypact_coordinator_ready", {(): not coordinator.readiness.problem})
+            lacks = coordinator.readiness.lacks_participants
+            yield _family("trypact_coordinator_lacks_participants", {(): lacks})
         members = coordinator.membership.members
         without = sum(member.shards for member in members if not member.has_lease)
         live = sum(1 for member in members if member.has_lease)
