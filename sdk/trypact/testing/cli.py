@@ -1,18 +1,23 @@
-"""`trypact conformance`: runs the conformance suite against a participant over gRPC."""
+"""`trypact conformance`: runs the conformance suite against a participant in another process."""
 
 import asyncio
 import itertools
 import json
+import os
 from collections.abc import Awaitable, Callable
 from typing import Any
+from urllib.parse import urlsplit
 
 import click
 from trypact_coordinator.cli.connection import duration_ms
 from trypact_coordinator.cli.errors import USAGE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
+from trypact_coordinator.transport.http_wire import is_json
 
 from trypact import clock
 from trypact.enums import Kind
+from trypact.protocol.signatures import SECRET_VARIABLE, key_of
+from trypact.protocol.urls import has_secret
 from trypact.testing.conformance_suite import (
     ActionUnderTest,
     CaseResult,
@@ -20,9 +25,11 @@ from trypact.testing.conformance_suite import (
     NotServed,
     RemoteTarget,
     Report,
+    Target,
     Unreachable,
     run_cases,
 )
+from trypact.testing.conformance_suite.cases import CASES
 
 # Characters shown of the output of a failed command.
 _OUTPUT_MAX = 300
@@ -39,7 +46,7 @@ def _payload(text: str) -> str:
 
 
 @click.command()
-@click.argument("address", metavar="HOST:PORT")
+@click.argument("address", metavar="HOST:PORT|URL")
 @click.argument("action")
 @click.option(
     "--kind",
@@ -88,8 +95,11 @@ def conformance(
 ) -> None:
     """Test a running participant with duplicate, reordered, concurrent and late calls.
 
-    The test tries about sixty branches and confirms some of them, so use a test database.
+    The test tries about sixty branches and confirms some of them, so use a test database. The calls
+    to a URL are signed with the secret in TRYPACT_SIGNING_SECRET.
     """
+    if _is_url(address):
+        _check_url(address, payload, refused_payload or "")
     subject = ActionUnderTest(
         action,
         Kind(kind),
@@ -115,10 +125,48 @@ def _numbered(text: str) -> Callable[[int], bytes]:
     return lambda number: text.replace("%n", str(number)).encode()
 
 
-async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
-    target = RemoteTarget(address)
+def _is_url(address: str) -> bool:
+    return address.startswith(("http://", "https://"))
+
+
+def _check_url(url: str, *payloads: str) -> None:
+    """Raise a UsageError unless the URL can be called with these payloads."""
+    if has_secret(url):
+        raise click.UsageError("the URL must not contain a password or a token; calls are signed")
     try:
-        return await run_cases(target, subject)
+        parts = urlsplit(url)
+        is_complete = parts.port != 0 and parts.hostname
+    except ValueError:
+        is_complete = False
+    if not is_complete:
+        raise click.UsageError(f"{url} lacks a valid host or port")
+    for payload in payloads:
+        if not is_json(_numbered(payload)(1)):
+            raise click.UsageError(f"the payload {payload} is not JSON, which a URL needs")
+
+
+def _signing_key() -> bytes:
+    try:
+        key = key_of(os.environ.get(SECRET_VARIABLE, ""))
+    except ValueError as error:
+        raise click.UsageError(f"{SECRET_VARIABLE} {error}") from None
+    if not key:
+        raise click.UsageError(f"set {SECRET_VARIABLE} to the participant's signing secret")
+    return key
+
+
+async def _run_cases(address: str, subject: ActionUnderTest) -> Report:
+    target: Target
+    if _is_url(address):
+        # Only these cases need aiohttp, which takes long to import.
+        from trypact.testing.conformance_suite.http_target import HttpTarget
+        from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
+
+        target, cases = HttpTarget(address, _signing_key()), (*CASES, *SIGNATURE_CASES)
+    else:
+        target, cases = RemoteTarget(address), CASES
+    try:
+        return await run_cases(target, subject, cases)
     except Unreachable as error:
         what = f"the participant at {address} is unreachable"
         raise CommandError(what, str(error), "Pass the address that it registers.") from error

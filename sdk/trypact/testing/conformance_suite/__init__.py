@@ -3,11 +3,11 @@
     report = await conformance(inventory, "inventory.reserve", {"sku": "tea", "pieces": 1})
 
 The cases cover duplicate, reordered, concurrent and late calls, and crashes. The command
-`trypact conformance HOST:PORT ACTION` runs them against a participant in any language.
+`trypact conformance ADDRESS ACTION` runs them against a participant in any language.
 """
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -102,14 +102,16 @@ async def conformance(
     return whole
 
 
-async def run_cases(target: Target, subject: ActionUnderTest) -> Report:
+async def run_cases(
+    target: Target, subject: ActionUnderTest, cases: Sequence[Case] = CASES
+) -> Report:
     """Run the cases for the kind of the action.
 
     Raises Unreachable, and NotServed if the participant does not have the action.
     """
     await target.wait_ready(subject.request_timeout)
     results: list[CaseResult] = []
-    for case in CASES:
+    for case in cases:
         if subject.kind not in case.kinds:
             continue
         failed = [each for each in results[:_PREREQUISITES] if each.status is CaseStatus.FAILED]

@@ -12,6 +12,7 @@ from trypact_coordinator.core.transaction import Failure
 from trypact import clock
 from trypact.enums import Kind, Operation
 from trypact.ids import new_xid
+from trypact.protocol.signatures import SECRET_VARIABLE
 from trypact.testing.conformance_suite.target import Restart, Target, Unreachable
 from trypact.testing.history import EQUAL_FAILURES_MAX, describe_answer
 from trypact.v1 import participant_pb2
@@ -81,7 +82,7 @@ class CaseRun:
     def __init__(self, target: Target, subject: ActionUnderTest) -> None:
         self.subject = subject
         self.trace: list[TraceLine | str] = []
-        self._target = target
+        self.target = target
         # Crashes during calls, and how many of them came after the reply.
         self.crashes = self.late_crashes = 0
 
@@ -109,7 +110,7 @@ class CaseRun:
     ) -> Answer:
         """Send one call and return its answer."""
         body = self._body(operation, branch, attempt, not_after_us)
-        answer = await self._target.call(operation, body)
+        answer = await self.target.call(operation, body)
         self._record(
             TraceLine(operation, branch.branch_id, describe_answer(answer), attempt, attempt)
         )
@@ -118,7 +119,7 @@ class CaseRun:
     async def call_and_crash(self, operation: Operation, branch: Branch, fraction: float) -> None:
         """Send one call, and kill and restart the participant while it runs."""
         body = self._body(operation, branch, 1, None)
-        answer = await self._target.call_and_crash(operation, body, self._restart(), fraction)
+        answer = await self.target.call_and_crash(operation, body, self._restart(), fraction)
         self.crashes += 1
         self.late_crashes += not isinstance(answer, Unknown)
         self._record(TraceLine(operation, branch.branch_id, describe_answer(answer), 1, 1))
@@ -167,8 +168,9 @@ class CaseRun:
                     raise NotServed(error)
                 case Unknown(failure=Failure.CALL_KEY_REJECTED):
                     raise Failed(
-                        "The participant is registered with a coordinator, and accepts only its "
-                        "calls. Start it without a coordinator."
+                        "The participant accepts only the calls of its coordinator. Over gRPC, "
+                        f"start it without a coordinator. Over HTTP, set {SECRET_VARIABLE} to its "
+                        "secret."
                     )
                 # An unavailable participant, or its database, may be starting.
                 case Unknown(unavailable=False) if repeated:
@@ -227,7 +229,7 @@ class CaseRun:
 
     async def restart(self) -> None:
         """Kill and restart the participant, and wait until it accepts calls."""
-        await self._target.run_restart(self._restart())
+        await self.target.run_restart(self._restart())
         await self._wait_restarted()
 
     def _restart(self) -> Restart:
@@ -237,7 +239,7 @@ class CaseRun:
 
     async def _wait_restarted(self) -> None:
         try:
-            await self._target.wait_ready(self.subject.request_timeout)
+            await self.target.wait_ready(self.subject.request_timeout)
         except Unreachable as error:
             raise Failed(f"The participant is unreachable after its restart: {error}") from error
         self.trace.append("the participant was killed and restarted")

@@ -1,6 +1,7 @@
 """Calls the participant under test: over gRPC, or in this process."""
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
@@ -79,29 +80,26 @@ class Target(Protocol):
         ...
 
 
-class RemoteTarget:
-    """A participant in any language at an address, called with the unary gRPC methods."""
+class ProcessTarget(ABC):
+    """A participant in another process, whose kills are timed by the duration of its calls."""
 
-    def __init__(self, endpoint: str) -> None:
-        self.endpoint = endpoint
-        self._channel = grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
-        self._stub: Any = participant_pb2_grpc.ParticipantServiceStub(self._channel)
+    def __init__(self) -> None:
         # Durations of the last successful calls, and time between the last restart and the kill.
         self._durations_s: dict[Operation, deque[float]] = {}
         self._kill_delay_s = 0.0
 
+    @abstractmethod
+    async def _send(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        """Send one call. Never raises: errors become Unknown."""
+
+    @abstractmethod
+    async def _disconnected(self) -> None:
+        """Return when the process closes its connections."""
+
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        name = operation.value.capitalize()
-        request = getattr(participant_pb2, f"{name}Request")(call=body)
-        if operation is Operation.DELIVER:
-            request.decision = Decision.CONFIRM.wire
-        try:
-            reply = await getattr(self._stub, name)(request, timeout=CALL_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
-            return wire.from_exception(error)
-        answer = wire.decode(reply.answer)
+        answer = await self._send(operation, body)
         if isinstance(answer, Ok):
             durations = self._durations_s.setdefault(operation, deque(maxlen=_DURATIONS_KEPT))
             durations.append(loop.time() - started_at)
@@ -128,7 +126,7 @@ class RemoteTarget:
         started_at = loop.time()
 
         async def measure_kill() -> None:
-            await self._channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+            await self._disconnected()
             self._kill_delay_s = loop.time() - started_at
 
         measuring = asyncio.create_task(measure_kill())
@@ -138,6 +136,30 @@ class RemoteTarget:
             await asyncio.wait([measuring], timeout=_DISCONNECT_S_MAX)
         finally:
             measuring.cancel()
+
+
+class RemoteTarget(ProcessTarget):
+    """A participant in any language at an address, called with the unary gRPC methods."""
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__()
+        self.endpoint = endpoint
+        self._channel = grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
+        self._stub: Any = participant_pb2_grpc.ParticipantServiceStub(self._channel)
+
+    async def _send(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        name = operation.value.capitalize()
+        request = getattr(participant_pb2, f"{name}Request")(call=body)
+        if operation is Operation.DELIVER:
+            request.decision = Decision.CONFIRM.wire
+        try:
+            reply = await getattr(self._stub, name)(request, timeout=CALL_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            return wire.from_exception(error)
+        return wire.decode(reply.answer)
+
+    async def _disconnected(self) -> None:
+        await self._channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
 
     async def wait_ready(self, seconds: float) -> None:
         try:

@@ -1,0 +1,217 @@
+"""Converts calls to HTTP requests, and HTTP responses to answers; see docs/reference/http.md.
+
+A proxy may respond instead of the participant. So only a response with exactly the specified
+status, content type and body is an answer, and no error quotes the body of another response.
+"""
+
+import hashlib
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from typing import Annotated
+
+import msgspec
+from trypact.protocol import limits
+from trypact.protocol.signatures import signed_headers
+from trypact.protocol.text import shorten
+
+from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Failure, Operation
+from trypact_coordinator.transport.wire import invalid_answer
+
+JSON = "application/json"
+# The largest result, and room for the rest of its answer.
+ANSWER_BYTES_MAX = limits.RESULT_BYTES_MAX + 1024
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
+_NULL = b"null"
+_ABSENT = msgspec.Raw()
+# The codes of `{"error": CODE}`.
+_ERRORS = {
+    failure.name.lower(): failure
+    for failure in (
+        Failure.HANDLER_FAILED,
+        Failure.DATABASE_UNAVAILABLE,
+        Failure.NO_HANDLER,
+        Failure.TRY_TOO_LATE,
+    )
+}
+# The statuses that have a meaning whatever their body is.
+_STATUS_FAILURES = {
+    401: (Failure.CALL_KEY_REJECTED, "the participant has rejected the signature"),
+    429: (Failure.NO_ANSWER, "too many requests, without a valid Retry-After"),
+    502: (Failure.UNREACHABLE, "a proxy cannot reach the participant"),
+    503: (Failure.UNREACHABLE, "the participant is unavailable"),
+    504: (Failure.NO_ANSWER, "a proxy has received no answer in time"),
+}
+
+
+class NotJson(ValueError):
+    """A payload cannot be part of the body of a call."""
+
+
+class _Body(msgspec.Struct, gc=False):
+    """The body of a call. The fence's routines rely on the order of the last two fields."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: str
+    operation: str
+    attempt: int
+    not_after: str | None
+    decision: str | None
+    initiator: str
+    metadata: dict[str, str]
+    payload: msgspec.Raw
+
+
+class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    ok: msgspec.Raw = _ABSENT
+    expires_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+    refused: str | None = None
+    failed: bool = False
+    pending: bool = False
+    error: str | None = None
+
+
+_encode = msgspec.json.Encoder().encode
+_decode_raw = msgspec.json.Decoder(msgspec.Raw).decode
+_decode_answer = msgspec.json.Decoder(_Answer).decode
+
+
+def is_json(payload: bytes) -> bool:
+    """Return whether a payload is empty, or one JSON value in UTF-8."""
+    try:
+        _decode_raw(payload.decode() or _NULL)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def body_of(call: Call) -> bytes:
+    """Return the body of a call.
+
+    Raises NotJson, because other text in the place of the payload could replace the other fields.
+    """
+    spec = call.branch
+    if not is_json(spec.payload):
+        raise NotJson(f"the payload is not JSON, which {spec.participant} needs over HTTP")
+    return _encode(
+        _Body(
+            call.xid,
+            spec.id,
+            spec.action,
+            spec.kind.name.lower(),
+            call.operation.name.lower(),
+            call.attempt,
+            _instant(call.not_after) if call.not_after else None,
+            call.decision.name.lower() if call.operation is Operation.DELIVER else None,
+            call.initiator,
+            dict(call.metadata),
+            msgspec.Raw(spec.payload or _NULL),
+        )
+    )
+
+
+def headers_of(call: Call, body: bytes, keys: Iterable[bytes], now_s: float) -> dict[str, str]:
+    """Return the headers of a call. All attempts of an operation have the same `webhook-id`.
+
+    Args:
+        call: the call.
+        body: its body.
+        keys: each of them signs the call.
+        now_s: the machine's time, in seconds since 1970.
+    """
+    operation = f"{call.xid} {call.branch.id} {call.operation.name}".encode()
+    headers = signed_headers(keys, hashlib.sha256(operation).hexdigest()[:32], int(now_s), body)
+    headers["content-type"] = JSON
+    # The initiator's text is not validated, and must not make the request invalid.
+    if call.trace_parent and call.trace_parent.isascii() and call.trace_parent.isprintable():
+        headers["traceparent"] = call.trace_parent
+    return headers
+
+
+def answer_of(
+    status: int, content_type: str, retry_after: str, body: bytes, now_s: float
+) -> Answer:
+    """Convert a response; an invalid one becomes Unknown.
+
+    Args:
+        status: its status code.
+        content_type: its header of this name, or "".
+        retry_after: its header of this name, or "".
+        body: its body, or more than ANSWER_BYTES_MAX bytes of it.
+        now_s: the machine's time, in seconds since 1970.
+    """
+    if status in (429, 503) and (after_ms := _delay_ms(retry_after, now_s)) is not None:
+        return Retry(after_ms, f"HTTP {status}", Failure.OVERLOADED if status == 429 else None)
+    if status in _STATUS_FAILURES:
+        failure, why = _STATUS_FAILURES[status]
+        return Unknown(f"HTTP {status}: {why}", failure)
+    answer = _parse(content_type, body)
+    if status == 500:
+        code = answer.error if isinstance(answer, _Answer) else None
+        if code in _ERRORS:
+            return Unknown(f"HTTP 500: {code}", _ERRORS[code])
+        return Unknown("HTTP 500: see the participant's log", Failure.PARTICIPANT_ERROR)
+    if status not in (200, 202, 409):
+        is_redirect = 300 <= status < 400
+        return _no_answer(status, "redirects are not followed" if is_redirect else "check the URL")
+    return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
+
+
+def _parse(content_type: str, body: bytes) -> _Answer | str:
+    """Return the fields of a body, or why it is no answer."""
+    if content_type.partition(";")[0].strip().lower() != JSON:
+        return f"the content type is not {JSON}"
+    if len(body) > ANSWER_BYTES_MAX:
+        return f"the body has more than {ANSWER_BYTES_MAX} bytes"
+    try:
+        return _decode_answer(body.decode())
+    except msgspec.ValidationError:
+        return "the body has other fields or types than an answer"
+    except (ValueError, RecursionError):
+        return "the body is not valid JSON"
+
+
+def _convert(status: int, answer: _Answer) -> Answer:
+    result = bytes(answer.ok)
+    match status, bool(result), answer.refused, answer.pending, answer.error:
+        case 200, True, None, False, None if not answer.failed:
+            if len(result) > limits.RESULT_BYTES_MAX:
+                most = limits.RESULT_BYTES_MAX
+                why = f"the result has {len(result)} bytes; at most {most} are allowed"
+                return invalid_answer(why)
+            # Zero would mean that the reservation never expires.
+            expires_at = answer.expires_at
+            expires_at_us = max((expires_at - _EPOCH) // _MICROSECOND, 1) if expires_at else 0
+            return Ok(b"" if result == _NULL else result, expires_at_us)
+        case 200 | 409, False, str(reason), False, None:
+            return Refused(shorten(reason, limits.REASON_BYTES_MAX), answer.failed)
+        case 202, False, None, True, None:
+            return Pending()
+    return _no_answer(status, "expected 200 with ok, 200 or 409 with refused, or 202 with pending")
+
+
+def _no_answer(status: int, why: str) -> Unknown:
+    return Unknown(f"HTTP {status}: {why}", Failure.INVALID_ANSWER, is_undecodable=True)
+
+
+def _delay_ms(retry_after: str, now_s: float) -> int | None:
+    """Return the delay of a header `Retry-After`, which has seconds or a date; None if invalid."""
+    try:
+        if retry_after.strip().isdecimal():
+            delay_s: float = int(retry_after)
+        else:
+            at = parsedate_to_datetime(retry_after)
+            delay_s = at.replace(tzinfo=at.tzinfo or UTC).timestamp() - now_s
+    except (ValueError, OverflowError):
+        return None
+    return int(min(max(delay_s * 1000, 0), limits.RETRY_AFTER_MS_MAX))
+
+
+def _instant(instant_us: int) -> str:
+    return (_EPOCH + instant_us * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

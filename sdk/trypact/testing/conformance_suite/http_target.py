@@ -1,0 +1,117 @@
+"""Calls the participant under test over HTTP."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+
+import aiohttp
+from trypact_coordinator.core import transaction
+from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import BranchSpec, Failure
+from trypact_coordinator.transport import http_wire
+from yarl import URL
+
+from trypact.clock import now_us
+from trypact.enums import Operation
+from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, ProcessTarget, Unreachable
+from trypact.v1 import participant_pb2
+
+_CONNECT_INTERVAL_S = 0.05
+
+# Returns the headers of a call from the call, its body, the participant's key and the time.
+Signer = Callable[[Call, bytes, bytes, float], dict[str, str]]
+
+
+def _sign(call: Call, body: bytes, key: bytes, now_s: float) -> dict[str, str]:
+    return http_wire.headers_of(call, body, [key], now_s)
+
+
+class HttpTarget(ProcessTarget):
+    """A participant in any language at a URL, called with requests that `key` signs."""
+
+    def __init__(self, url: str, key: bytes) -> None:
+        super().__init__()
+        self._url = URL(url)
+        self._key = key
+        self._sign: Signer = _sign
+        self._session = aiohttp.ClientSession(
+            # A connection from before a restart would fail the first call after it.
+            connector=aiohttp.TCPConnector(force_close=True),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(CALL_TIMEOUT_S),
+            auto_decompress=False,
+            skip_auto_headers=["accept-encoding"],
+        )
+
+    @contextlib.contextmanager
+    def signing_with(self, signer: Signer) -> Iterator[None]:
+        """Sign the calls of the block in another way."""
+        self._sign = signer
+        try:
+            yield
+        finally:
+            self._sign = _sign
+
+    async def _send(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        spec = BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload)
+        call = Call(
+            body.xid,
+            spec,
+            transaction.Operation[operation.name],
+            body.attempt,
+            transaction.Decision.CONFIRM,
+            timeout_ms=round(CALL_TIMEOUT_S * 1000),
+            not_after=body.not_after_us,
+        )
+        data = http_wire.body_of(call)
+        headers = self._sign(call, data, self._key, now_us() / 1e6)
+        try:
+            request = self._session.post(
+                self._url, data=data, headers=headers, allow_redirects=False
+            )
+            async with request as response:
+                try:
+                    content = await response.content.readexactly(http_wire.ANSWER_BYTES_MAX + 1)
+                except asyncio.IncompleteReadError as complete:
+                    content = complete.partial
+        except TimeoutError:
+            return Unknown(f"no answer within {CALL_TIMEOUT_S:g} s", Failure.TIMED_OUT)
+        except aiohttp.ClientError as error:
+            return Unknown(f"{type(error).__name__}: {error}", Failure.UNREACHABLE)
+        content_type, retry_after = (
+            response.headers.get(name, "") for name in ("content-type", "retry-after")
+        )
+        return http_wire.answer_of(
+            response.status, content_type, retry_after, content, now_us() / 1e6
+        )
+
+    async def _disconnected(self) -> None:
+        with contextlib.suppress(OSError):
+            reader, writer = await asyncio.open_connection(self._url.host, self._url.port)
+            with contextlib.closing(writer):
+                await reader.read()
+
+    async def wait_ready(self, seconds: float) -> None:
+        """Wait until the port accepts connections. Raises Unreachable."""
+        try:
+            async with asyncio.timeout(seconds):
+                while not await self._accepts():  # noqa: ASYNC110 - there is no event for it
+                    await asyncio.sleep(_CONNECT_INTERVAL_S)
+        except TimeoutError:
+            raise Unreachable(
+                f"no server accepts connections at {self._url.host}:{self._url.port} within "
+                f"{seconds:g} s; start the participant, or pass the URL that it serves"
+            ) from None
+
+    async def _accepts(self) -> bool:
+        try:
+            _, writer = await asyncio.open_connection(self._url.host, self._url.port)
+        except OSError:
+            return False
+        writer.close()
+        return True
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._session.close()

@@ -1,0 +1,93 @@
+"""The conformance cases that only participants over HTTP have: the check of signatures."""
+
+# ruff: noqa: D401 - the docstrings are descriptions for the report
+
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.transport.http_wire import headers_of
+
+from trypact.enums import Kind
+from trypact.protocol.signatures import TOLERANCE_S
+from trypact.testing.conformance_suite.case_run import CaseRun, Failed
+from trypact.testing.conformance_suite.cases import CANCEL, CANCEL_MUST, DELIVER, TRY, Case
+from trypact.testing.conformance_suite.http_target import HttpTarget, Signer
+
+_OTHER_KEY = b"the key of another participant"
+_WITH_TRY = (Kind.TCC, Kind.SAGA)
+
+
+async def unsigned_call(case: CaseRun) -> None:
+    """A call without a signature is rejected and has no effect."""
+    await _expect_rejected(
+        case, "without a signature", lambda call, body, key, now: headers_of(call, body, [], now)
+    )
+
+
+async def wrong_signature(case: CaseRun) -> None:
+    """A call with the signature of another key or body is rejected and has no effect."""
+    await _expect_rejected(
+        case,
+        "signed with another key",
+        lambda call, body, key, now: headers_of(call, body, [_OTHER_KEY], now),
+    )
+    await _expect_rejected(
+        case,
+        "with the signature of another body",
+        lambda call, body, key, now: headers_of(call, body + b" ", [key], now),
+    )
+
+
+async def replayed_call(case: CaseRun) -> None:
+    """A call that was signed more than 5 minutes ago is rejected and has no effect."""
+    await _expect_rejected(
+        case,
+        "signed 10 minutes ago",
+        lambda call, body, key, now: headers_of(call, body, [key], now - 2 * TOLERANCE_S),
+    )
+
+
+async def two_signatures(case: CaseRun) -> None:
+    """A call with two signatures succeeds if either matches, as during a rotation."""
+    signers: list[Signer] = [
+        lambda call, body, key, now: headers_of(call, body, [key, _OTHER_KEY], now),
+        lambda call, body, key, now: headers_of(call, body, [_OTHER_KEY, key], now),
+    ]
+    operation = CANCEL if case.subject.kind in _WITH_TRY else DELIVER
+    for signer in signers:
+        with _target(case).signing_with(signer):
+            answer = await case.call(operation, case.branch())
+        if _is_rejected(answer):
+            raise Failed("The call was rejected, although one of its two signatures is valid.")
+
+
+async def _expect_rejected(case: CaseRun, how: str, signer: Signer) -> None:
+    """Forge a Cancel, whose effect the next Try shows even without a probe, or a delivery."""
+    branch, before = case.branch(), await case.business_state()
+    has_try = case.subject.kind in _WITH_TRY
+    with _target(case).signing_with(signer):
+        answer = await case.call(CANCEL if has_try else DELIVER, branch)
+    if not _is_rejected(answer):
+        raise Failed(
+            f"A call {how} must get the status 401. Otherwise every process that reaches the URL "
+            "can confirm and cancel branches."
+        )
+    if has_try:
+        await case.expect_ok(TRY, branch, f"The Cancel {how} has reached the fence.")
+        await case.expect_ok(CANCEL, branch, CANCEL_MUST)
+    await case.expect_state(before, f"A call {how} had an effect.")
+
+
+def _is_rejected(answer: object) -> bool:
+    return isinstance(answer, Unknown) and answer.failure is Failure.CALL_KEY_REJECTED
+
+
+def _target(case: CaseRun) -> HttpTarget:
+    if not isinstance(case.target, HttpTarget):
+        raise Failed("Only calls over HTTP have signatures.")
+    return case.target
+
+
+SIGNATURE_CASES = tuple(
+    Case(run, frozenset(Kind))
+    for run in (unsigned_call, wrong_signature, replayed_call, two_signatures)
+)

@@ -1,0 +1,115 @@
+"""The bodies of calls over HTTP, and the responses that count as answers."""
+
+import json
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
+from trypact_coordinator.transport.http_wire import JSON, NotJson, answer_of, body_of, headers_of
+
+NEW_YEAR_S = 1_767_225_600
+REFERENCE = Path(__file__).parents[3] / "docs/reference/http.md"
+
+
+def call_with(payload: bytes, trace_parent: str = "") -> Call:
+    spec = BranchSpec("use", Kind.TCC, "limits.use", payload)
+    not_after = (NEW_YEAR_S + 5) * 1_000_000
+    return Call(
+        "t-1",
+        spec,
+        Operation.TRY,
+        1,
+        Decision.UNDECIDED,
+        5_000,
+        not_after,
+        trace_parent,
+        (),
+        "shop",
+    )
+
+
+def test_body_is_that_of_the_reference() -> None:
+    documented = REFERENCE.read_text().partition("```http")[2].partition("```")[0]
+
+    body = json.loads(body_of(call_with(b'{"cents":500}')))
+
+    assert list(body.items()) == list(json.loads(documented.partition("\n\n")[2]).items())
+
+
+@pytest.mark.parametrize("payload", [b'1,"operation":"cancel"', b'"\xff"', b" ", b"[" * 100_000])
+def test_payload_that_is_not_json_is_not_sent(payload: bytes) -> None:
+    with pytest.raises(NotJson):
+        body_of(call_with(payload))
+
+
+def test_trace_parent_cannot_add_a_header() -> None:
+    assert "traceparent" not in headers_of(call_with(b"", "a\r\nb: c"), b"", [], 0)
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "expected"),
+    [
+        (200, b'{"ok": null}', Ok()),
+        (200, b'{"ok": [0.10, 1e400] }', Ok(b"[0.10, 1e400]")),
+        (200, b'{"ok": 1, "expires_at": "1970-01-01T01:00:01+01:00"}', Ok(b"1", 1_000_000)),
+        (200, b'{"refused": "NO"}', Refused("NO")),
+        (409, b'{"refused": "NO", "failed": true}', Refused("NO", failed=True)),
+        (202, b'{"pending": true}', Pending()),
+        (500, b'{"error": "no_handler"}', Unknown("HTTP 500: no_handler", Failure.NO_HANDLER)),
+    ],
+)
+def test_specified_response_is_an_answer(status: int, body: bytes, expected: Answer) -> None:
+    assert answer_of(status, f"{JSON}; charset=utf-8", "", body, 0) == expected
+
+
+@pytest.mark.parametrize(
+    ("status", "content_type", "body"),
+    [
+        (200, "text/html", b"<h1>secret</h1>"),
+        (200, "text/html", b'{"ok": null}'),
+        (200, JSON, b""),
+        (200, JSON, b"{}"),
+        (200, JSON, b'{"ok": false, "error": "secret"}'),
+        (200, JSON, b'{"ok": true, "secret": 1}'),
+        (200, JSON, b'{"ok": null, "refused": "secret"}'),
+        (200, JSON, b'{"ok": "\xff"}'),
+        (200, JSON, b'{"ok": "' + b"x" * 65_535 + b'"}'),
+        (200, JSON, b'{"ok": ' + b"[" * 60_000),
+        (200, JSON, b'{"refused": null}'),
+        (200, JSON, b'{"pending": true}'),
+        (201, JSON, b'{"ok": null}'),
+        (202, JSON, b'{"ok": null}'),
+        (307, JSON, b'{"ok": null}'),
+        (409, JSON, b'{"ok": null}'),
+        (409, JSON, b'{"message": "secret"}'),
+        (500, JSON, b'{"error": "secret"}'),
+        (500, JSON, b'{"refused": "secret"}'),
+        (503, JSON, b'{"ok": null}'),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_other_response_decides_nothing_and_is_not_quoted(
+    status: int, content_type: str, body: bytes
+) -> None:
+    answer = answer_of(status, content_type, "", body, 0)
+
+    assert isinstance(answer, Unknown)
+    assert "secret" not in answer.error
+
+
+@pytest.mark.parametrize(
+    ("header", "after_ms"),
+    [("2", 2_000), ("Thu, 01 Jan 2026 00:00:03 GMT", 3_000), ("9" * 400, 3_600_000)],
+    ids=["seconds", "date", "too long"],
+)
+def test_retry_after_delays_the_next_call(header: str, after_ms: int) -> None:
+    assert answer_of(503, "", header, b"", NEW_YEAR_S) == Retry(after_ms, "HTTP 503")
+
+
+@given(st.sampled_from([200, 202, 409, 429, 500, 503]), st.text(), st.binary())
+def test_any_response_is_converted(status: int, retry_after: str, body: bytes) -> None:
+    assert isinstance(answer_of(status, JSON, retry_after, body, 0), Answer)
