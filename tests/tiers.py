@@ -1,7 +1,8 @@
 """A pytest plugin that assigns each test to one tier, from what the test needs.
 
 * `soak` (`make soak`): the test has this marker, because its faults or its load last for minutes.
-  It also has most repetitions of MariaDB's cases on MySQL; see `DIFFERS_ON_MYSQL`.
+  It also has the slow variants of tests that run in another tier (`soak_with`), and most
+  repetitions of MariaDB's cases on MySQL (`DIFFERS_ON_MYSQL`).
 * `extended` (added by `make test-all`): the test needs a program of `PROGRAMS` or RocketMQ, or has
   the marker `processes` or `long`.
 * `lint` (`make lint`): the test has the marker `reads_repository`.
@@ -31,6 +32,7 @@ MARKERS = {
     "quick": "tier of `make test`; assigned by tests/tiers.py",
     "extended": "tier that `make test-all` adds; assigned by tests/tiers.py",
     "soak": "tier of `make soak`: the faults or the load of the test last for minutes",
+    "soak_with(*texts)": "the cases whose id contains one of these texts are in `soak`",
     "reads_repository": "checks files of the repository, as a linter does",
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",
@@ -112,6 +114,9 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         selected = set(_markers_of_parameters(item))
         if "mysql" in selected and not DIFFERS_ON_MYSQL.search(item.path.as_posix()):
             selected.add("soak")
+        for marker in item.iter_markers("soak_with"):
+            if any(text in item.callspec.id for text in marker.args):
+                selected.add("soak")
         for name in {*_markers_of_fixtures(item.fixturenames), *selected}:
             item.add_marker(name)
         item.add_marker(_tier(_markers(item)))

@@ -90,6 +90,7 @@ def test_load_counts_journal_records_and_commits(
 @pytest.mark.linux
 @pytest.mark.parametrize("handler", HANDLERS)
 @pytest.mark.postgres
+@pytest.mark.soak_with("plain", "batch", "async")
 def test_transfer_measures_and_audits_every_load(
     processes: Processes, collected: BenchmarkResults, handler: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

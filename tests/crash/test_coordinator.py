@@ -73,6 +73,7 @@ async def test_confirmed_transaction_is_atomic_after_a_coordinator_crash(
 
 
 @pytest.mark.parametrize("failpoint", Failpoint, ids=lambda failpoint: failpoint.value)
+@pytest.mark.soak_with("postgresql")
 async def test_refused_transaction_is_undone_after_a_coordinator_crash(
     failpoint: Failpoint, coordinators: Coordinators, tmp_path: Path
 ) -> None:

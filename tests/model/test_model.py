@@ -42,6 +42,7 @@ CONFIGS = configurations(BRANCHES)
 @pytest.mark.parametrize("name", CONFIGS)
 @pytest.mark.timeout(1800)
 @pytest.mark.long
+@pytest.mark.soak_with("saga in sequence", "all kinds", "reservations that expire")
 def test_protocol_keeps_the_invariants_in_every_reachable_state(name: str):
     explored = explore(Model(CONFIGS[name]))
     assert explored.states > 1000

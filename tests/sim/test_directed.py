@@ -278,7 +278,7 @@ def test_pending_confirm_is_called_at_growing_intervals():
     run_scenario(keep_confirm_pending)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_scenario_detects_pending_polls_without_back_off(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(
         answers, "pending_poll_us", lambda policy, calls: policy.pending_poll_interval_ms * 1000

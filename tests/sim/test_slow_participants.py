@@ -72,7 +72,7 @@ def test_slowdown_detects_overload_answers_treated_as_responses(monkeypatch: pyt
     assert_detected("idle")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_slowdown_detects_retries_faster_than_the_participant(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(InFlightLimit, "on_timeout", lambda self, in_flight: None)
     assert_detected("queue")

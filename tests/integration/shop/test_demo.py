@@ -64,6 +64,7 @@ def test_demo_recovers_from_four_crashes_and_all_invariants_hold(tmp_path: Path)
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 130), (signal.SIGKILL, -9)]
 )
+@pytest.mark.soak_with("130")
 def test_demo_leaves_no_process_behind(tmp_path: Path, number: signal.Signals, code: int) -> None:
     with subprocess.Popen(
         [*_COMMAND, "--buyers", "4"],

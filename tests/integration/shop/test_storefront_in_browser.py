@@ -260,6 +260,7 @@ PLATFORM_PAGES = tuple(f"/platform/{name}" for name in ("returns", "payments", "
 
 @pytest.mark.parametrize("screen", [WIDE, NARROW], ids=["wide", "narrow"])
 @pytest.mark.parametrize("paths", [BUYER_PAGES, SELLER_PAGES, PLATFORM_PAGES])
+@pytest.mark.soak_with("wide")
 def test_browser_shows_accessible_pages(
     open_shop: Open,
     seller: StorefrontUser,
