@@ -17,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 import psycopg
 import pymysql
 from pymysql.constants import CLIENT
+from trypact.fence import routines
 
 from tests.repo_rules.repository import ROOT
 from tests.servers.process import BIN, SECONDS_MAX, ServerProcess, free_port
@@ -90,16 +91,7 @@ def execute(database_url: str, *statements: str) -> None:
 
 def install_fence(database_url: str) -> None:
     """Create the fence's table and routines, as `trypact fence sql` prints them."""
-    dialect = urlsplit(database_url).scheme
-    script = run_tool([BIN / "trypact", "fence", "sql", dialect], ROOT)
-    # DELIMITER is a command of MySQL's client, and the server does not need it.
-    statements, delimiter = [], ";"
-    for line in script.splitlines():
-        if line.startswith("DELIMITER "):
-            delimiter = line.split()[1]
-        else:
-            statements.append(line[: -len(delimiter)] + ";" if line.endswith(delimiter) else line)
-    execute(database_url, "\n".join(statements))
+    execute(database_url, routines.script(urlsplit(database_url).scheme, "plain"))
 
 
 def pause_after_updates(database_url: str, table: str, seconds: float) -> None:

@@ -1,0 +1,130 @@
+"""A participant on the fence's SQL routines, as a library of another language drives them."""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import psycopg
+import pymysql
+from pymysql.constants import CLIENT
+from sqlalchemy import make_url
+from trypact.fence import routines
+
+SERVERS = ("postgresql", "mariadb", "mysql")
+DatabaseError = (psycopg.Error, pymysql.Error)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+OK = '{"ok": null}'
+PENDING = '{"pending": true}'
+
+
+def instant(microseconds: int) -> str:
+    return (EPOCH + timedelta(microseconds=microseconds)).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def body(operation: str, xid: str = "x", payload: str = "null", **fields: Any) -> str:
+    """Return the body of a call; `payload` is JSON."""
+    head = {
+        "xid": xid,
+        "branch_id": "b",
+        "action": "inventory.reserve",
+        "kind": "message" if operation == "deliver" else "tcc",
+        "operation": operation,
+        "attempt": 1,
+        "not_after": None,
+        "decision": None,
+        "initiator": "",
+        "metadata": {},
+        **fields,
+    }
+    return f'{json.dumps(head)[:-1]}, "payload": {payload}}}'
+
+
+class Session:
+    """A connection that begins a transaction with its first statement, unless in autocommit."""
+
+    def __init__(self, url: str, **options: Any) -> None:
+        self.is_postgresql = url.startswith("postgresql")
+        self.connection: Any
+        if self.is_postgresql:
+            self.connection = psycopg.connect(url, **options)
+            return
+        parts = make_url(url)
+        self.connection = pymysql.connect(
+            host=parts.host,
+            port=parts.port or 0,
+            user=parts.username,
+            password=parts.password or "",
+            database=parts.database,
+            # The second is a default of JDBC, and changes the counts of rows.
+            client_flag=CLIENT.MULTI_STATEMENTS | CLIENT.FOUND_ROWS,
+            **options,
+        )
+
+    def execute(self, statement: str, *values: Any) -> list[tuple[Any, ...]]:
+        """Run statements; return the rows of the first."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(statement, values or None)
+            return list(cursor.fetchall()) if cursor.description else []
+
+    def call(self, routine: str, *arguments: str | None) -> Any:
+        """Return the one value of a routine."""
+        verb, marks = "SELECT" if self.is_postgresql else "CALL", ", ".join(["%s"] * len(arguments))
+        ((value,),) = self.execute(f"{verb} trypact_{routine}({marks})", *arguments)
+        return value
+
+    def commit(self) -> None:
+        self.connection.commit()
+
+    def rollback(self) -> None:
+        self.connection.rollback()
+
+    def close(self) -> None:
+        self.connection.close()
+
+    def install(self) -> None:
+        self.execute(routines.script("postgresql" if self.is_postgresql else "mysql", "plain"))
+        self.commit()
+
+    def answer(
+        self, call: str, handler: Callable[[], tuple[Any, ...]] = lambda: ("ok", None)
+    ) -> str:
+        """Answer a call. The handler returns the routine that ends it, and its other arguments."""
+        with self.transaction():
+            if (answer := self.call("enter", call)) is not None:
+                return str(answer)
+            routine, *arguments = handler()
+            if routine in ("refuse", "fail"):
+                self.rollback()
+            return str(self.call(routine, call, *arguments))
+
+    def rows(self, xid: str = "x") -> list[tuple[Any, ...]]:
+        """Return the committed fence rows of a transaction, without their xid and times."""
+        columns = "branch_id, action, kind, status, result, reason, not_after"
+        with self.transaction():
+            return self.execute(f"SELECT {columns} FROM trypact_fence WHERE xid = %s", xid)
+
+    def status(self, xid: str = "x") -> str | None:
+        return next((row[3] for row in self.rows(xid)), None)
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        try:
+            yield
+            self.commit()
+        except Exception:
+            self.rollback()
+            raise
+
+
+@contextmanager
+def installed(server: Any) -> Iterator[str]:
+    """Return the URL of a new database with the routines, and a table for handlers' effects."""
+    url = server.create_database()
+    with closing(Session(url)) as session:
+        session.install()
+        session.execute("CREATE TABLE effects (xid varchar(128), operation varchar(8))")
+        session.commit()
+    yield url
+    server.drop_database(url)
