@@ -149,7 +149,7 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
         _warn_without_authority(journal, certificate)
         await server.open(await _installation_of(journal), unreachable, damping)
         if http is not None:
-            await http.open(coordinator)
+            await http.open(coordinator, server)
         if console is not None:
             console.start(server.address)
         if webhook is not None:
@@ -249,7 +249,11 @@ def _http_server(settings: Settings, certificate: ServerCertificate | None) -> "
     hosts = [*settings.http_hosts.split(","), settings.advertise, socket.gethostname()]
     try:
         return HttpServer(
-            settings.http_listen, insecure=settings.insecure, certificate=certificate, hosts=hosts
+            settings.http_listen,
+            insecure=settings.insecure,
+            certificate=certificate,
+            hosts=hosts,
+            requests_max=settings.max_concurrent_rpcs,
         )
     except CannotListen as error:
         # Name the setting, because `listen` is an address too.

@@ -133,7 +133,10 @@ class Settings:
 
     listen: str = _setting(_text, "127.0.0.1:7000", "Address of the gRPC server, HOST:PORT.")
     http_listen: str = _setting(
-        _text, OFF, "Address of /metrics, /healthz and /readyz, HOST:PORT, or off."
+        _text,
+        OFF,
+        "Address of /v1/transactions, /metrics, /healthz and /readyz, HOST:PORT, or off. Unless it "
+        "is a loopback address, transactions need a token.",
     )
     http_hosts: str = _setting(
         _text,
@@ -287,7 +290,9 @@ class Settings:
         _duration, 10_000, "How long a shutdown waits for active transactions."
     )
     max_concurrent_rpcs: int = _setting(
-        _count, 50_000, "Maximum concurrent RPCs; further ones are rejected."
+        _count,
+        50_000,
+        "Maximum concurrent RPCs, and requests over HTTP; further ones are rejected.",
     )
     workers: int = _setting(
         _count,

@@ -91,7 +91,7 @@ def serve(config: Path | None, shared_listen: str, **flags: object) -> int:
 @click.command()
 @_options(_DEV_DEFAULTS)
 def dev(config: Path | None, **flags: object) -> None:
-    """Run a coordinator for development, with a journal, metrics and the web console.
+    """Run a coordinator for development, with a journal, HTTP, metrics and the web console.
 
     Accepts the settings of `trypact serve`.
     """
@@ -102,6 +102,7 @@ def dev(config: Path | None, **flags: object) -> None:
         click.echo(f"coordinator   {address}", err=True)
         click.echo(f"journal       {hide_secrets(settings.journal)}", err=True)
         if running.http_url:
+            click.echo(f"HTTP          {running.http_url}/v1/transactions", err=True)
             click.echo(f"metrics       {running.http_url}/metrics", err=True)
         if running.console_url:
             click.echo(f"console       {running.console_url}", err=True)

@@ -162,6 +162,8 @@ def _reject_requests(transaction: Transaction, events: Sequence[Event]) -> None:
 
 def _registered(draft: Draft, event: Registered) -> None:
     if not draft.tx.spec.interactive:
+        if not draft.tx.branches and not draft.tx.spec.fingerprint:  # see `tombstone`
+            raise already_cancelled(draft.tx)
         raise InvalidArgument("xid", "is a one-shot transaction, which accepts no more branches")
     branches = (event.branch, *event.deliveries)
     new = not_yet_admitted(draft.branches, branches)

@@ -47,7 +47,7 @@ from trypact_coordinator.server.admin.service import AdminService
 from trypact_coordinator.server.admin_socket import bind_admin_socket
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 from trypact_coordinator.server.forwarding import Forwarder
-from trypact_coordinator.server.interceptor import CallInterceptor
+from trypact_coordinator.server.interceptor import CallInterceptor, CallSteps
 from trypact_coordinator.server.listen_address import (
     bind_socket,
     bracketed,
@@ -106,6 +106,9 @@ class Server:
         certificate: enables TLS. Callers from other machines then always need a token.
         shared_address: another address, at which other processes of this user listen too.
         secret_keys: see `redact`.
+
+    Attributes:
+        steps, transactions: the HTTP server calls the service within the same steps.
     """
 
     def __init__(
@@ -129,17 +132,17 @@ class Server:
         self._ready = False
         self._installation = ""
         self._secret_keys = secret_keys
-        self._transactions: TransactionService | None = None
+        self.transactions: TransactionService | None = None
         self._admin: AdminService | None = None
         self._access: AccessControl | None = None
         self._coordinator: Coordinator | None = None
         self._forwarder = Forwarder()
         self._checking: asyncio.Task[None] | None = None
-        interceptor = CallInterceptor(
+        self.steps = CallSteps(
             self._admit, self._serving, self._is_valid, self._on_denied, self._forward
         )
         self._server = grpc.aio.server(
-            interceptors=(interceptor,),
+            interceptors=(CallInterceptor(self.steps),),
             # By default, a second server on the same port fails.
             options=(*_OPTIONS, ("grpc.so_reuseport", int(bool(shared_address)))),
             maximum_concurrent_rpcs=rpcs_max,
@@ -160,8 +163,8 @@ class Server:
             requires_token=self._requires_token,
             has_certificates=self._certificate is not None and self._certificate.verifies_clients,
         )
-        self._transactions = TransactionService(coordinator, self._on_denied)
-        initiator_pb2_grpc.add_TransactionServiceServicer_to_server(self._transactions, server)
+        self.transactions = TransactionService(coordinator, self._on_denied)
+        initiator_pb2_grpc.add_TransactionServiceServicer_to_server(self.transactions, server)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(
             RegistryService(coordinator), server
         )
@@ -202,8 +205,8 @@ class Server:
         """Report the shutdown to health checks and on streams. Calls are still served."""
         await self._stop_checking()
         await self._health.enter_graceful_shutdown()
-        if self._transactions is not None:
-            self._transactions.drain()
+        if self.transactions is not None:
+            self.transactions.drain()
 
     async def stop(self, grace_ms: int) -> None:
         """Wait up to `grace_ms` for calls in progress, then close the port."""
@@ -211,6 +214,8 @@ class Server:
         if self._admin is not None:
             await self._admin.stop()
         await self._server.stop(grace_ms / 1_000)
+        # The HTTP server outlasts this term.
+        self._ready = False
         await self._forwarder.close()
 
     async def _stop_checking(self) -> None:

@@ -1,4 +1,4 @@
-"""The HTTP server of the coordinator, with `/metrics`, `/healthz` and `/readyz`.
+"""The HTTP server of the coordinator, with `/v1/transactions`, `/metrics`, `/healthz`, `/readyz`.
 
 It runs in the coordinator's event loop, so requests must not block it or load the journal. It binds
 its port before the coordinator opens the journal, as the gRPC server does. `/healthz` returns 200
@@ -8,6 +8,8 @@ is imported only if HTTP is enabled, to save memory.
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -15,16 +17,19 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.http_host import HostCheck
+from trypact.protocol.limits import HTTP_CONNECTIONS_MAX
 from trypact.protocol.metadata import BEARER
 from uvicorn import Config
 from uvicorn import Server as Uvicorn
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from trypact_coordinator.audit import DENIED, AuditEntry
 from trypact_coordinator.core.errors import CoordinatorError, NotAllowed
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.access import AccessControl, current_caller
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED
+from trypact_coordinator.server.grpc_server import Server
+from trypact_coordinator.server.http_api.connection import Connection, ConnectionLimit
+from trypact_coordinator.server.http_api.front import Front
 from trypact_coordinator.server.listen_address import (
     bind_socket,
     bracketed,
@@ -36,46 +41,23 @@ from trypact_coordinator.server.monitoring.metrics import Metrics
 
 # Time for requests in progress when the server stops.
 _GRACE_SECONDS = 1
-# Above this number, the connection that was idle for longest is closed. Idle connections must block
-# neither `/healthz` nor the descriptors that gRPC and the journal need.
-CONNECTIONS_MAX = 128
-
-
-class _Connection(H11Protocol):
-    """An HTTP connection that makes room for newer ones while it has no request."""
-
-    # When the last request was completed, on the event loop's clock.
-    idle_since = 0.0
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self.idle_since = self.loop.time()
-        if len(self.connections) > CONNECTIONS_MAX:
-            idle = [
-                each for each in self.connections if isinstance(each, _Connection) and each.is_idle
-            ]
-            # If all others have a request, this is the new connection itself.
-            min(idle, key=lambda each: each.idle_since).transport.abort()
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether it is open and has no request in progress."""
-        serves = self.cycle is not None and not self.cycle.response_complete
-        return not serves and not self.transport.is_closing()
-
-    def on_response_complete(self) -> None:
-        self.idle_since = self.loop.time()
-        super().on_response_complete()
+# Longer than the idle times of usual clients and load balancers, so that they close a connection
+# first, and send no request on one that the server is closing.
+_KEEP_ALIVE_SECONDS = 120
+# Connections that transactions cannot use, so that `/healthz` and `/metrics` always get one.
+_RESERVED_CONNECTIONS = 32
+_CERTIFICATE_CHECK_SECONDS = 1
 
 
 class HttpServer:
-    """Serves metrics and health on one address, for all terms of the process.
+    """Serves transactions, metrics and health on one address, for all terms of the process.
 
     Args:
         listen: `HOST:PORT`; port 0 takes a free one.
         insecure: allow non-loopback addresses.
         certificate: enables TLS. Callers from other machines then always need a token.
         hosts: further names that the header `Host` may have; see `HostCheck`.
+        requests_max: maximum concurrent requests about transactions, if the connections allow it.
 
     Raises CannotListen.
     """
@@ -87,12 +69,13 @@ class HttpServer:
         insecure: bool,
         certificate: ServerCertificate | None = None,
         hosts: Sequence[str] = (),
+        requests_max: int = HTTP_CONNECTIONS_MAX,
     ) -> None:
         host, port = split_address(listen)
-        self._hosts = [listen, *hosts]
         self._certificate = certificate
         self._context = certificate.http_context() if certificate else None
-        self._requires_token = certificate is not None and not is_loopback(listen, host)
+        is_exposed = not is_loopback(listen, host)
+        self._requires_token = certificate is not None and is_exposed
         if not insecure and certificate is None:
             require_loopback(listen, host, "tokens could be read on the network")
         self._socket = bind_socket(host, port)
@@ -104,20 +87,34 @@ class HttpServer:
         self._access: AccessControl | None = None
         self._uvicorn: Uvicorn | None = None
         self._ticking: asyncio.Task[None] | None = None
+        self._refreshing: asyncio.TimerHandle | None = None
+        self._limit = ConnectionLimit()
+        routes = [
+            Route("/metrics", self._show_metrics),
+            Route("/healthz", self._show_health),
+            Route("/readyz", self._show_health),
+        ]
+        self._pages = HostCheck(
+            Starlette(routes=routes),
+            self._socket.getsockname()[0],
+            [listen, *hosts],
+            "`http-hosts`",
+        )
+        self._front = Front(
+            self._pages.accepts,
+            min(requests_max, self._limit.connections_max - _RESERVED_CONNECTIONS),
+            requires_token=is_exposed,
+            requires_certificate=certificate is not None and certificate.verifies_clients,
+        )
 
     async def start(self) -> None:
         """Accept requests, and report `starting`."""
-        app = Starlette(
-            routes=[
-                Route("/metrics", self._show_metrics),
-                Route("/healthz", self._show_health),
-                Route("/readyz", self._show_health),
-            ]
-        )
+        connection: Any = partial(Connection, self._limit)
         config = Config(
-            HostCheck(app, self._socket.getsockname()[0], self._hosts, "`http-hosts`"),
+            self._serve,
+            interface="asgi3",
             loop="none",
-            http=_Connection,
+            http=connection,
             ws="none",
             lifespan="off",
             log_config=None,
@@ -125,7 +122,8 @@ class HttpServer:
             proxy_headers=False,
             server_header=False,
             # The event loop accepts up to this number at once.
-            backlog=CONNECTIONS_MAX,
+            backlog=self._limit.connections_max,
+            timeout_keep_alive=_KEEP_ALIVE_SECONDS,
             timeout_graceful_shutdown=_GRACE_SECONDS,
         )
         config.load()
@@ -135,22 +133,27 @@ class HttpServer:
         uvicorn.lifespan = config.lifespan_class(config)
         await uvicorn.startup([self._socket])
         self._ticking = asyncio.create_task(uvicorn.main_loop(), name="http")
+        self._refresh_certificate()
 
-    async def open(self, coordinator: Coordinator) -> None:
-        """Report the health and the metrics of a started coordinator, until the next term."""
+    async def open(self, coordinator: Coordinator, server: Server) -> None:
+        """Serve a started coordinator with the services of its server, until the next term."""
         if self._metrics is not None:
             await self._metrics.close()
         self._coordinator = coordinator
         self._metrics = Metrics(coordinator, certificate=self._certificate)
         self._access = AccessControl(coordinator.tokens, requires_token=self._requires_token)
+        self._front.open(server)
         self._state = "serving"
 
     def drain(self) -> None:
         """Report `stopping`. Requests are still served."""
         self._state = "stopping"
+        self._front.drain()
 
     async def stop(self) -> None:
         """Wait briefly for requests in progress, then close the port. Idempotent."""
+        if self._refreshing is not None:
+            self._refreshing.cancel()
         if self._metrics is not None:
             await self._metrics.close()
         if self._uvicorn is not None and self._ticking is not None:
@@ -160,11 +163,21 @@ class HttpServer:
             self._uvicorn = None
         self._socket.close()
 
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        app = self._front if scope["raw_path"].startswith(b"/v1/") else self._pages
+        await app(scope, receive, send)
+
+    def _refresh_certificate(self) -> None:
+        # Not on a request, because no client connects once the old certificate has expired.
+        if self._certificate is not None and self._context is not None:
+            self._certificate.refresh(self._context)
+            self._refreshing = asyncio.get_running_loop().call_later(
+                _CERTIFICATE_CHECK_SECONDS, self._refresh_certificate
+            )
+
     async def _show_metrics(self, request: Request) -> Response:
         if self._metrics is None or self._access is None:
             return PlainTextResponse("starting\n", 503)
-        if self._certificate is not None and self._context is not None:
-            self._certificate.refresh(self._context)
         try:
             self._access.authorize_http(request.headers.get("authorization", ""))
         except CoordinatorError as error:

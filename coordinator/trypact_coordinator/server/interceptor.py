@@ -1,4 +1,4 @@
-"""The steps around every gRPC call: access control, forwarding and the conversion of errors.
+"""The steps around every call: access control, forwarding and the conversion of errors.
 
 Only this module aborts RPCs.
 """
@@ -21,7 +21,7 @@ from trypact_coordinator.core.errors import (
     Unauthenticated,
 )
 from trypact_coordinator.server.access import Caller
-from trypact_coordinator.server.errors import DETAILS_KEY, status_of, status_of_exception
+from trypact_coordinator.server.errors import DETAILS_KEY, status_of_exception
 
 # The tokens of open streams and of waiting calls are checked at this interval.
 RECHECK_SECONDS = 2.0
@@ -49,14 +49,15 @@ class UndecodableRequest:
 Forward = Callable[[str, Any, HeldElsewhere, Any], Awaitable[bytes]]
 
 
-class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
-    """Rejects calls that are not admitted, and converts exceptions to gRPC statuses.
+class CallSteps:
+    """The steps around a method, for calls over gRPC and over HTTP.
 
-    It forwards a unary call whose transaction is driven by another coordinator.
+    The context of a call is that of gRPC, or has its methods `invocation_metadata`, `peer` and
+    `time_remaining`.
 
     Args:
         admit: returns the caller for the full name of a method, the call's context and its request,
-            which is None for a stream; raises to reject the call.
+            which is None if it is not known yet; raises to reject the call.
         serving: returns the context manager around an admitted call of a method; it raises to
             reject or to end the call.
         is_valid: whether a stream or a call in progress may continue.
@@ -73,11 +74,37 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         on_denied: Callable[[str, Any, CoordinatorError], None],
         forward: Forward,
     ) -> None:
-        self._admit = admit
-        self._serving = serving
+        self.admit = admit
+        self.serving = serving
+        self.watching = _AccessWatch(is_valid).call
         self._forward = forward
         self._on_denied = on_denied
-        self._access = _AccessWatch(is_valid)
+
+    async def run(self, method: str, serve: Any, request: object, context: Any) -> Any:
+        """Return the response of a unary method; as bytes if another coordinator has sent it."""
+        caller = await self.admit(method, context, request)
+        if isinstance(request, UndecodableRequest):
+            raise InvalidArgument("request", f"is not a valid message of {method}")
+        async with self.serving(method), self.watching(caller):
+            try:
+                return await serve(request, context)
+            except HeldElsewhere as held:
+                return await self._forward(method, request, held, context)
+
+    def on_error(self, method: str, context: Any, error: Exception) -> status_pb2.Status:
+        """Return the status of a failed call, and record a denial in the audit log."""
+        if isinstance(error, _AccessEnded):
+            return _ACCESS_ENDED
+        if isinstance(error, _DENIALS):
+            self._on_denied(method, context, error)
+        return status_of_exception(method, error)
+
+
+class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
+    """Runs each gRPC call within the steps, and ends a failed call with its status."""
+
+    def __init__(self, steps: CallSteps) -> None:
+        self._steps = steps
         self._wrapped: dict[str, _Handler] = {}
 
     async def intercept_service(
@@ -114,10 +141,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         async def wrapped(requests: AsyncIterable[object], context: Any) -> None:
             responses = None
             try:
-                caller = await self._admit(method, context, None)
+                caller = await self._steps.admit(method, context, None)
                 async with (
-                    self._serving(method),
-                    self._access.call(caller),
+                    self._steps.serving(method),
+                    self._steps.watching(caller),
                     aclosing(serve(requests, context)) as responses,
                 ):
                     async for response in responses:
@@ -125,11 +152,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
             except _AccessEnded:
                 await _abort(context, _ACCESS_ENDED)
             except CoordinatorError as error:
-                if isinstance(error, _DENIALS):
-                    self._on_denied(method, context, error)
+                status = self._steps.on_error(method, context, error)
                 if responses is None:
                     await discard_first_request(requests)
-                await _abort(context, status_of(error))
+                await _abort(context, status)
 
         return grpc.stream_stream_rpc_method_handler(
             wrapped,
@@ -151,27 +177,13 @@ class CallInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         def write(response: object) -> object:
             return response if isinstance(response, bytes) else serialize(response)
 
-        async def process(request: object, context: Any) -> object:
-            caller = await self._admit(method, context, request)
-            if isinstance(request, UndecodableRequest):
-                raise InvalidArgument("request", f"is not a valid message of {method}")
-            async with self._serving(method), self._access.call(caller):
-                try:
-                    return await serve(request, context)
-                except HeldElsewhere as held:
-                    return await self._forward(method, request, held, context)
-
         async def wrapped(request: object, context: Any) -> object:
             try:
-                return await process(request, context)
+                return await self._steps.run(method, serve, request, context)
             except grpc.aio.AbortError:
                 raise
-            except _AccessEnded:
-                status = _ACCESS_ENDED
             except Exception as error:  # converted to a status
-                if isinstance(error, _DENIALS):
-                    self._on_denied(method, context, error)
-                status = status_of_exception(method, error)
+                status = self._steps.on_error(method, context, error)
             # The error that `context.abort` raises and the context would reference each other, and
             # keep the request, up to 4 MiB, in memory until the next garbage collection.
             context.set_code(_CODES[status.code])

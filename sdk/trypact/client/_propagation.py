@@ -14,10 +14,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from trypact.client.branches import Branch, free_id, with_ids
+from trypact.client.branches import Branch, with_ids
 from trypact.context import Context, bound, current
 from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
 from trypact.protocol.call_secrets import derive_secret
+from trypact.protocol.ids import free_id
 
 XID_KEY = "trypact-xid"
 CALL_ID_KEY = "trypact-call"

@@ -9,7 +9,7 @@
 """
 
 import math
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -19,9 +19,9 @@ from trypact.enums import DeliverOn, Kind
 from trypact.enums import from_wire as enum_from_wire
 from trypact.errors import InvalidRequest, LimitExceeded, PayloadError
 from trypact.payload import encode
+from trypact.protocol.ids import default_branch_id
 from trypact.protocol.limits import (
     ATTEMPTS_MAX,
-    BRANCH_ID_BYTES_MAX,
     DELAY_MS_MAX,
     PAYLOAD_BYTES_MAX,
     TIMEOUT_MS_MAX,
@@ -290,8 +290,8 @@ def with_ids(
     named = []
     for branch in listed:
         if not branch.id:
-            verb = (branch.action or branch.topic).rpartition(".")[2] or "branch"
-            branch = replace(branch, id=free_id(prefix + verb, used))  # noqa: PLW2901
+            branch_id = default_branch_id(branch.action or branch.topic, used, prefix)
+            branch = replace(branch, id=branch_id)  # noqa: PLW2901
             used.add(branch.id)
         named.append(branch)
     return named
@@ -310,17 +310,6 @@ def _as_tuple(branches: Any) -> tuple[Branch, ...]:
             kind = type(branch).__name__
             raise InvalidRequest(f"branches: item {number} is a {kind}; allowed: {made}")
     return listed
-
-
-def free_id(wanted: str, used: Container[str]) -> str:
-    """Return `wanted`, with a number appended if it is used."""
-    # Leaves room for a number. The coordinator rejects an invalid id.
-    wanted = wanted[: BRANCH_ID_BYTES_MAX - 4]
-    number, candidate = 1, wanted
-    while candidate in used:
-        number += 1
-        candidate = f"{wanted}-{number}"
-    return candidate
 
 
 def to_wire(branch: Branch) -> transaction_pb2.Branch:

@@ -49,14 +49,16 @@ class HostCheck:
     async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
         """Serve or reject a request."""
         hosts = (value for name, value in scope.get("headers", ()) if name == b"host")
-        if all(self._accepts(_name_of(host.decode("latin-1"))) for host in hosts):
+        if all(map(self.accepts, hosts)):
             await self._app(scope, receive, send)
             return
         start = {"status": _MISDIRECTED_REQUEST, "headers": [(b"content-type", b"text/plain")]}
         await send({"type": "http.response.start", **start})
         await send({"type": "http.response.body", "body": self._rejection})
 
-    def _accepts(self, name: str) -> bool:
+    def accepts(self, host: bytes) -> bool:
+        """Return whether a value of the header `Host` names this server."""
+        name = _name_of(host.decode("latin-1"))
         try:
             ipaddress.ip_address(name)
         except ValueError:

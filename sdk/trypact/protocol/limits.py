@@ -14,7 +14,7 @@ BRANCHES_MAX = 256
 # Incoming calls of services that have joined one transaction.
 JOINED_CALLS_MAX = 1024
 PAYLOAD_BYTES_MAX = 256 * 1024
-# Nesting of a payload. Python's stack would not hold much more; checked by the SDK only.
+# Nesting of a payload. Python's stack would not hold much more; not checked over gRPC.
 PAYLOAD_DEPTH_MAX = 64
 # All payloads of one transaction together. gRPC's limit for a message is 4 MiB.
 TRANSACTION_BYTES_MAX = 2 * 1024 * 1024
@@ -50,6 +50,16 @@ CLOCK_DIFFERENCE_MS_MAX = 1_000
 DELAY_MS_MAX = 365 * 24 * 3600 * 1000
 # The largest `attempts` budget of a branch.
 ATTEMPTS_MAX = 1000
+
+# The body of a request to the coordinator's HTTP server, and its request line with the headers.
+HTTP_BODY_BYTES_MAX = 4 * 1024 * 1024
+HTTP_HEAD_BYTES_MAX = 32 * 1024
+# The time in which a client must send a complete request.
+HTTP_SEND_MS_MAX = 60_000
+# The longest wait that `Prefer: wait` can request.
+HTTP_WAIT_MS_MAX = 300_000
+# Connections to the HTTP server of one coordinator, and at most 40 % of its limit of open files.
+HTTP_CONNECTIONS_MAX = 4096
 
 TIMELINE_ENTRIES_MAX = 1024
 PAGE_SIZE_MAX = 1000

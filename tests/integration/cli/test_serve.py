@@ -183,6 +183,7 @@ async def test_dev_prints_its_addresses_and_journal(tmp_path: Path) -> None:
     async with serving(tmp_path / "dev.db", *http, *console, command="dev") as coordinator:
         assert f"coordinator   {coordinator.address}" in coordinator.output
         assert f"sqlite:///{tmp_path}/dev.db" in coordinator.output
+        assert re.search(r"HTTP          http://127.0.0.1:\d+/v1/transactions", coordinator.output)
         assert re.search(r"metrics       http://127.0.0.1:\d+/metrics", coordinator.output)
         address = re.search(r"console       (http://127.0.0.1:\d+)", coordinator.output)
         assert address

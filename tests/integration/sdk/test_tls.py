@@ -126,7 +126,10 @@ async def test_http_server_uses_the_certificate_and_its_replacement(folder: Path
         before = await served_certificate(address)
         await asyncio.to_thread(write_certificates, folder, HOSTS)
 
-        # A request notices the new files, and the next connection uses them.
+        # Even without a request, which no client would send after the certificate's expiry.
+        async with asyncio.timeout(60):
+            while await served_certificate(address) == before:
+                pass
         async with httpx.AsyncClient(verify=context) as client:
             metrics = await client.get(f"{url}/metrics")
         remaining = re.search(
@@ -134,7 +137,6 @@ async def test_http_server_uses_the_certificate_and_its_replacement(folder: Path
         )
         assert remaining is not None
         assert 364 <= float(remaining[1]) / 86_400 <= 365
-        assert await served_certificate(address) != before
 
 
 def test_expired_certificate_has_no_time_left(

@@ -18,6 +18,7 @@ from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.http_server import HttpServer
 from trypact_coordinator.server.monitoring.backlog_cache import BacklogCache
 from trypact_coordinator.server.monitoring.metric_definitions import MetricType
@@ -246,7 +247,7 @@ async def test_readyz_reports_starting_serving_and_stopping() -> None:
     await http.start()
     assert await status(http) == (503, "starting\n")
     await coordinator.start("test")
-    await http.open(coordinator)
+    await http.open(coordinator, Server("127.0.0.1:0", insecure=False, rpcs_max=1))
     assert await status(http) == (200, "serving\n")
     http.drain()
     assert await status(http) == (503, "stopping\n")

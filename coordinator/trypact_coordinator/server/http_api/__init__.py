@@ -1,0 +1,1 @@
+"""The HTTP front of TransactionService, as docs/reference/http.md specifies it."""

@@ -1,0 +1,82 @@
+"""Parses JSON without loss, and encodes payloads as the Python SDK does.
+
+The coordinator compares payloads by their bytes, so equal values from different JSON libraries must
+become equal bytes. `1` and `1.0` stay different, because participants distinguish integers.
+"""
+
+import json
+from collections import Counter
+from decimal import Decimal, InvalidOperation
+from typing import Any, NoReturn
+
+import msgspec
+from trypact.protocol.limits import PAYLOAD_DEPTH_MAX
+
+from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
+
+_encode = msgspec.json.Encoder(order="sorted").encode
+_DEPTH_ALLOWED = f"payloads of at most {PAYLOAD_DEPTH_MAX} levels"
+
+
+def parse(body: bytes) -> Any:
+    """Return the value of a body. A number with a fraction or an exponent becomes a msgspec.Raw.
+
+    Raises InvalidArgument or LimitExceeded.
+    """
+    try:
+        return _DECODER.decode(body.decode())
+    except UnicodeDecodeError as error:
+        raise InvalidArgument("body", f"is not UTF-8 at byte {error.start}") from None
+    except json.JSONDecodeError as error:
+        raise InvalidArgument("body", f"is not JSON: {error}") from None
+    except RecursionError:
+        raise LimitExceeded("body", "is nested too deeply", _DEPTH_ALLOWED) from None
+    except (ValueError, InvalidOperation):
+        raise LimitExceeded("body", "has a number with too many digits") from None
+
+
+def encode(value: Any, path: str) -> bytes:
+    """Return the canonical bytes of a parsed value; b"" for null. Raises InvalidArgument."""
+    if value is None:
+        return b""
+    level = [value]
+    for _ in range(PAYLOAD_DEPTH_MAX + 2):
+        containers = [each for each in level if type(each) is dict or type(each) is list]
+        if not containers:
+            break
+        level = [
+            item for each in containers for item in (each.values() if type(each) is dict else each)
+        ]
+    else:
+        raise LimitExceeded(path, "is nested too deeply", _DEPTH_ALLOWED)
+    try:
+        return _encode(value)
+    except UnicodeEncodeError:
+        raise InvalidArgument(path, "has half of a surrogate pair") from None
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    value = dict(pairs)
+    if len(value) != len(pairs):
+        key = Counter(key for key, _ in pairs).most_common(1)[0][0]
+        raise InvalidArgument("body", f"has the key {key[:64]!r} twice in one object")
+    return value
+
+
+def _fraction(text: str) -> msgspec.Raw:
+    """Return a number as Python writes a float, or with all its digits if a float would round."""
+    shortest = repr(float(text))
+    if shortest != text and Decimal(shortest) != (exact := Decimal(text)):
+        digits, _, exponent = f"{exact:e}".partition("e")
+        shortest = f"{digits.rstrip('0').rstrip('.')}e{exponent}"
+    return msgspec.Raw(shortest.encode())
+
+
+def _constant(name: str) -> NoReturn:
+    raise InvalidArgument("body", f"has {name}, which is not JSON")
+
+
+# Not msgspec's decoder, which keeps the last of duplicate keys.
+_DECODER = json.JSONDecoder(
+    object_pairs_hook=_object, parse_float=_fraction, parse_constant=_constant
+)

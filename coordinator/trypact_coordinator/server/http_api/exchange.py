@@ -1,0 +1,238 @@
+"""Executes one HTTP request as calls of TransactionService."""
+
+import asyncio
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from trypact.protocol.limits import HTTP_WAIT_MS_MAX
+from trypact.protocol.metadata import AUTHORIZATION
+from trypact.v1 import initiator_pb2, transaction_pb2
+
+from trypact_coordinator.core.errors import (
+    AlreadyCancelled,
+    AlreadyConfirmed,
+    UnknownTransaction,
+    XidConflict,
+)
+from trypact_coordinator.server.grpc_server import Server
+from trypact_coordinator.server.http_api import responses
+from trypact_coordinator.server.http_api.responses import Problem, Response
+
+# A request waits so long before the status 202, and then so long for the state of its transaction.
+# Together they are below 30 s, the shortest of the usual timeouts of proxies.
+WAIT_SECONDS = 20
+STATE_SECONDS = 8
+# The name of a transaction that its first branch starts. It does not depend on the branch, so that
+# concurrent requests start the same transaction.
+IMPLICIT_NAME = "interactive"
+
+_SERVICE = initiator_pb2.DESCRIPTOR.services_by_name["TransactionService"]
+# The name of a method -> its full name and the class of its response.
+_METHODS = {
+    method.name: (
+        f"/{_SERVICE.full_name}/{method.name}",
+        getattr(initiator_pb2, method.output_type.name),
+    )
+    for method in _SERVICE.methods
+}
+_WAIT = re.compile(rb'(?:^|,)\s*wait\s*=\s*"?(\d{1,9})', re.IGNORECASE)
+_TRACE_PARENT = re.compile(rb"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
+_SETTLED = (
+    transaction_pb2.TRANSACTION_STATE_CONFIRMED,
+    transaction_pb2.TRANSACTION_STATE_CANCELLED,
+)
+_TOO_SLOW = "The coordinator has not completed the request in time. Repeat it."
+
+
+class Exchange:
+    """One request. It is also the context of its calls, so it has some methods of gRPC's context.
+
+    The methods for the requests raise Problem.
+
+    Args:
+        server: has the service, and the steps around each call.
+        headers: of the request, with names in lower case.
+        peer: the address of the client, as gRPC writes it.
+        until: the WaitUntil of the request.
+    """
+
+    def __init__(
+        self, server: Server, headers: Mapping[bytes, bytes], peer: str, until: int
+    ) -> None:
+        self._server = server
+        self._headers = headers
+        self._peer = peer
+        self._until = until
+        token = headers.get(b"authorization")
+        self._metadata = ((AUTHORIZATION, _printable(token)),) if token else ()
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        """Return the token. No other header is passed on, so that none can pass for forwarding."""
+        return self._metadata
+
+    def peer(self) -> str:
+        """Return the address of the client."""
+        return self._peer
+
+    def time_remaining(self) -> None:
+        """Return no deadline, because the end of the request cancels a forwarded call."""
+
+    async def admit(self, name: str) -> None:
+        """Check that the caller may call a method, before the request is known."""
+        method, steps = _METHODS[name][0], self._server.steps
+        try:
+            await steps.admit(method, self, None)
+        except Exception as error:  # converted to a response
+            raise responses.problem_of(steps.on_error(method, self, error)) from None
+
+    async def start(self, request: Any) -> Response:
+        """Run a one-shot transaction, or start an interactive one."""
+        request.begin.trace_parent = self._trace_parent()
+        if isinstance(request, initiator_pb2.ExecuteRequest):
+            return await self._confirm("Execute", request, request.begin.xid)
+        try:
+            outcome = (await self._call_in_time("Begin", request)).outcome
+        except Problem as problem:
+            raise await self._explained(problem, request.begin.xid) from None
+        if outcome.decision == transaction_pb2.DECISION_CANCEL:
+            raise responses.cancellation(outcome)
+        return responses.transaction(outcome)
+
+    async def try_branch(self, request: Any) -> Response:
+        """Add a branch, and return the result of its Try."""
+        try:
+            async with asyncio.timeout(self._wait_seconds()):
+                branch = (await self._try_or_start(request)).branch
+        except TimeoutError:
+            return responses.transaction(await self._state(request.xid), 202)
+        except Problem as problem:
+            raise await self._explained(problem, request.xid) from None
+        if branch.state == transaction_pb2.BRANCH_STATE_REFUSED:
+            raise responses.cancellation(await self._state(request.xid))
+        return responses.result(branch)
+
+    async def commit(self, request: Any) -> Response:
+        """Decide Confirm."""
+        return await self._confirm("Commit", request, request.xid)
+
+    async def rollback(self, request: Any) -> Response:
+        """Decide Cancel, even for an unknown xid, so that a delayed branch cannot start it."""
+        try:
+            outcome = await self._outcome("Rollback", request)
+        except Problem as problem:
+            if problem.code == AlreadyConfirmed.reason:
+                problem.status = 409
+            if problem.code != UnknownTransaction.reason:
+                raise
+            cancel = initiator_pb2.GetDecisionRequest(xid=request.xid, cancel_if_unknown=True)
+            await self._call_in_time("GetDecision", cancel)
+            outcome = await self._outcome("Rollback", request)
+        return responses.transaction(outcome, 200 if self._is_final(outcome) else 202)
+
+    async def get(self, request: Any) -> Response:
+        """Return the state of a transaction."""
+        return responses.transaction((await self._call_in_time("Get", request)).outcome)
+
+    async def report(self, request: Any) -> Response:
+        """Complete a pending operation."""
+        reply = await self._call_in_time("ReportBranch", request)
+        return responses.report(reply.decision, reply.accepted)
+
+    async def _try_or_start(self, request: Any) -> Any:
+        """Call Try, with a description of the transaction only if the transaction is unknown."""
+        try:
+            return await self._call("Try", request)
+        except Problem as problem:
+            if problem.code != UnknownTransaction.reason:
+                raise
+        begin = request.begin
+        begin.xid, begin.name, begin.trace_parent = request.xid, IMPLICIT_NAME, self._trace_parent()
+        try:
+            return await self._call("Try", request)
+        except Problem as problem:
+            if problem.code != XidConflict.reason:
+                raise
+        # A concurrent request has started the transaction with its own description.
+        request.ClearField("begin")
+        return await self._call("Try", request)
+
+    async def _confirm(self, name: str, request: Any, xid: str) -> Response:
+        try:
+            outcome = await self._outcome(name, request)
+        except Problem as problem:
+            raise await self._explained(problem, xid) from None
+        if not self._is_final(outcome):
+            return responses.transaction(outcome, 202)
+        if outcome.decision == transaction_pb2.DECISION_CANCEL:
+            raise responses.cancellation(outcome)
+        return responses.transaction(outcome)
+
+    def _is_final(self, outcome: transaction_pb2.TransactionOutcome) -> bool:
+        """Return whether a transaction is decided, and as complete as the request requires."""
+        if outcome.state in _SETTLED:
+            return True
+        if self._until == initiator_pb2.WAIT_UNTIL_UNSPECIFIED:
+            return outcome.decision == transaction_pb2.DECISION_CANCEL
+        is_decided = outcome.decision != transaction_pb2.DECISION_UNDECIDED
+        return is_decided and self._until != initiator_pb2.WAIT_UNTIL_SETTLED
+
+    async def _outcome(self, name: str, request: Any) -> Any:
+        """Return the transaction when the request is complete, or at the end of its wait."""
+        request.wait_until = self._until
+        try:
+            async with asyncio.timeout(self._wait_seconds()):
+                return (await self._call(name, request)).outcome
+        except TimeoutError:
+            # Not Get, which would also return a transaction with other content.
+            request.wait_until = initiator_pb2.WAIT_UNTIL_BEGUN
+            return (await self._follow_up(name, request)).outcome
+
+    async def _explained(self, problem: Problem, xid: str) -> Problem:
+        """Replace ALREADY_CANCELLED by the cause, so that a repetition gets the same error."""
+        if problem.code != AlreadyCancelled.reason:
+            return problem
+        return responses.cancellation(await self._state(xid))
+
+    async def _state(self, xid: str) -> Any:
+        return (await self._follow_up("Get", initiator_pb2.GetRequest(xid=xid))).outcome
+
+    async def _follow_up(self, name: str, request: Any) -> Any:
+        """Make a further call. Its error must not claim that the request had no effect."""
+        try:
+            async with asyncio.timeout(STATE_SECONDS):
+                return await self._call(name, request)
+        except (TimeoutError, Problem):
+            raise responses.unknown_outcome(_TOO_SLOW) from None
+
+    async def _call_in_time(self, name: str, request: Any) -> Any:
+        try:
+            async with asyncio.timeout(self._wait_seconds() + STATE_SECONDS):
+                return await self._call(name, request)
+        except TimeoutError:
+            raise responses.unknown_outcome(_TOO_SLOW) from None
+
+    async def _call(self, name: str, request: Any) -> Any:
+        (method, response_class), steps = _METHODS[name], self._server.steps
+        try:
+            serve = getattr(self._server.transactions, name)
+            response = await steps.run(method, serve, request, self)
+        except Exception as error:  # converted to a response
+            raise responses.problem_of(steps.on_error(method, self, error)) from None
+        return response_class.FromString(response) if isinstance(response, bytes) else response
+
+    def _wait_seconds(self) -> float:
+        preferred = _WAIT.search(self._headers.get(b"prefer", b""))
+        if preferred is None:
+            return WAIT_SECONDS
+        return min(max(int(preferred[1]), 1), HTTP_WAIT_MS_MAX / 1000)
+
+    def _trace_parent(self) -> str:
+        """Return the header `traceparent`. W3C Trace Context requires to ignore an invalid one."""
+        value = self._headers.get(b"traceparent", b"")
+        return value.decode() if _TRACE_PARENT.fullmatch(value) else ""
+
+
+def _printable(value: bytes) -> str:
+    """Return a header as gRPC's metadata allows it."""
+    return re.sub(rb"[^ -~]", b"?", value).decode().rstrip()

@@ -1,0 +1,229 @@
+"""Converts the JSON bodies of requests to the messages of TransactionService.
+
+This module checks only names and types. The service checks the values, as it does for gRPC.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any
+
+import msgspec
+from trypact.protocol.ids import default_branch_id
+from trypact.protocol.limits import BRANCHES_MAX
+from trypact.v1 import initiator_pb2, transaction_pb2
+
+from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
+from trypact_coordinator.core.transaction import DeliverOn, Kind, Operation
+from trypact_coordinator.server.http_api import canonical_json
+
+# Converts a JSON value; the second argument is its path for errors.
+_Reader = Callable[[Any, str], Any]
+
+_TYPES = {
+    str: "a string",
+    int: "an integer",
+    msgspec.Raw: "a number with a fraction or an exponent",
+    bool: "a boolean",
+    list: "an array",
+    dict: "an object",
+    type(None): "null",
+}
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def _typed(value: Any, path: str, wanted: type) -> Any:
+    if type(value) is not wanted:
+        raise InvalidArgument(path or "body", f"is {_TYPES[type(value)]}", _TYPES[wanted])
+    return value
+
+
+def _text(value: Any, path: str) -> Any:
+    if not _typed(value, path, str).isprintable() and (
+        "\0" in value or value.encode(errors="replace").decode() != value
+    ):
+        raise InvalidArgument(path, "has NUL or half of a surrogate pair")
+    return value
+
+
+def _flag(value: Any, path: str) -> Any:
+    return _typed(value, path, bool)
+
+
+def _integer(bits: int) -> _Reader:
+    def read(value: Any, path: str) -> Any:
+        if _typed(value, path, int).bit_length() >= bits:
+            raise LimitExceeded(path, f"does not fit into {bits} bits")
+        return value
+
+    return read
+
+
+def _instant_us(value: Any, path: str) -> int:
+    try:
+        at = msgspec.convert(_text(value, path), Annotated[datetime, msgspec.Meta(tz=True)])
+    except msgspec.ValidationError:
+        raise InvalidArgument(path, "is not an instant", "RFC 3339 with a time zone") from None
+    # Zero would mean "never".
+    return max(1, int((at - _EPOCH) // timedelta(microseconds=1)))
+
+
+def _word(members: Iterable[Any]) -> _Reader:
+    numbers = {member.name.lower(): member.value for member in members}
+
+    def read(value: Any, path: str) -> Any:
+        if _typed(value, path, str) not in numbers:
+            raise InvalidArgument(path, f"is {value[:64]!r}", ", ".join(numbers))
+        return numbers[value]
+
+    return read
+
+
+def _array(read_item: _Reader) -> _Reader:
+    def read(value: Any, path: str) -> Any:
+        if len(_typed(value, path, list)) > BRANCHES_MAX:
+            raise LimitExceeded(path, f"has {len(value)}", f"at most {BRANCHES_MAX}")
+        return [read_item(item, f"{path}[{index}]") for index, item in enumerate(value)]
+
+    return read
+
+
+def _texts(value: Any, path: str) -> dict[str, str]:
+    return {
+        _text(key, path): _text(item, f"{path}[{key[:64]}]")
+        for key, item in _typed(value, path, dict).items()
+    }
+
+
+def _object(readers: Mapping[str, _Reader], *required: str) -> _Reader:
+    """Return the reader of an object with these fields."""
+
+    def read(value: Any, path: str) -> dict[str, Any]:
+        prefix, fields = path and f"{path}.", {}
+        for name, item in _typed(value, path, dict).items():
+            if name not in readers:
+                shown = ascii(name[:64])[1:-1]
+                raise InvalidArgument(prefix + shown, "is not a field", ", ".join(readers))
+            # Many libraries write null for an unset field. An unset list of branches must not
+            # start an interactive transaction, whose status 200 would pass for a confirmation.
+            if item is not None or name in ("branches", "ok"):
+                fields[name] = readers[name](item, prefix + name)
+        for name in required:
+            if name not in fields:
+                raise InvalidArgument(prefix + name, "is missing")
+        return fields
+
+    return read
+
+
+_BRANCH_FIELDS = {
+    "action": _text,
+    "topic": _text,
+    "payload": canonical_json.encode,
+    "kind": _word(Kind),
+    "after": _array(_text),
+    "on": _word(DeliverOn),
+    "delay_ms": _integer(64),
+    "pivot": _flag,
+    "attempts_max": _integer(32),
+    "retry_for_ms": _integer(64),
+}
+_BRANCHES = _array(_object({"id": _text, **_BRANCH_FIELDS}))
+_TRANSACTION = _object(
+    {
+        "name": _text,
+        "branches": _BRANCHES,
+        "timeout_ms": _integer(64),
+        "labels": _texts,
+        "metadata": _texts,
+    },
+    "name",
+)
+_TRY = _object({**_BRANCH_FIELDS, "deliveries": _BRANCHES})
+_COMMIT = _object({"branches": _array(_text), "deliveries": _BRANCHES}, "branches")
+_ROLLBACK = _object({"reason": _text, "deliveries": _BRANCHES})
+_REPORT = _object(
+    {
+        "operation": _word(Operation),
+        "ok": canonical_json.encode,
+        "expires_at": _instant_us,
+        "refused": _text,
+        "failed": _flag,
+    },
+    "operation",
+)
+
+
+def _with_defaults(
+    branches: list[dict[str, Any]], kind: Kind, taken: Iterable[str] = ()
+) -> list[dict[str, Any]]:
+    """Add the missing kinds and ids. A branch with a topic is a message by default."""
+    used = {*taken, *(branch.get("id", "") for branch in branches)}
+    for branch in branches:
+        branch.setdefault("kind", (Kind.MESSAGE if branch.get("topic") else kind).value)
+        if not branch.get("id"):
+            branch["id"] = default_branch_id(branch.get("action") or branch.get("topic", ""), used)
+            used.add(branch["id"])
+    return branches
+
+
+def _deliveries(fields: dict[str, Any], taken: Iterable[str] = ()) -> Any:
+    return _with_defaults(fields.pop("deliveries", []), Kind.MESSAGE, taken)
+
+
+# The following functions get the parsed body and the ids in the path. They raise InvalidArgument.
+
+
+def start(body: Any, xid: str) -> initiator_pb2.ExecuteRequest | initiator_pb2.BeginRequest:
+    """Return the request for a one-shot transaction, or without branches for an interactive one."""
+    begin = _TRANSACTION(body, "")
+    begin["xid"] = xid
+    if "branches" not in begin:
+        return initiator_pb2.BeginRequest(begin=begin)
+    branches: Any = _with_defaults(begin.pop("branches"), Kind.TCC)
+    return initiator_pb2.ExecuteRequest(begin=begin, branches=branches)
+
+
+def try_branch(body: Any, xid: str, branch_id: str) -> initiator_pb2.TransactionServiceTryRequest:
+    """Return the request that adds a branch to an existing transaction."""
+    fields = _TRY(body, "")
+    deliveries = _deliveries(fields, (branch_id,))
+    branch: Any = {"id": branch_id, "kind": Kind.TCC.value, **fields}
+    return initiator_pb2.TransactionServiceTryRequest(xid=xid, branch=branch, deliveries=deliveries)
+
+
+def commit(body: Any, xid: str) -> initiator_pb2.CommitRequest:
+    """Return the request that decides Confirm."""
+    fields = _COMMIT(body, "")
+    ids = fields["branches"]
+    return initiator_pb2.CommitRequest(xid=xid, branch_ids=ids, deliveries=_deliveries(fields, ids))
+
+
+def rollback(body: Any, xid: str) -> initiator_pb2.RollbackRequest:
+    """Return the request that decides Cancel."""
+    fields = _ROLLBACK(body, "")
+    return initiator_pb2.RollbackRequest(xid=xid, deliveries=_deliveries(fields), **fields)
+
+
+def get(body: Any, xid: str) -> initiator_pb2.GetRequest:
+    """Return the request for the state of a transaction."""
+    _object({})(body, "")
+    return initiator_pb2.GetRequest(xid=xid)
+
+
+def report(body: Any, xid: str, branch_id: str) -> initiator_pb2.ReportBranchRequest:
+    """Return the request that completes a pending operation."""
+    fields = _REPORT(body, "")
+    if ("ok" in fields) == ("refused" in fields):
+        why = "are both set" if "ok" in fields else "are both missing"
+        raise InvalidArgument("ok, refused", why, "one of them")
+    answer = transaction_pb2.Answer()
+    if "ok" in fields:
+        if fields.get("failed"):
+            raise InvalidArgument("failed", "is only for a refusal")
+        answer.ok.result, answer.ok.expires_at_us = fields["ok"], fields.get("expires_at", 0)
+    else:
+        answer.refused.reason = fields["refused"]
+        answer.refused.failed = fields.get("failed", False)
+    return initiator_pb2.ReportBranchRequest(
+        xid=xid, branch_id=branch_id, operation=fields["operation"], answer=answer
+    )

@@ -1,0 +1,21 @@
+"""Fixtures with a coordinator, its HTTP server and one participant."""
+
+from collections.abc import AsyncIterator
+
+import httpx
+import pytest
+
+from tests.integration.http_api.harness import serve_http
+from tests.integration.server.harness import Harness, run_harness
+
+
+@pytest.fixture
+async def harness() -> AsyncIterator[Harness]:
+    async with run_harness() as running:
+        yield running
+
+
+@pytest.fixture
+async def http(harness: Harness) -> AsyncIterator[httpx.AsyncClient]:
+    async with serve_http(harness) as client:
+        yield client

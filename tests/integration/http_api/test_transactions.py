@@ -1,0 +1,267 @@
+"""Transactions over HTTP, as docs/reference/http.md specifies them."""
+
+import asyncio
+from base64 import b64encode
+from urllib.parse import quote
+
+import httpx
+import pytest
+import trypact
+from trypact.errors import Overloaded, TrypactError
+from trypact.http import status_of
+from trypact_coordinator.core.errors import UnknownTransaction
+from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.server.http_api import exchange
+
+from tests.integration.http_api.harness import JSON, ORDER, RESERVE, problem, serve_http, until
+from tests.integration.server.harness import Harness, branch, hold_journal, run_harness
+from tests.integration.server.scripted_participant import fails, ok, pends, refuses
+
+SOON = {"prefer": "wait=1"}
+
+
+def calls(harness: Harness) -> list[tuple[str, str]]:
+    return [(name, request.call.branch_id) for name, request in harness.participant.calls]
+
+
+async def test_one_shot_transaction_is_confirmed_once(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    harness.participant.on("reserve", "Try", ok(b'{"cents":10}'))
+    trace = f"00-{'a' * 32}-{'b' * 16}-01"
+    body = {**ORDER, "metadata": {"tenant": "acme"}, "labels": None}
+
+    first = await http.put("t-1", json=body, headers={"traceparent": trace})
+    again = await http.put("t-1", json=body, headers={"traceparent": "invalid" * 20})
+
+    assert (first.status_code, first.headers["content-type"]) == (200, "application/json")
+    reserve = {"id": "reserve", "kind": "tcc", **RESERVE, "state": "confirmed", "reason": ""}
+    assert first.json() == {
+        "xid": "t-1",
+        "name": "order",
+        "state": "confirmed",
+        "decision": "confirm",
+        "reason": "",
+        "refused_branch_id": "",
+        "failed_branch_id": "",
+        "branches": [{**reserve, "result": {"cents": 10}}],
+    }
+    assert again.json() == (await http.get("t-1")).json() == first.json()
+    assert calls(harness) == [("Try", "reserve"), ("Confirm", "reserve")]
+    call = harness.participant.calls[0][1].call
+    assert (call.trace_parent, dict(call.metadata)) == (trace, {"tenant": "acme"})
+
+
+async def test_request_repeats_one_of_the_python_sdk(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    payload = {"b": [0.1, 2**70, 1e22, None], "a": "é\n\0😀"}
+    branches = [trypact.tcc("inventory.reserve", payload), trypact.tcc("inventory.reserve")]
+    async with trypact.Client(harness.server.address) as client:
+        await client.execute("order", branches, xid="t-1")
+    written = f'{{"b": [1.0e-1, {2**70}, 10E21, null], "a": "\\u00e9\\u000a\\u0000\\ud83d\\ude00"}}'
+    first = f'{{"payload": {written}, "action": "inventory.reserve"}}'
+    body = f'{{"name": "order", "branches": [{first}, {{"action": "inventory.reserve"}}]}}'
+
+    response = await http.put("t-1", content=body, headers=JSON)
+
+    assert [each["id"] for each in response.json()["branches"]] == ["reserve", "reserve-2"]
+    assert len(calls(harness)) == 4
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+async def test_interactive_transaction_can_be_repeated(
+    harness: Harness, http: httpx.AsyncClient, is_explicit: bool
+) -> None:
+    harness.participant.on("fee", "Try", ok(b'{"cents":10}'))
+    commit = {"branches": ["fee", "stock"], "deliveries": [{"action": "inventory.tell"}]}
+
+    for _ in range(2):
+        if is_explicit:
+            begun = await http.put("t-2", json={"name": "order", "metadata": {"a": "b"}})
+            assert begun.status_code == 200
+        ids = ("fee", "stock", "fee")
+        tried = await asyncio.gather(*(http.put(f"t-2/branches/{i}", json=RESERVE) for i in ids))
+        committed = await http.post("t-2/commit", json=commit)
+
+        assert [each.json()["result"] for each in tried] == [{"cents": 10}, None, {"cents": 10}]
+        assert (committed.status_code, committed.json()["state"]) == (200, "confirmed")
+    assert committed.json()["name"] == ("order" if is_explicit else "interactive")
+    assert calls(harness).count(("Try", "fee")) == 1
+    assert problem(await http.post("t-2/rollback")) == (409, "ALREADY_CONFIRMED")
+    other = await http.put("t-2/branches/fee", json={**RESERVE, "payload": 1})
+    assert problem(other) == (422, "BRANCH_CONFLICT")
+
+
+async def test_branch_joins_a_transaction_that_starts_after_its_lookup(
+    harness: Harness, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = harness.coordinator.writer._journal
+    load = journal.load
+
+    async def load_and_begin(xid: str) -> object:
+        monkeypatch.setattr(journal, "load", load)
+        found = await load(xid)
+        await harness.begin(xid, name="order")
+        # A load that began earlier does not find the transaction.
+        raise UnknownTransaction if found is None else AssertionError
+
+    monkeypatch.setattr(journal, "load", load_and_begin)
+
+    assert (await http.put("t/branches/b", json=RESERVE)).json() == {"result": None}
+    assert (await http.get("t")).json()["name"] == "order"
+
+
+async def test_rollback_cancels_even_an_unknown_xid(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    await http.put("known/branches/b", json=RESERVE)
+
+    for xid in ("known", "unknown"):
+        response = await http.post(f"{xid}/rollback?until=settled")
+        assert (response.status_code, response.json()["state"]) == (200, "cancelled")
+        for late in (
+            await http.put(f"{xid}/branches/late", json=RESERVE),
+            await http.post(f"{xid}/commit", json={"branches": ["b"]}),
+        ):
+            assert problem(late) == (409, "TRANSACTION_CANCELLED")
+            assert late.json()["transaction"]["xid"] == xid
+    assert calls(harness) == [("Try", "b"), ("Cancel", "b")]
+
+
+async def test_refused_branch_is_the_error_of_all_later_requests(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    harness.participant.on("b", "Try", refuses("out_of_stock"))
+
+    for response in (
+        await http.put("t/branches/b", json=RESERVE),
+        await http.put("t/branches/b", json=RESERVE),
+        await http.put("t/branches/c", json=RESERVE),
+        await http.post("t/commit", json={"branches": ["b"]}),
+    ):
+        assert problem(response) == (409, "BRANCH_REFUSED")
+        body = response.json()
+        assert (body["reason"], body["transaction"]["refused_branch_id"]) == ("out_of_stock", "b")
+
+
+async def test_statuses_agree_with_those_of_the_sdk() -> None:
+    settings = RuntimeSettings(max_active_transactions=1, heartbeat_timeout_ms=600_000)
+    async with (
+        run_harness(settings=settings) as harness,
+        serve_http(harness) as http,
+        trypact.Client(harness.server.address) as client,
+    ):
+
+        async def code_of(xid: str, branch_id: str) -> tuple[int, str]:
+            body = {"name": "order", "branches": [{**RESERVE, "id": branch_id}]}
+            response = await http.put(f"{xid}?until=settled", json=body)
+            with pytest.raises(TrypactError) as raised:
+                await client.execute("order", [trypact.tcc(**RESERVE, id=branch_id)], xid=xid)
+            expected = status_of(raised.value)
+            assert response.status_code == expected.status
+            assert ("retry-after" in response.headers) == ("Retry-After" in expected.headers)
+            await until(lambda: not len(harness.coordinator))
+            return problem(response)
+
+        harness.participant.on("refuses", "Try", refuses("no"))
+        harness.participant.on("fails", "Try", fails("broken"))
+        assert await code_of("1", "refuses") == (409, "BRANCH_REFUSED")
+        assert await code_of("2", "fails") == (503, "TRANSACTION_FAILED")
+        assert await code_of("1", "other") == (422, "XID_CONFLICT")
+
+        harness.participant.hold("b", "Try")
+        await harness.execute(branch(), wait_until=3)
+        overloaded = await http.put("3", json=ORDER)
+        assert problem(overloaded) == (status_of(Overloaded()).status, "OVERLOADED")
+        assert overloaded.headers["retry-after"] == status_of(Overloaded()).headers["Retry-After"]
+
+
+async def test_request_returns_202_while_its_transaction_is_open(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    tried = harness.participant.hold("reserve", "Try")
+    confirmed = harness.participant.hold("reserve", "Confirm")
+
+    waited = await asyncio.gather(
+        http.put("t", json=ORDER, headers=SOON),
+        http.put("t?until=begun", json=ORDER),
+        http.put("i/branches/reserve", json=RESERVE, headers=SOON),
+    )
+    assert [(each.status_code, each.json()["state"]) for each in waited] == [(202, "trying")] * 3
+    tried.set()
+    decided = await http.put("t?until=decided", json=ORDER)
+    assert (decided.status_code, decided.json()["state"]) == (200, "confirming")
+    confirmed.set()
+    assert (await http.put("t", json=ORDER)).json()["state"] == "confirmed"
+
+
+async def test_outcome_is_unknown_while_the_journal_hangs(
+    harness: Harness, http: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate = hold_journal(harness, monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(exchange, "WAIT_SECONDS", 0.05)
+        patch.setattr(exchange, "STATE_SECONDS", 0.05)
+        responses = await asyncio.gather(
+            http.put("1", json=ORDER),
+            http.put("2", json={"name": "order"}),
+            http.put("3/branches/b", json=RESERVE),
+            http.post("4/rollback"),
+        )
+    gate.set()
+
+    assert [(each.status_code, each.headers["retry-after"]) for each in responses] == [
+        (503, "1")
+    ] * 4
+    assert (await http.put("1", json=ORDER)).status_code == 200
+
+
+async def test_report_completes_a_pending_try(harness: Harness, http: httpx.AsyncClient) -> None:
+    harness.participant.on("reserve", "Try", pends())
+    for xid in ("ok", "refused"):
+        await http.put(f"{xid}?until=begun", json=ORDER)
+    done = {"operation": "try", "ok": {"b": 1, "a": 2}, "expires_at": "2999-01-01T00:00:00Z"}
+
+    report = await http.post("ok/branches/reserve/report", json=done)
+    await http.post("refused/branches/reserve/report", json={"operation": "try", "refused": "no"})
+
+    assert report.json() == {"decision": "confirm", "accepted": True}
+    assert '"result":{"a":2,"b":1}' in (await http.put("ok", json=ORDER)).text
+    assert problem(await http.put("refused", json=ORDER)) == (409, "BRANCH_REFUSED")
+    assert not (await http.post("ok/branches/reserve/report", json=done)).json()["accepted"]
+
+
+async def test_result_that_is_not_json_is_returned_in_base64(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    results = (b"\x00\xff", b'"\xff"', b'1,"state":"x"', b"[" * 60_000, b" ")
+    for number, result in enumerate(results):
+        harness.participant.on(f"b{number}", "Try", ok(result))
+        response = await http.put(f"t/branches/b{number}", json=RESERVE)
+        assert response.json() == {"result": None, "result_base64": b64encode(result).decode()}
+
+
+async def test_ids_in_the_path_may_have_any_visible_character(http: httpx.AsyncClient) -> None:
+    for id_ in ("a/b", "a/commit", "100%", "%2F", "a?b#c", "a+b", ".", "..", "commit", '"\\{}'):
+        escaped = quote(id_, safe="").replace(".", "%2E")
+        await http.put(f"{escaped}/branches/{escaped}", json=RESERVE)
+        body = (await http.post(f"{escaped}/commit", json={"branches": [id_]})).json()
+        assert (body["xid"], body["branches"][0]["id"], body["state"]) == (id_, id_, "confirmed")
+
+
+async def test_request_is_forwarded_to_the_driving_coordinator() -> None:
+    store = MemoryStore(shared=True)
+    async with (
+        run_harness(store, name="driving") as driving,
+        run_harness(store, name="other", registers=False) as other,
+        serve_http(other) as http,
+    ):
+        driving.participant.on("c", "Try", ok(b"7"))
+        await driving.begin("t")
+
+        assert (await http.put("t/branches/c", json=RESERVE)).json() == {"result": 7}
+        assert problem(await http.post("t/commit", json={"branches": []})) == (422, "XID_CONFLICT")
+        assert (await http.post("t/commit", json={"branches": ["c"]})).status_code == 200
+        assert other.coordinator.stats.batch_records.count == 0
