@@ -7,9 +7,9 @@ from typing import Any
 
 import httpx
 from trypact_coordinator.server.http_server import HttpServer
+from trypact_shop.demo.cluster import wait_for
 
 from tests.integration.server.harness import Harness
-from tests.servers.process import wait_for
 
 RESERVE = {"action": "inventory.reserve"}
 ORDER = {"name": "order", "branches": [RESERVE]}
