@@ -125,7 +125,10 @@ LIMIT_DESCRIPTIONS = {
     "SCOPES_MAX": "Scopes of one token",
     "TOKEN_BYTES_MIN": "The shortest token of `trypact token create --secret-file`",
     "TOKEN_BYTES_MAX": "The longest token; visible ASCII",
-    "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token",
+    "SIGNING_KEY_BYTES_MIN": "The shortest key in the signing secret of a participant",
+    "SIGNING_KEY_BYTES_MAX": "The longest key in the signing secret of a participant",
+    "LATE_HTTP_CALLS_MAX": "Calls to one URL whose answers are still accepted after their timeout",
+    "TOKEN_LIFETIME_MS_MAX": "The longest lifetime of a token, and the longest overlap",
 }
 
 

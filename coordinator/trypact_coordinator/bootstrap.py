@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import structlog
 from trypact.protocol.certificate import ClientTls, ServerCertificate, has_authority
 
+from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
     BadSetting,
     CannotListen,
     CoordinatorError,
+    InvalidArgument,
     JournalUnavailable,
     NotReady,
 )
@@ -28,7 +30,7 @@ from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal.wall_clock import wall_clock_us
-from trypact_coordinator.ports import Installation, Journal
+from trypact_coordinator.ports import Installation, Instance, Journal
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -39,9 +41,9 @@ from trypact_coordinator.server.listen_address import split_address
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.supervisor import ConsoleProcess
-from trypact_coordinator.settings import OFF, Settings
+from trypact_coordinator.settings import OFF, SETTINGS_FILE, Settings
 from trypact_coordinator.text import one_line
-from trypact_coordinator.transport.grpc import GrpcTransport
+from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 if TYPE_CHECKING:
     from trypact_coordinator.server.http_server import HttpServer
@@ -97,6 +99,9 @@ class _Process(NamedTuple):
     journal: Journal
     http: "HttpServer | None"
     damping: FlapDamping
+    # The participants of the settings file, until a term has registered them. A later term must
+    # not undo the change of a coordinator with a newer file.
+    undeclared: list[Instance]
 
 
 @contextlib.asynccontextmanager
@@ -118,7 +123,9 @@ async def _process(settings: Settings) -> AsyncIterator[_Process]:
     try:
         if http is not None:
             await http.start()
-        yield _Process(settings, certificate, journal, http, FlapDamping())
+        yield _Process(
+            settings, certificate, journal, http, FlapDamping(), list(settings.participants)
+        )
     finally:
         if http is not None:
             await http.stop()
@@ -127,7 +134,7 @@ async def _process(settings: Settings) -> AsyncIterator[_Process]:
 @contextlib.asynccontextmanager
 async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIterator[RunningServer]:
     """Run a term. `unreachable` names the participants that the previous term could not reach."""
-    settings, certificate, journal, http, damping = process
+    settings, certificate, journal, http, damping, undeclared = process
     server = Server(
         settings.listen,
         insecure=settings.insecure,
@@ -147,6 +154,7 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
         if settings.insecure and certificate is None and not coordinator.tokens.are_required:
             log.warning("callers need no token", remedy="see `trypact token create --help`")
         _warn_without_authority(journal, certificate)
+        await _declare(coordinator, undeclared)
         await server.open(await _installation_of(journal), unreachable, damping)
         if http is not None:
             await http.open(coordinator, server)
@@ -169,6 +177,18 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
         await server.stop(_RESPONSES_GRACE_MS)
 
 
+async def _declare(coordinator: Coordinator, participants: list[Instance]) -> None:
+    """Register the participants of the settings file, and empty the list. Raises BadSetting."""
+    for instance in participants:
+        name, now = instance.participant, coordinator.clock.now()
+        entry = AuditEntry(now, SETTINGS_FILE, "add participant", name, client="coordinator")
+        try:
+            await coordinator.register_url(instance, entry)
+        except InvalidArgument as error:
+            raise BadSetting(f"participants.{name}", SETTINGS_FILE, str(error)) from error
+    participants.clear()
+
+
 async def _installation_of(journal: Journal) -> str:
     """Return the id of the journal's installation, which its first coordinator creates.
 
@@ -184,8 +204,11 @@ async def _installation_of(journal: Journal) -> str:
 def _coordinator(settings: Settings, journal: Journal) -> Coordinator:
     return Coordinator(
         journal=journal,
-        transport=GrpcTransport(
-            authority=_participants_authority(settings), endpoints=settings.participant_endpoints
+        transport=TransportByScheme(
+            wall_clock_us,
+            _participants_authority(settings),
+            settings.participant_endpoints,
+            insecure=settings.insecure,
         ),
         ids=Uuid7(),
         clock=JournalClock(),

@@ -245,8 +245,14 @@ class Credential(msgspec.Struct, frozen=True, gc=False):
     name: str = ""
 
 
+# An endpoint with one of these prefixes is called over HTTP, and any other one over gRPC.
+URL_PREFIXES = ("https://", "http://")
+# The name of the instance with a URL. A participant has at most one.
+HTTP_INSTANCE = "http"
+
+
 class Instance(msgspec.Struct, frozen=True, gc=False):
-    """A registered process of a participant: one row of the registry."""
+    """A registered process of a participant, or its URL: one row of the registry."""
 
     participant: str
     instance: str
@@ -260,9 +266,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     # (verb, milliseconds) of each action with a timeout of its own.
     call_timeouts_ms: tuple[tuple[str, int], ...] = ()
     # All are sent with each call, and the instance accepts one of them. The last is the current
-    # key, which the participant's instances with the same credential share.
+    # key, which the participant's instances with the same credential share. For a URL, these are
+    # the signing secrets.
     call_keys: tuple[str, ...] = ()
     # Until then the instance receives the previous key, because a coordinator may lack the last.
+    # For a URL, the earlier secrets sign calls until then.
     previous_key_until: int = 0
     # When its process registered.
     registered_at: int = 0
@@ -278,6 +286,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     def key(self) -> str:
         """The key in the ObjectStore."""
         return instance_key(self.participant, self.instance)
+
+    @property
+    def is_http(self) -> bool:
+        """Whether the endpoint is a URL. Such an instance sends no heartbeats, and never lapses."""
+        return self.endpoint.startswith(URL_PREFIXES)
 
 
 def instance_key(participant: str, instance: str) -> str:
@@ -634,9 +647,10 @@ class Journal(Protocol):
 class Endpoint(NamedTuple):
     """An instance of a participant, as the destination of calls."""
 
-    # A gRPC target.
+    # A gRPC target, or a URL.
     address: str
-    # Sent with each call. The participant rejects calls without its own key.
+    # Sent with each call. The participant rejects calls without its own key. A call to a URL has
+    # a signature of each key instead.
     call_keys: tuple[str, ...] = ()
     # The number of registrations of the instance. A process that restarts gets a new connection,
     # because the old one may be in back-off and would reject calls.
@@ -676,7 +690,7 @@ class Transport(Protocol):
         ...
 
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
-        """Call the gRPC health service at an address; return the error, or None if it serves."""
+        """Check an address without calling a handler; return the error, or None if it serves."""
         ...
 
     async def close(self) -> None:

@@ -7,18 +7,23 @@ defaults and help texts of all three. Errors name the setting and its source.
 import dataclasses
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import msgspec
+from msgspec.structs import replace
 from trypact.protocol.urls import has_secret, hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.durations import parse_ms, write_ms
 from trypact_coordinator.journal import url as urls
+from trypact_coordinator.ports import HTTP_INSTANCE, Credential, Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.transport.permitted_endpoints import DEFAULT_ENDPOINTS, PermittedEndpoints
 
@@ -29,6 +34,9 @@ DEV_HTTP_LISTEN = "127.0.0.1:7080"
 DEV_CONSOLE_LISTEN = "127.0.0.1:7090"
 # The value of `http-listen` and `console-listen` that disables them.
 OFF = "off"
+_PARTICIPANTS = "participants"
+# The owner of the participants that the file declares. No token can have this name.
+SETTINGS_FILE = "settings file"
 LOG_LEVELS = ("debug", "info", "warning", "error")
 
 
@@ -180,7 +188,11 @@ class Settings:
         "Accept a journal that was copied from another host or path, and whose original is not "
         "used any more.",
     )
-    insecure: bool = _setting(_flag, False, "Allow non-loopback addresses, without TLS.")
+    insecure: bool = _setting(
+        _flag,
+        False,
+        "Allow non-loopback addresses without TLS, to listen on and in the URLs of participants.",
+    )
     tls_cert: str = _setting(
         _text, "", "PEM file of the gRPC server's certificate, read again when it changes."
     )
@@ -192,7 +204,7 @@ class Settings:
         _text,
         "",
         "PEM file of the authority that signs the certificates of participants. By default, the "
-        "authorities that gRPC knows.",
+        "authorities that gRPC knows, and for URLs those of the system.",
     )
     participant_endpoints: str = _setting(
         _endpoints,
@@ -303,6 +315,8 @@ class Settings:
     )
     # Set for the processes of `workers` only: the address that they share.
     shared_listen: str = ""
+    # The tables `participants.NAME` of the file, with their secrets.
+    participants: tuple[Instance, ...] = field(default=(), repr=False)
 
     @property
     def secret_keys(self) -> tuple[str, ...]:
@@ -384,7 +398,8 @@ def load_settings(
             if value is not None:
                 values[name] = _parse(setting.metadata["parse"], value, key, source)
                 break
-    settings = Settings(**values)
+    declared = _declared(from_file.get(_PARTICIPANTS, {}), environment, str(path))
+    settings = Settings(**values, participants=declared)
     if settings.backoff_base_ms > settings.backoff_cap_ms:
         raise BadSetting("backoff-base", "with backoff-cap", "must not exceed backoff-cap")
     if bool(settings.tls_cert) != bool(settings.tls_key):
@@ -417,8 +432,95 @@ def _read_file(path: Path) -> dict[str, object]:
         raise BadSetting("config", str(path), error.strerror or str(error)) from None
     except ValueError as error:
         raise BadSetting("config", str(path), f"is not valid TOML: {error}") from None
-    names = {key_of(name): name for name in FIELDS}
+    names = {key_of(name): name for name in (*FIELDS, _PARTICIPANTS)}
     for key in content:
         if key.replace("_", "-") not in names:
             raise BadSetting(key, str(path), f"unknown setting; valid ones: {', '.join(names)}")
     return {names[key.replace("_", "-")]: value for key, value in content.items()}
+
+
+# ---------------------------------------------------------------- participants with a URL
+
+
+class _Declaration(msgspec.Struct, forbid_unknown_fields=True, rename="kebab"):
+    """A table `participants.NAME` of the file."""
+
+    url: str
+    actions: tuple[str, ...]
+    topics: tuple[str, ...] = ()
+    call_timeouts: tuple[str, ...] = ()
+    secret_file: str = ""
+    secret_variable: str = ""
+
+
+def http_instance(
+    name: str, url: str, actions: Iterable[str], topics: Iterable[str], call_timeouts: Iterable[str]
+) -> Instance:
+    """Return the registration of a URL, as the file and `trypact participant add` describe it.
+
+    Args:
+        name: of the participant.
+        url: is checked when it is registered.
+        actions: each VERB:KIND, or VERB:KIND,KIND.
+        topics: each VERB:TOPIC.
+        call_timeouts: each VERB:DURATION.
+
+    Raises ValueError.
+    """
+    known = {kind.name.lower(): kind for kind in Kind}
+    kinds_of: dict[str, set[Kind]] = {}
+    for action in actions:
+        verb, _, kinds = action.partition(":")
+        if not all(kind in known for kind in kinds.split(",")):
+            raise ValueError(f"{action!r} is not VERB:KIND; the kinds are {', '.join(known)}")
+        kinds_of.setdefault(verb, set()).update(known[kind] for kind in kinds.split(","))
+
+    def split(text: str, form: str) -> tuple[str, str]:
+        verb, _, value = text.partition(":")
+        if verb not in kinds_of or not value:
+            raise ValueError(f"{text!r} is not {form}; the verbs are {', '.join(kinds_of)}")
+        return verb, value
+
+    subscriptions = (split(each, "VERB:TOPIC") for each in topics)
+    timeouts = dict(split(each, "VERB:DURATION") for each in call_timeouts)
+    return Instance(
+        name,
+        HTTP_INSTANCE,
+        url,
+        tuple((verb, tuple(sorted(kinds))) for verb, kinds in kinds_of.items()),
+        renewed_at=0,
+        topics=tuple((topic, verb) for verb, topic in subscriptions),
+        call_timeouts_ms=tuple((verb, _duration(each)) for verb, each in timeouts.items()),
+    )
+
+
+def _declared(tables: object, environment: Mapping[str, str], source: str) -> tuple[Instance, ...]:
+    if not isinstance(tables, dict):
+        raise BadSetting(_PARTICIPANTS, source, "needs a table [participants.NAME] for each")
+    return tuple(
+        _parse(
+            partial(_declared_instance, name, environment), table, f"participants.{name}", source
+        )
+        for name, table in tables.items()
+    )
+
+
+def _declared_instance(name: str, environment: Mapping[str, str], table: object) -> Instance:
+    try:
+        each = msgspec.convert(table, _Declaration)
+        if bool(each.secret_file) == bool(each.secret_variable):
+            raise ValueError("needs either secret-file or secret-variable")
+        file = each.secret_file
+        secret = (
+            Path(file).read_text("ascii") if file else environment.get(each.secret_variable, "")
+        )
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+    except (OSError, UnicodeError) as error:
+        # Without the value, which may be the secret itself by mistake.
+        why = error.strerror if isinstance(error, OSError) else "it is not text"
+        raise ValueError(f"secret-file cannot be read: {why}") from None
+    if not secret.strip():
+        raise ValueError("the file or the variable of its secret is empty or not set")
+    instance = http_instance(name, each.url, each.actions, each.topics, each.call_timeouts)
+    return replace(instance, call_keys=(secret.strip(),), credential=Credential(name=SETTINGS_FILE))

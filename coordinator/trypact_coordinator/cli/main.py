@@ -22,7 +22,7 @@ _COMMANDS = {
     "dev": ("serve", "dev", "Run a coordinator for development, on SQLite."),
     "serve": ("serve", "serve", "Run a coordinator."),
     "tx": ("tx", "tx", "List, inspect and operate transactions."),
-    "participant": ("participant", "participant", "List, ping and remove participants."),
+    "participant": ("participant", "participant", "Add, list, ping and remove participants."),
     "cluster": ("cluster", "cluster", "List the coordinators of a journal."),
     "console": ("console", "console", "Serve the web console of a coordinator."),
     "token": ("token", "token", "Create, list, rotate and revoke tokens."),

@@ -1,21 +1,137 @@
-"""`trypact participant`: lists, checks and removes registered participants, and rotates keys."""
+"""`trypact participant`: adds, lists, checks and removes participants, and rotates their keys."""
 
+from pathlib import Path
 from typing import Any
 
 import click
 from trypact.protocol.admin_socket import local_socket
 
-from trypact_coordinator.cli.connection import connected, remote_options
+from trypact_coordinator.cli.connection import connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
 from trypact_coordinator.cli.token import access_stub
 from trypact_coordinator.durations import write_ms
 from trypact_coordinator.text import one_line
 
+_secret_file = click.option(
+    "--secret-file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="File with the signing secret: whsec_ and 24 to 64 random bytes in base64. By default "
+    "one is generated.",
+)
+
 
 @click.group()
 def participant() -> None:
-    """List, ping and remove participants."""
+    """Add, list, ping and remove participants."""
+
+
+@participant.command()
+@click.argument("name")
+@click.option("--url", required=True, metavar="URL", help="Receives the calls of all actions.")
+@click.option(
+    "--action",
+    "actions",
+    multiple=True,
+    required=True,
+    metavar="VERB:KIND",
+    help="An action with its kinds, separated by commas: tcc, saga, message, notice. Can be "
+    "repeated.",
+)
+@click.option(
+    "--topic",
+    "topics",
+    multiple=True,
+    metavar="VERB:TOPIC",
+    help="Subscribes an action of the kind message to a topic. Can be repeated.",
+)
+@click.option(
+    "--call-timeout",
+    "call_timeouts",
+    multiple=True,
+    metavar="VERB:DURATION",
+    help="Timeout of the calls of an action. Can be repeated.",
+)
+@_secret_file
+@remote_options
+def add(
+    name: str, url: str, secret_file: Path | None, server: str, timeout: int, **lists: list[str]
+) -> None:
+    """Register a participant that is called over HTTP, and print its signing secret.
+
+    If the participant is registered, this replaces its URL, actions, topics and call timeouts. It
+    then keeps its secret, unless --secret-file has another one.
+    """
+    from trypact.v1 import registry_pb2
+
+    from trypact_coordinator.settings import http_instance
+
+    try:
+        instance = http_instance(name, url, **lists)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    request = registry_pb2.AddParticipantRequest(
+        participant=name, url=url, secret=_read_secret(secret_file)
+    )
+    for verb, kinds in instance.actions:
+        request.actions.add(
+            verb=verb,
+            kinds=kinds,
+            topics=[topic for topic, by in instance.topics if by == verb],
+            call_timeout_ms=dict(instance.call_timeouts_ms).get(verb, 0),
+        )
+    with connected(local_socket(server), timeout) as remote:
+        error_message = f"participant {name} was not added"
+        response = remote.call(remote.registry().AddParticipant, request, error_message)
+    kept = "" if response.secret or secret_file else "; its signing secret is unchanged"
+    click.echo(f"{name}: registered at {url}{kept}", err=True)
+    _print_secret(response.secret)
+    if response.warning:
+        click.echo(f"warning: {one_line(response.warning)}", err=True)
+
+
+@participant.command("rotate-secret")
+@click.argument("name")
+@click.option(
+    "--overlap",
+    type=duration_ms,
+    default="24h",
+    metavar="DURATION",
+    help="How long calls are signed with the old secret too. [default 24h]",
+)
+@_secret_file
+@remote_options
+def rotate_secret(
+    name: str, overlap: int, secret_file: Path | None, server: str, timeout: int
+) -> None:
+    """Replace the signing secret of a participant that is called over HTTP, and print it.
+
+    No call fails if the service receives the new secret within the overlap.
+    """
+    from trypact.v1 import registry_pb2
+
+    request = registry_pb2.RotateSecretRequest(
+        participant=name, overlap_ms=overlap, secret=_read_secret(secret_file)
+    )
+    with connected(local_socket(server), timeout) as remote:
+        error_message = f"the signing secret of {name} was not replaced"
+        response = remote.call(remote.registry().RotateSecret, request, error_message)
+    click.echo(f"{name}: the signing secret was replaced", err=True)
+    _print_secret(response.secret)
+
+
+def _read_secret(file: Path | None) -> str:
+    secret = file.read_text("ascii", "replace").strip() if file else ""
+    if file and not secret:
+        raise click.UsageError(f"{file} is empty")
+    return secret
+
+
+def _print_secret(secret: str) -> None:
+    if secret:
+        click.echo(secret)
+        click.echo("Give it to the service as TRYPACT_SIGNING_SECRET. It is shown once.", err=True)
 
 
 @participant.command("list")
@@ -67,7 +183,7 @@ def _live(row: Any, now: int) -> str:
     elif set(states) == {registry_pb2.INSTANCE_STATE_REVOKED}:
         why = "revoked"
     last = max((views.micros(one, "renewed_at") for one in row.instances), default=0)
-    return f"0, {why}, last heartbeat {ago(last, now)}"
+    return f"0, {why}" + (f", last heartbeat {ago(last, now)}" if last else "")
 
 
 def _lapsed(row: Any) -> str:
@@ -93,7 +209,7 @@ def _instances(row: Any, now: int) -> str:
     return ", ".join(
         f"{one.instance} at {one.endpoint}"
         + (f" by {one.registered_by}" if one.registered_by else "")
-        + f", renewed {ago(views.micros(one, 'renewed_at'), now)}"
+        + (f", renewed {ago(at, now)}" if (at := views.micros(one, "renewed_at")) else "")
         for one in row.instances
     )
 
@@ -103,7 +219,10 @@ def _instances(row: Any, now: int) -> str:
 @output_option
 @remote_options
 def ping(name: str, output: Format, server: str, timeout: int) -> None:
-    """Call the health service of every instance, from the coordinator."""
+    """Call the health service of every instance, from the coordinator.
+
+    A URL gets a request without a signature instead, to which it must respond with 401.
+    """
     from trypact.v1 import admin_pb2
 
     from trypact_coordinator.cli import json_output as views
@@ -170,9 +289,9 @@ def orphans(name: str, server: str, timeout: int) -> None:
 def remove(name: str, instance: str, server: str, timeout: int) -> None:
     """Remove a participant that is no longer used, or one of its instances.
 
-    Only a participant without live instances and open transactions can be removed. Its
-    subscriptions to topics end, at other coordinators within 3 s. If it registers again, it is a
-    participant as before.
+    Only a participant without live instances and open transactions can be removed; a URL does not
+    count as a live instance. Its subscriptions to topics end, at other coordinators within 3 s. If
+    it registers again, it is a participant as before.
 
     An instance can be removed at any time, and the last instance removes its participant. If it
     still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`

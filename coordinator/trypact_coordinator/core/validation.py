@@ -7,10 +7,12 @@ participant and the action exist.
 import hashlib
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
 from trypact.protocol import limits
+from trypact.protocol.signatures import SECRET_PREFIX, key_of
 
 from trypact_coordinator.core.dependencies import ancestors, descendants, find_cycle
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
@@ -20,6 +22,7 @@ _ACTION = re.compile(r"[a-z][a-z0-9_]*\.[a-z][a-z0-9_]*")
 _TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
 _PARTICIPANT = re.compile(r"[a-z][a-z0-9_]*")
 _encode = msgspec.msgpack.Encoder().encode
+_decode_json = msgspec.json.Decoder(msgspec.Raw).decode
 _VISIBLE_ALLOWED = "visible ASCII characters (no spaces, no line breaks)"
 
 
@@ -274,3 +277,32 @@ def fingerprint(
     """
     whole = (name, timeout_ms, branches, metadata)
     return hashlib.blake2b(_encode(whole), digest_size=16).digest()
+
+
+def check_lifetime(field: str, duration_ms: int) -> None:
+    """Check the time for which a token or a secret stays valid."""
+    if not 0 <= duration_ms <= limits.TOKEN_LIFETIME_MS_MAX:
+        allowed = f"0 to {limits.TOKEN_LIFETIME_MS_MAX}"
+        raise InvalidArgument(field, f"is {duration_ms}", allowed)
+
+
+def check_signing_secret(secret: str) -> None:
+    """Check that all libraries of Standard Webhooks accept a secret; the error omits it."""
+    least, most = limits.SIGNING_KEY_BYTES_MIN, limits.SIGNING_KEY_BYTES_MAX
+    with suppress(ValueError):
+        if secret.startswith(SECRET_PREFIX) and least <= len(key_of(secret)) <= most:
+            return
+    allowed = (
+        f"{SECRET_PREFIX} and {least} to {most} random bytes in base64, as from "
+        f"`echo {SECRET_PREFIX}$(openssl rand -base64 32)`"
+    )
+    raise InvalidArgument("secret", "is not a signing secret", allowed)
+
+
+def is_json(payload: bytes) -> bool:
+    """Return whether a payload is empty, or one JSON value in UTF-8."""
+    try:
+        _decode_json(payload.decode() or "null")
+    except (ValueError, RecursionError):
+        return False
+    return True

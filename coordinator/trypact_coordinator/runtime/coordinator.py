@@ -95,6 +95,7 @@ from trypact_coordinator.runtime.cluster.readiness import Readiness
 from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
+from trypact_coordinator.runtime.dispatch.url_probe import UrlProbe
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.group_commit import GroupCommit
@@ -185,6 +186,9 @@ class Coordinator:
         )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(settings)
+        self._url_probe = UrlProbe(
+            transport, self.registry.on_url_reachable, self._retry_on_reconnect.on_reconnect
+        )
         self.audit = AuditLog(journal.audit, clock, settings.audit_retention_ms, machine_time)
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
@@ -362,6 +366,7 @@ class Coordinator:
                 async with asyncio.timeout(grace_ms / 1000):
                     await self._driver.wait_until_empty()
         self._driver.fail_all(ShuttingDown())
+        await self._url_probe.close()
         await self._retry_on_reconnect.close()
         await self.starter.close()
         await asyncio.gather(*map(_cancel, self._callbacks))
@@ -401,6 +406,7 @@ class Coordinator:
 
     def _on_taken_over(self, shards: Sequence[int]) -> None:
         self._sweeper.add_shards(shards)
+        self._url_probe.reset()
         # Their holder may have acknowledged heartbeats that it could not save.
         self._postpone_expiry(self._lease.duration_s)
 
@@ -424,6 +430,7 @@ class Coordinator:
             self._dispatcher.share_concurrency(max(coordinators, 1))
         await self.registry.remove_revoked(self._audit_revoked)
         await self.registry.save_lapses()
+        self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
 
     def _on_tokens_changed(self) -> None:
         self.registry.apply_tokens()
@@ -790,6 +797,8 @@ class Coordinator:
         `audit` is written if the endpoint is new. Raises InvalidArgument, LimitExceeded or
         NotAllowed.
         """
+        if instance.is_http:
+            raise InvalidArgument("endpoint", "is a URL", "HOST:PORT, or `trypact participant add`")
         await self._transport.check_endpoint(instance.endpoint)
         instance = await self.registry.with_own_name(instance)
         holder = self.registry.holder_of_name(instance)
@@ -806,6 +815,16 @@ class Coordinator:
             return instance.instance, warning
         unreachable = await self._call_back(instance)
         return instance.instance, "; ".join(filter(None, (unreachable, warning)))
+
+    async def register_url(self, instance: Instance, audit: AuditEntry) -> tuple[str, str]:
+        """Register a participant that is called over HTTP; see `Registry.register_url`."""
+        async with self.audit.command(audit):
+            if not instance.is_http:
+                raise InvalidArgument("url", "does not start with https:// or http://")
+            await self._transport.check_endpoint(instance.endpoint)
+            # Only now, because an invalid URL may contain a password.
+            audit = replace(audit, detail=instance.endpoint)
+            return await self.registry.register_url(instance, audit)
 
     async def _call_back(self, instance: Instance) -> str:
         """Return and log a warning if a new instance cannot be called."""

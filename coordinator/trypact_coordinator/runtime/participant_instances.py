@@ -1,11 +1,13 @@
 """The instances of one participant: which of them get calls, and what they serve."""
 
+import base64
 import secrets
 from collections import Counter
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 from trypact.protocol import limits
+from trypact.protocol.signatures import SECRET_PREFIX
 
 from trypact_coordinator.core.scopes import NO_RIGHTS, PARTICIPANT, Rights, rights_of
 from trypact_coordinator.core.transaction import Kind
@@ -16,6 +18,8 @@ from trypact_coordinator.ports import (
     Instance,
 )
 from trypact_coordinator.runtime.tokens import Tokens
+
+_NEVER = 1 << 63
 
 
 class ParticipantInstances:
@@ -34,6 +38,8 @@ class ParticipantInstances:
         self.kinds_of: dict[str, tuple[Kind, ...]] = {}
         # Topic -> the verb of the action that receives its messages.
         self.topics: dict[str, str] = {}
+        # Whether an instance has a URL, so that payloads must be JSON.
+        self.has_url = False
         # Verb -> the timeout of its calls, if it has one of its own.
         self.call_timeouts_ms: dict[str, int] = {}
         # The last heartbeat of each instance.
@@ -60,7 +66,7 @@ class ParticipantInstances:
 
     def has_lapsed(self, instance: Instance, now: int) -> bool:
         """Return whether the heartbeat of an instance is overdue."""
-        return now >= instance.renewed_at + self._heartbeat_timeout_us
+        return now >= instance.renewed_at + self._heartbeat_timeout_us and not instance.is_http
 
     def valid(self) -> list[Instance]:
         """Return the instances that are not revoked, in the order of their registration."""
@@ -89,7 +95,11 @@ class ParticipantInstances:
 
     def current_key(self, credential: Credential) -> str:
         """Return the call key of the instances with a credential; a new key if there are none."""
-        same = [each for each in self.valid() if each.credential == credential and each.call_keys]
+        same = [
+            each
+            for each in self.valid()
+            if each.credential == credential and each.call_keys and not each.is_http
+        ]
         if not same:
             return new_call_key()
         return max(same, key=lambda each: each.previous_key_until).call_keys[-1]
@@ -103,11 +113,15 @@ class ParticipantInstances:
         """Return the endpoints of the live instances."""
         if now >= self._live_until:
             live = [i for i in self.instances.values() if self.is_live(i, now)]
-            self._live = self._endpoints(live)
-            self._live_until = min(
-                (i.renewed_at + self._heartbeat_timeout_us for i in live), default=0
-            )
+            self._live = self._endpoints(live, now)
+            self._live_until = min((self._changes_at(i, now) for i in live), default=0)
         return self._live
+
+    def _changes_at(self, instance: Instance, now: int) -> int:
+        """Return when a live instance lapses, or loses its earlier signing secrets."""
+        if not instance.is_http:
+            return instance.renewed_at + self._heartbeat_timeout_us
+        return instance.previous_key_until if now < instance.previous_key_until else _NEVER
 
     def live_orphaned_xids(self, now: int) -> tuple[str, ...]:
         """Return the orphaned transactions that live instances report; they share a fence."""
@@ -129,7 +143,7 @@ class ParticipantInstances:
         is never used, because another process may have its address by now.
         """
         endpoints = self.live(now) or self._endpoints(
-            [each for each in self.instances.values() if self._may_be_called(each, now)]
+            [each for each in self.instances.values() if self._may_be_called(each, now)], now
         )
         if self._unreachable:
             reachable = [
@@ -146,11 +160,11 @@ class ParticipantInstances:
         known = {(i.endpoint, self.registrations[name]) for name, i in self.instances.items()}
         self._unreachable = {*self._unreachable, (endpoint.address, endpoint.registrations)} & known
 
-    def _endpoints(self, instances: Sequence[Instance]) -> list[Endpoint]:
+    def _endpoints(self, instances: Sequence[Instance], now: int) -> list[Endpoint]:
         # Instances behind a load balancer share an address, and any of them may receive a call.
         keys: dict[str, set[str]] = {}
         for each in instances:
-            keys.setdefault(each.endpoint, set()).update(each.call_keys)
+            keys.setdefault(each.endpoint, set()).update(keys_in_use(each, now))
         return [
             Endpoint(i.endpoint, tuple(sorted(keys[i.endpoint])), self.registrations[i.instance])
             for i in instances
@@ -184,6 +198,7 @@ class ParticipantInstances:
             if not _may_register(self._tokens.rights_of(each), each)
         }
         self._live_until = 0
+        self.has_url = any(each.is_http for each in self.instances.values())
         # Only new transactions are checked against these. Open branches are routed by participant,
         # even if a newer release has removed their action.
         instances = self.valid() or list(self.instances.values())
@@ -206,6 +221,17 @@ class ParticipantInstances:
 
 def _may_register(rights: Rights, instance: Instance) -> bool:
     return rights.has(f"{PARTICIPANT}:{instance.participant}")
+
+
+def keys_in_use(instance: Instance, now: int) -> tuple[str, ...]:
+    """Return the keys that a call to an instance carries, or that sign it."""
+    is_rotated = instance.is_http and now >= instance.previous_key_until
+    return instance.call_keys[-1:] if is_rotated else instance.call_keys
+
+
+def new_signing_secret() -> str:
+    """Return a random secret in the form of Standard Webhooks."""
+    return SECRET_PREFIX + base64.b64encode(secrets.token_bytes(32)).decode()
 
 
 def new_call_key() -> str:

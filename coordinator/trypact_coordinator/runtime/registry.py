@@ -9,6 +9,9 @@ journal exchange both; see `Registry.exchange`.
 An instance belongs to the credential that registered it, and so does its call key. Each coordinator
 compares its instances with the current tokens: an instance whose credential has lost its right is
 *revoked*, gets no calls, and is then removed from the journal.
+
+A participant that is called over HTTP has one instance with its URL. That instance sends no
+heartbeats, and its call keys are signing secrets, which the registry never returns again.
 """
 
 import asyncio
@@ -40,11 +43,15 @@ from trypact_coordinator.core.topics import fan_out
 from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
 from trypact_coordinator.core.validation import (
     check_id,
+    check_lifetime,
     check_participant,
+    check_signing_secret,
     check_size,
     check_topic,
+    is_json,
 )
 from trypact_coordinator.ports import (
+    HTTP_INSTANCE,
     Clock,
     Cluster,
     Credential,
@@ -57,7 +64,12 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.runtime.dispatch.dispatcher import Route
 from trypact_coordinator.runtime.instance_names import with_suffix
-from trypact_coordinator.runtime.participant_instances import ParticipantInstances, new_call_key
+from trypact_coordinator.runtime.participant_instances import (
+    ParticipantInstances,
+    keys_in_use,
+    new_call_key,
+    new_signing_secret,
+)
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.tokens import Tokens
 
@@ -66,6 +78,8 @@ log = structlog.get_logger(__name__)
 # The number of open transactions that are searched for removed actions.
 _SEARCHED_MAX = 1_000
 _NO_CREDENTIAL = Credential()
+# The time in which calls are still signed with a secret that a registration has replaced.
+SECRET_OVERLAP_MS = 24 * 3600 * 1000
 
 
 class ParticipantView(msgspec.Struct, frozen=True):
@@ -250,8 +264,10 @@ class Registry:
 
     def _is_foreign(self, instance: Instance) -> bool:
         """Return whether the name of a new instance belongs to another credential."""
+        if instance.instance == HTTP_INSTANCE:
+            return True
         row = self._row(instance.participant, instance.instance)
-        if row is None or row.instance in self._participants[row.participant].revoked:
+        if row is None or self._is_revoked(row):
             return False
         return not self._tokens.owns(instance.credential, row)
 
@@ -273,19 +289,7 @@ class Registry:
         known = self._participants.get(instance.participant)
         if self._is_foreign(instance):
             raise NotAllowed(f"the instance {instance.instance!r} belongs to another token")
-        if known is None and len(self._participants) >= limits.PARTICIPANTS_MAX:
-            raise LimitExceeded(
-                "participant",
-                "exceeds the limit",
-                f"at most {limits.PARTICIPANTS_MAX}; remove unused ones with `trypact participant "
-                "remove`",
-            )
-        if (
-            known is not None
-            and instance.instance not in known.instances
-            and len(known.instances) >= limits.INSTANCES_MAX
-        ):
-            await self._make_room(known, instance.credential)
+        await self._require_room(instance)
         # The valid instances at this endpoint, by name.
         earlier = {
             each.instance: each
@@ -299,6 +303,28 @@ class Registry:
         key = known.current_key(instance.credential) if known else new_call_key()
         instance = self._with_key(instance, key, earlier.get(instance.instance))
         await self._objects.save(instance)
+        return await self._on_registered(instance)
+
+    async def _require_room(self, instance: Instance) -> None:
+        """Raise LimitExceeded unless the registry can take an instance."""
+        known = self._participants.get(instance.participant)
+        if known is None and len(self._participants) >= limits.PARTICIPANTS_MAX:
+            raise LimitExceeded(
+                "participant",
+                "exceeds the limit",
+                f"at most {limits.PARTICIPANTS_MAX}; remove unused ones with `trypact participant "
+                "remove`",
+            )
+        if (
+            known is not None
+            and instance.instance not in known.instances
+            and len(known.instances) >= limits.INSTANCES_MAX
+        ):
+            await self._make_room(known, instance.credential)
+
+    async def _on_registered(self, instance: Instance) -> str:
+        """Apply a registration that was saved; return a warning, or ""."""
+        known = self._participants.get(instance.participant)
         served_before = dict(known.kinds_of) if known else {}
         self._put(instance, registers=True)
         # A live instance does not register again, so this process has just started.
@@ -306,6 +332,93 @@ class Registry:
         removed = _kinds(served_before) - _kinds(dict(instance.actions))
         warnings = (self._warning(instance), await self._warn_of_open_branches(instance, removed))
         return "; ".join(filter(None, warnings))
+
+    async def register_url(
+        self, instance: Instance, audit: AuditEntry | None = None
+    ) -> tuple[str, str]:
+        """Register or replace the URL of a participant; return a generated secret and a warning.
+
+        Both may be "". Without a secret in `call_keys`, a valid registration keeps its secret.
+        Raises InvalidArgument, LimitExceeded or NotAllowed.
+        """
+        _check(instance)
+        async with self._changing:
+            while True:
+                stored, valid = await self._load_url(instance.participant, instance.credential)
+                await self._require_room(instance)
+                known = instance.call_keys or (valid.call_keys if valid else ())
+                secret = known[-1] if known else new_signing_secret()
+                row = self._with_secret(instance, secret, valid, SECRET_OVERLAP_MS)
+                if valid and valid == replace(
+                    row, renewed_at=valid.renewed_at, registered_at=valid.registered_at
+                ):
+                    return "", ""
+                now = self._clock.now()
+                row = replace(row, renewed_at=now, registered_at=now)
+                if await self._objects.compare_and_set(stored, row, audit):
+                    return "" if known else secret, await self._on_registered(row)
+
+    async def rotate_secret(
+        self,
+        name: str,
+        secret: str,
+        overlap_ms: int,
+        credential: Credential = _NO_CREDENTIAL,
+        audit: AuditEntry | None = None,
+    ) -> str:
+        """Replace the signing secret of a participant; return the new one if `secret` is "".
+
+        Raises InvalidArgument, NotAllowed or UnknownParticipant.
+        """
+        generated = "" if secret else new_signing_secret()
+        check_signing_secret(secret or generated)
+        check_lifetime("overlap_ms", overlap_ms)
+        async with self._changing:
+            while True:
+                _, valid = await self._load_url(name, credential)
+                if valid is None:
+                    raise UnknownParticipant(
+                        f"no participant {name!r} is registered with a URL and a valid token"
+                    )
+                row = self._with_secret(valid, secret or generated, valid, overlap_ms)
+                if await self._objects.compare_and_set(valid, row, audit):
+                    self._put(row, registers=False)
+                    self._on_reconnect(name)
+                    return generated
+
+    async def _load_url(
+        self, name: str, credential: Credential
+    ) -> tuple[Instance | None, Instance | None]:
+        """Return the stored instance with a URL, and the same again unless it is revoked.
+
+        Raises NotAllowed unless the credential owns it, or is that of an administrator. Another
+        token could direct signed calls to itself, and replay them.
+        """
+        stored = (await self._refresh(name)).get(HTTP_INSTANCE)
+        if stored is None or not stored.is_http or self._is_revoked(stored):
+            return stored, None
+        if credential.token_id and not self._tokens.owns(credential, stored):
+            raise NotAllowed(
+                f"the URL of {name!r} was registered by {stored.credential.name!r}, and no other "
+                "token without the scope admin can change it"
+            )
+        return stored, stored
+
+    def _is_revoked(self, row: Instance) -> bool:
+        return row.instance in self._participants[row.participant].revoked
+
+    def _with_secret(
+        self, instance: Instance, secret: str, previous: Instance | None, overlap_ms: int
+    ) -> Instance:
+        """Return an instance with a signing secret, and with the secrets of its previous row."""
+        if previous is None:
+            return replace(instance, call_keys=(secret,))
+        keys, until, now = previous.call_keys, previous.previous_key_until, self._clock.now()
+        if keys[-1] != secret:
+            earlier = [key for key in keys_in_use(previous, now) if key != secret]
+            keys = (*earlier[-limits.EARLIER_CALL_KEYS_MAX :], secret)
+            until = now + overlap_ms * MILLISECOND
+        return replace(instance, call_keys=keys, previous_key_until=until)
 
     def _with_key(self, instance: Instance, key: str, previous: Instance | None) -> Instance:
         """Return an instance with its current key, and with the keys of its previous row."""
@@ -439,7 +552,9 @@ class Registry:
         async with self._changing:
             await self._refresh(participant)
             row = self._row(participant, instance)
-            if row and process_id in ("", row.process_id) and self._tokens.owns(credential, row):
+            if row is None or row.is_http:
+                return
+            if process_id in ("", row.process_id) and self._tokens.owns(credential, row):
                 row = replace(row, draining=True)
                 await self._objects.save(row)
                 self._put(row, registers=False)
@@ -523,7 +638,8 @@ class Registry:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
             now = self._clock.now()
             instances = participant.instances.values()
-            if live := [i.instance for i in instances if participant.is_live(i, now)]:
+            running = (i for i in instances if participant.is_live(i, now) and not i.is_http)
+            if live := [i.instance for i in running]:
                 raise ParticipantInUse(f"{name!r} has live instances: {_listed(live)}")
             # Before the search, so that no transaction can start with it afterwards.
             self._take(name)
@@ -565,7 +681,8 @@ class Registry:
         Only tcc and saga branches need a live instance, because deliveries cannot change the
         decision and are retried after it.
 
-        Raises UnknownParticipant, UnknownAction, KindNotServed or ParticipantUnavailable.
+        Raises UnknownParticipant, UnknownAction, KindNotServed, ParticipantUnavailable, or
+        InvalidArgument for a payload that cannot be sent.
         """
         now = self._clock.now()
         for spec in branches:
@@ -580,6 +697,9 @@ class Registry:
                 )
             if not participant.live(now) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
+            if participant.has_url and not is_json(spec.payload):
+                why = f"of branch {spec.id!r} is not JSON, and {spec.action} is called over HTTP"
+                raise InvalidArgument("payload", why, "one JSON value in UTF-8, or no payload")
 
     def _unavailable(
         self, spec: BranchSpec, participant: ParticipantInstances
@@ -618,8 +738,12 @@ class Registry:
             participant = self._participants.get(name)
             if participant is None:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
-            keys = {each.credential: new_call_key() for each in participant.instances.values()}
-            for instance in list(participant.instances.values()):
+            processes = [each for each in participant.instances.values() if not each.is_http]
+            if not processes:
+                why = f"{name!r} has a signing secret instead of a call key"
+                raise InvalidArgument("participant", why, "`trypact participant rotate-secret`")
+            keys = {each.credential: new_call_key() for each in processes}
+            for instance in processes:
                 row = self._with_key(instance, keys[instance.credential], instance)
                 await self._objects.save(row, audit)
                 audit = None
@@ -653,6 +777,19 @@ class Registry:
         known, now = self._participants.get(participant), self._clock.now()
         live = [i for i in known.instances.values() if known.is_live(i, now)] if known else []
         return {instance.credential.name or participant for instance in live}
+
+    def urls(self) -> dict[str, str]:
+        """Return the URL of each participant that has one and is not revoked."""
+        return {
+            name: row.endpoint
+            for name, known in self._participants.items()
+            if known.has_url and not self._is_revoked(row := known.instances[HTTP_INSTANCE])
+        }
+
+    def on_url_reachable(self, participant: str) -> None:
+        """Stop avoiding the URL of a participant, as a heartbeat does for a process."""
+        if row := self._row(participant, HTTP_INSTANCE):
+            self._put(row, registers=False)
 
     def overview(self) -> tuple[ParticipantView, ...]:
         """Return every participant, by name."""
@@ -688,9 +825,9 @@ class Registry:
         return known.instances.get(instance) if known else None
 
     def _own_row(self, participant: str, instance: str, credential: Credential) -> Instance | None:
-        """Return an instance if it has registered with a credential, and is not revoked."""
+        """Return a process if it has registered with a credential, and is not revoked."""
         row = self._row(participant, instance)
-        if row is None or instance in self._participants[participant].revoked:
+        if row is None or row.is_http or self._is_revoked(row):
             return None
         return row if row.credential == credential else None
 
@@ -766,6 +903,8 @@ def _check(instance: Instance) -> None:
     check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
     check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
     check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
+    for secret in instance.call_keys if instance.is_http else ():
+        check_signing_secret(secret)
     if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
         raise InvalidArgument(
             "actions", f"has {len(instance.actions)}", f"1 to {limits.ACTIONS_MAX}"

@@ -31,7 +31,7 @@ from trypact_coordinator.core.scopes import (
     reserved_prefixes,
     rights_of,
 )
-from trypact_coordinator.core.validation import check_id
+from trypact_coordinator.core.validation import check_id, check_lifetime
 from trypact_coordinator.ports import Clock, Credential, Instance, ObjectStore, Token
 
 log = structlog.get_logger(__name__)
@@ -174,7 +174,7 @@ class Tokens:
         """
         check_id("name", name, limits.ACTOR_BYTES_MAX)
         check_scopes(scopes)
-        _check_duration("lifetime_ms", lifetime_ms)
+        check_lifetime("lifetime_ms", lifetime_ms)
         async with self._changing:
             await self._load()
             if self._valid(name):
@@ -210,8 +210,8 @@ class Tokens:
         Without a lifetime, the new token expires when the old token would have. Raises
         UnknownToken, InvalidArgument or LimitExceeded.
         """
-        _check_duration("lifetime_ms", lifetime_ms)
-        _check_duration("overlap_ms", overlap_ms)
+        check_lifetime("lifetime_ms", lifetime_ms)
+        check_lifetime("overlap_ms", overlap_ms)
         async with self._changing:
             await self._load()
             old = self._require(name)[-1]
@@ -346,12 +346,6 @@ def _updated_scopes(
     updated = tuple(dict.fromkeys([*(scope for scope in scopes if scope not in remove), *add]))
     check_scopes(updated)
     return updated
-
-
-def _check_duration(field: str, duration_ms: int) -> None:
-    if not 0 <= duration_ms <= limits.TOKEN_LIFETIME_MS_MAX:
-        allowed = f"0 to {limits.TOKEN_LIFETIME_MS_MAX}"
-        raise InvalidArgument(field, f"is {duration_ms}", allowed)
 
 
 def _has_expired(token: Token, now: int) -> bool:

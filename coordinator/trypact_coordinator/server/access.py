@@ -51,6 +51,8 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Register": (PARTICIPANT,),
         "Renew": (PARTICIPANT,),
         "Deregister": (PARTICIPANT,),
+        "AddParticipant": (PARTICIPANT,),
+        "RotateSecret": (PARTICIPANT,),
         "ListParticipants": (VIEWER, INITIATOR),
     },
     "trypact.v1.AdminService": {

@@ -11,14 +11,15 @@ from msgspec.structs import replace
 from trypact.protocol import limits
 from trypact.v1 import registry_pb2, registry_pb2_grpc
 
+from trypact_coordinator.audit import SOCKET
 from trypact_coordinator.core.errors import Overloaded
-from trypact_coordinator.core.scopes import VIEWER, Rights
+from trypact_coordinator.core.scopes import ADMIN, VIEWER, Rights
 from trypact_coordinator.core.validation import check_size
-from trypact_coordinator.ports import Credential, Instance
+from trypact_coordinator.ports import HTTP_INSTANCE, Credential, Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.registry import ParticipantView
 from trypact_coordinator.server import wire
-from trypact_coordinator.server.access import current_caller
+from trypact_coordinator.server.access import SOCKET_ACTOR, current_caller
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
 
 
@@ -139,6 +140,46 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             )
         return registry_pb2.DeregisterResponse()
 
+    async def AddParticipant(
+        self, request: registry_pb2.AddParticipantRequest, context: object
+    ) -> registry_pb2.AddParticipantResponse:
+        """Register the URL and the actions of a participant that is called over HTTP."""
+        caller = current_caller()
+        entry = audit_entry(self._coordinator, context, "add participant", request.participant)
+        is_anonymous = caller.token is None and entry.client != SOCKET
+        registration = registry_pb2.RegisterRequest(
+            participant=request.participant,
+            instance=HTTP_INSTANCE,
+            endpoint=request.url,
+            actions=request.actions,
+        )
+        instance = replace(
+            wire.instance_of(registration, 0),
+            call_keys=(request.secret,) if request.secret else (),
+            credential=Credential() if is_anonymous else _owner_of_url(),
+            is_anonymous=is_anonymous,
+        )
+        for topic, _ in instance.topics:
+            caller.rights.require_subscription(topic)
+        if is_anonymous:
+            entry = replace(entry, actor=UNAUTHENTICATED)
+        async with self._limited():
+            secret, warning = await self._coordinator.register_url(instance, entry)
+        warning = "; ".join(filter(None, (warning, _end_of(instance))))
+        return registry_pb2.AddParticipantResponse(secret=secret, warning=warning)
+
+    async def RotateSecret(
+        self, request: registry_pb2.RotateSecretRequest, context: object
+    ) -> registry_pb2.RotateSecretResponse:
+        """Replace the signing secret of a participant that is called over HTTP."""
+        name = request.participant
+        entry = audit_entry(self._coordinator, context, "rotate secret", name)
+        async with self._limited(), self._coordinator.audit.command(entry):
+            secret = await self._registry.rotate_secret(
+                name, request.secret, request.overlap_ms, _owner_of_url(), entry
+            )
+        return registry_pb2.RotateSecretResponse(secret=secret)
+
     async def ListParticipants(
         self, request: registry_pb2.ListParticipantsRequest, context: object
     ) -> registry_pb2.ListParticipantsResponse:
@@ -193,6 +234,28 @@ def _credential() -> Credential:
     return Credential(caller.token.id, caller.token.name)
 
 
+def _owner_of_url() -> Credential:
+    """Return the credential with which a URL that the current caller registers ends.
+
+    That of an administrator has only a name. Nothing registers the URL again, so the participant
+    would otherwise stop when the person's token expires.
+    """
+    caller = current_caller()
+    if caller.rights.has(ADMIN):
+        return Credential(name=caller.name or SOCKET_ACTOR)
+    return _credential()
+
+
+def _end_of(instance: Instance) -> str:
+    """Return a warning if the registration of a URL can end without a command; otherwise ""."""
+    if instance.is_anonymous:
+        return "this registration ends when tokens become required; repeat it with a token before"
+    if instance.credential.token_id:
+        name = instance.credential.name
+        return f"this registration ends with the token of {name!r}; repeat it with each new token"
+    return ""
+
+
 def _instance(row: Instance, view: ParticipantView) -> registry_pb2.Instance:
     if row.instance in view.revoked:
         state = registry_pb2.INSTANCE_STATE_REVOKED
@@ -206,6 +269,6 @@ def _instance(row: Instance, view: ParticipantView) -> registry_pb2.Instance:
         instance=row.instance,
         endpoint=row.endpoint,
         state=state,
-        renewed_at=wire.timestamp(row.renewed_at),
+        renewed_at=None if row.is_http else wire.timestamp(row.renewed_at),
         registered_by=row.credential.name,
     )

@@ -18,6 +18,7 @@ from trypact.protocol.text import shorten
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure, Operation
+from trypact_coordinator.core.validation import is_json
 from trypact_coordinator.transport.wire import invalid_answer
 
 JSON = "application/json"
@@ -78,17 +79,7 @@ class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode_raw = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_answer = msgspec.json.Decoder(_Answer).decode
-
-
-def is_json(payload: bytes) -> bool:
-    """Return whether a payload is empty, or one JSON value in UTF-8."""
-    try:
-        _decode_raw(payload.decode() or _NULL)
-    except (ValueError, RecursionError):
-        return False
-    return True
 
 
 def body_of(call: Call) -> bytes:

@@ -38,6 +38,12 @@ _SOCKET = re.compile(r"unix:(?://(?=/))?(?P<path>/?[\w.@+=~-]+(?:/[\w.@+=~-]+)*)
 _NUMERIC = re.compile(r"(?:.*\.)?(?:[0-9]+|0x[0-9a-f]*)\.?")
 # gRPC reads "fd:3" as a scheme with a path, not as a host with a port.
 _SCHEMES = frozenset({"dns", "fd", "ipv4", "ipv6", "unix", "unix-abstract", "vsock", "xds"})
+# Without a user and a query, which may contain secrets, and so narrow that all parsers agree.
+_URL = re.compile(
+    r"(?P<scheme>https?)://(?P<host>[\w.-]+|\[[\w:.]+\])(?::(?P<port>[0-9]+))?"
+    r"(?:/[\w.~%!$&'()*+,;=:@/-]*)?",
+    re.ASCII,
+)
 _HOST_PATTERN = re.compile(r"(?=.*[a-z])[a-z0-9_*.-]+|\*")
 
 
@@ -69,6 +75,15 @@ def parse_endpoint(endpoint: str) -> ParsedEndpoint | None:
         return ParsedEndpoint(IPv4Address(name) if name else IPv6Address(found["ipv6"]), port=port)
     except ValueError:
         return None
+
+
+def parse_url(url: str) -> ParsedEndpoint | None:
+    """Return the host and the port of `http[s]://HOST[:PORT][/PATH]`; None for other text."""
+    found = _URL.fullmatch(url)
+    if found is None:
+        return None
+    port = found["port"] or (443 if found["scheme"] == "https" else 80)
+    return parse_endpoint(f"dns:///{found['host']}:{port}")
 
 
 def unmapped(address: IpAddress | str) -> IpAddress:

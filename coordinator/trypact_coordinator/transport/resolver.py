@@ -44,14 +44,15 @@ class Resolver:
         if parsed is not None and parsed.path:
             if self._permitted.permits_path(parsed.path):
                 return Target(f"unix:{parsed.path}")
-        elif parsed is not None and (addresses := await self._permitted_addresses(parsed)):
+        elif parsed is not None and (addresses := await self.permitted_addresses(parsed)):
             host = parsed.name or _host(addresses[0])
             return Target(
                 _uri(addresses[:ENDPOINT_ADDRESSES_MAX], parsed.port), f"{host}:{parsed.port}"
             )
         raise NoTarget(Fault.ENDPOINT_NOT_PERMITTED)
 
-    async def _permitted_addresses(self, parsed: ParsedEndpoint) -> list[IpAddress]:
+    async def permitted_addresses(self, parsed: ParsedEndpoint) -> list[IpAddress]:
+        """Return the addresses of a host that may be called. Raises NoTarget if it is unknown."""
         if parsed.address is not None:
             found = [unmapped(parsed.address)]
         elif not self._permitted.may_resolve(parsed.name):

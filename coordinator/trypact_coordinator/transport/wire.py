@@ -27,7 +27,7 @@ _STATUS_FAILURES = {
     grpc.StatusCode.UNAUTHENTICATED: Failure.CALL_KEY_REJECTED,
     grpc.StatusCode.UNIMPLEMENTED: Failure.NO_HANDLER,
 }
-_FAULT_FAILURES = {fault: failure for failure, fault in CONNECTION_FAULTS.items()}
+FAULT_FAILURES = {fault: failure for failure, fault in CONNECTION_FAULTS.items()}
 # These are causes of RETRY. As errors they would pass for backpressure, which needs no operator.
 _NO_ERRORS = (Failure.OVERLOADED, Failure.NO_INSTANCE, Failure.QUEUE_FULL)
 _FAILURES = {failure.value: failure for failure in Failure if failure not in _NO_ERRORS}
@@ -127,11 +127,11 @@ def from_exception(error: BaseException) -> Unknown:
         # Only the lookup of a host name has a timeout outside of gRPC.
         error = NoTarget(Fault.NAME_NOT_RESOLVED)
     if isinstance(error, NoTarget):
-        return _unknown("UNAVAILABLE", str(error), _FAULT_FAILURES[error.fault])
+        return _unknown("UNAVAILABLE", str(error), FAULT_FAILURES[error.fault])
     if not isinstance(error, grpc.aio.AioRpcError):
         return _unknown(type(error).__name__, str(error), Failure.NO_ANSWER)
     code = error.code()
     failure = _STATUS_FAILURES.get(code, Failure.PARTICIPANT_ERROR)
     if isinstance(error, ConnectionFailed):
-        return _unknown(code.name, error.cause, _FAULT_FAILURES.get(error.fault, failure))
+        return _unknown(code.name, error.cause, FAULT_FAILURES.get(error.fault, failure))
     return _unknown(code.name, error.details() or "", failure)

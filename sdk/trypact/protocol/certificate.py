@@ -136,6 +136,7 @@ class ClientTls:
         self.has_certificate = bool(certificate)
         # The last valid contents, in the order of the files.
         self._contents: list[bytes | None] = []
+        self._http_context: ssl.SSLContext | None = None
         self._last_error = ""
 
     def credentials(self, log: Callable[[str], object]) -> grpc.ChannelCredentials:
@@ -144,12 +145,29 @@ class ClientTls:
         While the files are invalid, for example half written, the previous ones stay in use.
         Raises OSError if they have never been valid.
         """
+        self._refresh(log)
+        return grpc.ssl_channel_credentials(*self._contents)
+
+    def http_context(self, log: Callable[[str], object]) -> ssl.SSLContext:
+        """Return the context for new HTTPS connections, which have no client certificate.
+
+        Without a file of authorities, it trusts those of the system. See `credentials` for errors.
+        """
+        self._refresh(log)
+        if self._http_context is None:
+            authority = self._contents[0]
+            text = authority.decode("ascii", "ignore") if authority else None
+            self._http_context = ssl.create_default_context(cadata=text)
+        return self._http_context
+
+    def _refresh(self, log: Callable[[str], object]) -> None:
         try:
             contents = self._read()
             if contents != self._contents:
                 self._verify()
                 if contents != self._read():
                     raise OSError("the files are being written")
+                self._http_context = None
             self._contents, self._last_error = contents, ""
         except OSError as error:
             if not self._contents:
@@ -157,7 +175,6 @@ class ClientTls:
             if str(error) != self._last_error:
                 self._last_error = str(error)
                 log(f"the new TLS files cannot be used: {error}")
-        return grpc.ssl_channel_credentials(*self._contents)
 
     def _read(self) -> list[bytes | None]:
         return [Path(file).read_bytes() if file else None for file in self._files]

@@ -138,6 +138,25 @@ PARTICIPANT = Peer(
     },
     {"UNIMPLEMENTED": Fault.OTHER_SERVICE, "UNAUTHENTICATED": Fault.CALL_KEY_REJECTED},
 )
+HTTP_PARTICIPANT = Peer(
+    "the participant",
+    {
+        Fault.UNREACHABLE: "check that it is running, and that the coordinator can reach its URL",
+        Fault.NAME_NOT_RESOLVED: "correct the host name in its URL, or its DNS record",
+        Fault.TLS_NOT_SERVED: "give it a certificate, or correct the port in its URL",
+        Fault.UNKNOWN_AUTHORITY: PARTICIPANT.remedy(Fault.UNKNOWN_AUTHORITY),
+        Fault.WRONG_HOST_NAME: "use a host name of its certificate in its URL, or add this name",
+        Fault.CERTIFICATE_EXPIRED: "renew its certificate",
+        Fault.CALL_KEY_REJECTED: (
+            "check its clock, and that it has the current signing secret (`trypact participant "
+            "rotate-secret` replaces a lost one)"
+        ),
+        Fault.ENDPOINT_NOT_PERMITTED: (
+            "register another URL, or add its address to --participant-endpoints of the "
+            "coordinator; http:// also needs a loopback address or --insecure"
+        ),
+    },
+)
 
 # How gRPC's messages begin if there was no connection to send the request on.
 _NO_CONNECTION = ("failed to connect to all addresses", "errors resolving ", "DNS resolution")

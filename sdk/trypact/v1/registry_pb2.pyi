@@ -366,6 +366,113 @@ class DeregisterResponse(_message.Message):
 Global___DeregisterResponse: _TypeAlias = DeregisterResponse  # noqa: Y015
 
 @_typing.final
+class AddParticipantRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    ACTIONS_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    url: _builtins.str
+    """"https://HOST[:PORT][/PATH]", which `--participant-endpoints` must permit. "http://" needs a
+    loopback address or `--insecure`.
+    """
+    secret: _builtins.str
+    """"whsec_" and the base64 text of 24 to 64 random bytes. If it is empty, a registered participant
+    keeps its signing secret, and a new one gets a generated secret. A secret that is replaced here
+    signs calls for another 24 hours.
+    """
+    @_builtins.property
+    def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Action]: ...
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        url: _builtins.str = ...,
+        actions: _abc.Iterable[Global___Action] | None = ...,
+        secret: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "participant", b"participant", "secret", b"secret", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddParticipantRequest: _TypeAlias = AddParticipantRequest  # noqa: Y015
+
+@_typing.final
+class AddParticipantResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    """Only if this call has generated it. No call returns it again."""
+    warning: _builtins.str
+    """For the user, for example that the registration ends with a token. Empty if there is none."""
+    def __init__(
+        self,
+        *,
+        secret: _builtins.str = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddParticipantResponse: _TypeAlias = AddParticipantResponse  # noqa: Y015
+
+@_typing.final
+class RotateSecretRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    OVERLAP_MS_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    overlap_ms: _builtins.int
+    """For this time, calls are signed with the old secret too."""
+    secret: _builtins.str
+    """As in AddParticipantRequest; empty to generate one."""
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        overlap_ms: _builtins.int = ...,
+        secret: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["overlap_ms", b"overlap_ms", "participant", b"participant", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RotateSecretRequest: _TypeAlias = RotateSecretRequest  # noqa: Y015
+
+@_typing.final
+class RotateSecretResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    """Only if this call has generated it."""
+    def __init__(
+        self,
+        *,
+        secret: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RotateSecretResponse: _TypeAlias = RotateSecretResponse  # noqa: Y015
+
+@_typing.final
 class ListParticipantsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -395,7 +502,9 @@ class Instance(_message.Message):
     registered_by: _builtins.str
     """The name of its token or certificate; empty without one."""
     @_builtins.property
-    def renewed_at(self) -> _timestamp_pb2.Timestamp: ...
+    def renewed_at(self) -> _timestamp_pb2.Timestamp:
+        """Unset if the endpoint is a URL, because such an instance sends no heartbeats."""
+
     def __init__(
         self,
         *,

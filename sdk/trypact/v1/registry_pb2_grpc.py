@@ -50,6 +50,16 @@ class RegistryServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_registry__pb2.DeregisterRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_registry__pb2.DeregisterResponse.FromString,
                 _registered_method=True)
+        self.AddParticipant = channel.unary_unary(
+                '/trypact.v1.RegistryService/AddParticipant',
+                request_serializer=trypact_dot_v1_dot_registry__pb2.AddParticipantRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_registry__pb2.AddParticipantResponse.FromString,
+                _registered_method=True)
+        self.RotateSecret = channel.unary_unary(
+                '/trypact.v1.RegistryService/RotateSecret',
+                request_serializer=trypact_dot_v1_dot_registry__pb2.RotateSecretRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_registry__pb2.RotateSecretResponse.FromString,
+                _registered_method=True)
         self.ListParticipants = channel.unary_unary(
                 '/trypact.v1.RegistryService/ListParticipants',
                 request_serializer=trypact_dot_v1_dot_registry__pb2.ListParticipantsRequest.SerializeToString,
@@ -82,6 +92,22 @@ class RegistryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AddParticipant(self, request, context):
+        """Registers a participant that is called over HTTP and sends no heartbeats, or replaces its URL
+        and its actions. Idempotent. The registration ends with the caller's token, and only that token
+        and administrators can change it. If the token has the scope `admin`, it does not end.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RotateSecret(self, request, context):
+        """Replaces the signing secret of such a participant.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListParticipants(self, request, context):
         """Without the scope `viewer`, it returns only the actions that the caller may name.
         """
@@ -106,6 +132,16 @@ def add_RegistryServiceServicer_to_server(servicer, server):
                     servicer.Deregister,
                     request_deserializer=trypact_dot_v1_dot_registry__pb2.DeregisterRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_registry__pb2.DeregisterResponse.SerializeToString,
+            ),
+            'AddParticipant': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddParticipant,
+                    request_deserializer=trypact_dot_v1_dot_registry__pb2.AddParticipantRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_registry__pb2.AddParticipantResponse.SerializeToString,
+            ),
+            'RotateSecret': grpc.unary_unary_rpc_method_handler(
+                    servicer.RotateSecret,
+                    request_deserializer=trypact_dot_v1_dot_registry__pb2.RotateSecretRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_registry__pb2.RotateSecretResponse.SerializeToString,
             ),
             'ListParticipants': grpc.unary_unary_rpc_method_handler(
                     servicer.ListParticipants,
@@ -195,6 +231,60 @@ class RegistryService(object):
             '/trypact.v1.RegistryService/Deregister',
             trypact_dot_v1_dot_registry__pb2.DeregisterRequest.SerializeToString,
             trypact_dot_v1_dot_registry__pb2.DeregisterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddParticipant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.RegistryService/AddParticipant',
+            trypact_dot_v1_dot_registry__pb2.AddParticipantRequest.SerializeToString,
+            trypact_dot_v1_dot_registry__pb2.AddParticipantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RotateSecret(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.RegistryService/RotateSecret',
+            trypact_dot_v1_dot_registry__pb2.RotateSecretRequest.SerializeToString,
+            trypact_dot_v1_dot_registry__pb2.RotateSecretResponse.FromString,
             options,
             channel_credentials,
             insecure,

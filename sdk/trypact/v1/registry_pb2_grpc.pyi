@@ -39,6 +39,13 @@ class RegistryServiceStub:
     """Sends a heartbeat. An instance without heartbeats gets no calls."""
     Deregister: _grpc.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]
     """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
+    AddParticipant: _grpc.UnaryUnaryMultiCallable[_registry_pb2.AddParticipantRequest, _registry_pb2.AddParticipantResponse]
+    """Registers a participant that is called over HTTP and sends no heartbeats, or replaces its URL
+    and its actions. Idempotent. The registration ends with the caller's token, and only that token
+    and administrators can change it. If the token has the scope `admin`, it does not end.
+    """
+    RotateSecret: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RotateSecretRequest, _registry_pb2.RotateSecretResponse]
+    """Replaces the signing secret of such a participant."""
     ListParticipants: _grpc.UnaryUnaryMultiCallable[_registry_pb2.ListParticipantsRequest, _registry_pb2.ListParticipantsResponse]
     """Without the scope `viewer`, it returns only the actions that the caller may name."""
 
@@ -53,6 +60,13 @@ class RegistryServiceAsyncStub(RegistryServiceStub):
     """Sends a heartbeat. An instance without heartbeats gets no calls."""
     Deregister: _aio.UnaryUnaryMultiCallable[_registry_pb2.DeregisterRequest, _registry_pb2.DeregisterResponse]  # type: ignore[assignment]
     """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
+    AddParticipant: _aio.UnaryUnaryMultiCallable[_registry_pb2.AddParticipantRequest, _registry_pb2.AddParticipantResponse]  # type: ignore[assignment]
+    """Registers a participant that is called over HTTP and sends no heartbeats, or replaces its URL
+    and its actions. Idempotent. The registration ends with the caller's token, and only that token
+    and administrators can change it. If the token has the scope `admin`, it does not end.
+    """
+    RotateSecret: _aio.UnaryUnaryMultiCallable[_registry_pb2.RotateSecretRequest, _registry_pb2.RotateSecretResponse]  # type: ignore[assignment]
+    """Replaces the signing secret of such a participant."""
     ListParticipants: _aio.UnaryUnaryMultiCallable[_registry_pb2.ListParticipantsRequest, _registry_pb2.ListParticipantsResponse]  # type: ignore[assignment]
     """Without the scope `viewer`, it returns only the actions that the caller may name."""
 
@@ -82,6 +96,25 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_registry_pb2.DeregisterResponse, _abc.Awaitable[_registry_pb2.DeregisterResponse]]:
         """Deregisters an instance. Its participant then needs another one for new tcc or saga branches."""
+
+    @_abc_1.abstractmethod
+    def AddParticipant(
+        self,
+        request: _registry_pb2.AddParticipantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_registry_pb2.AddParticipantResponse, _abc.Awaitable[_registry_pb2.AddParticipantResponse]]:
+        """Registers a participant that is called over HTTP and sends no heartbeats, or replaces its URL
+        and its actions. Idempotent. The registration ends with the caller's token, and only that token
+        and administrators can change it. If the token has the scope `admin`, it does not end.
+        """
+
+    @_abc_1.abstractmethod
+    def RotateSecret(
+        self,
+        request: _registry_pb2.RotateSecretRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_registry_pb2.RotateSecretResponse, _abc.Awaitable[_registry_pb2.RotateSecretResponse]]:
+        """Replaces the signing secret of such a participant."""
 
     @_abc_1.abstractmethod
     def ListParticipants(

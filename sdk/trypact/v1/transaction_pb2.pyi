@@ -215,7 +215,7 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     FAILURE_NO_ANSWER: _Failure.ValueType  # 8
     """The call ended without an answer for another reason. Also the gRPC status CANCELLED."""
     FAILURE_CALL_KEY_REJECTED: _Failure.ValueType  # 9
-    """The participant rejected the call key: the gRPC status UNAUTHENTICATED."""
+    """The participant rejected the call key or the signature: gRPC UNAUTHENTICATED, or HTTP 401."""
     FAILURE_INVALID_ANSWER: _Failure.ValueType  # 10
     """The answer cannot be decoded, is empty, or exceeds a limit."""
     FAILURE_OVERLOADED: _Failure.ValueType  # 11
@@ -262,7 +262,7 @@ FAILURE_TIMED_OUT: Failure.ValueType  # 7
 FAILURE_NO_ANSWER: Failure.ValueType  # 8
 """The call ended without an answer for another reason. Also the gRPC status CANCELLED."""
 FAILURE_CALL_KEY_REJECTED: Failure.ValueType  # 9
-"""The participant rejected the call key: the gRPC status UNAUTHENTICATED."""
+"""The participant rejected the call key or the signature: gRPC UNAUTHENTICATED, or HTTP 401."""
 FAILURE_INVALID_ANSWER: Failure.ValueType  # 10
 """The answer cannot be decoded, is empty, or exceeds a limit."""
 FAILURE_OVERLOADED: Failure.ValueType  # 11

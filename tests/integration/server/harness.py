@@ -18,6 +18,7 @@ from trypact.v1 import (
 )
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
+from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import AppendResult, Write
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster import readiness
@@ -26,7 +27,7 @@ from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.grpc_server import Server
-from trypact_coordinator.transport.grpc import GrpcTransport
+from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.integration.server.scripted_participant import ScriptedParticipant
 
@@ -165,7 +166,7 @@ async def run_harness(
     )
     coordinator = Coordinator(
         journal=MemoryJournal(store),
-        transport=GrpcTransport(),
+        transport=TransportByScheme(wall_clock_us),
         ids=Uuid7(),
         clock=JournalClock(),
         policy=policy,

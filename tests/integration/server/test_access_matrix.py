@@ -102,6 +102,12 @@ def registration(cell: Cell, participant: str = "inventory", *topics: str) -> di
     return {**instance, "actions": actions}
 
 
+def with_url(cell: Cell, participant: str, *topics: str) -> dict[str, Any]:
+    """Its URL is rejected after the scopes were checked, because it would receive the calls."""
+    actions = registration(cell, participant, *topics)["actions"]
+    return {"participant": participant, "url": "http://192.0.2.1/", "actions": actions}
+
+
 TOPIC = {"kind": MESSAGE, "action": "", "topic": "order.paid"}
 FOREIGN = [branch("m", MESSAGE, action="mail.tell")]
 OK = {"branch_id": "b", "operation": 1, "answer": {"ok": {}}}
@@ -167,6 +173,9 @@ ROWS = [
     Row("Register", "foreign topic", ADMIN, lambda c: registration(c, "mail", "order.paid")),
     Row("Renew", "", INVENTORY, lambda _: {"participant": "inventory", "instance": "2"}),
     Row("Deregister", "", INVENTORY, lambda _: {"participant": "inventory", "instance": "2"}),
+    Row("AddParticipant", "", INVENTORY, lambda c: with_url(c, "inventory", "order.paid")),
+    Row("AddParticipant", "foreign topic", ADMIN, lambda c: with_url(c, "mail", "order.paid")),
+    Row("RotateSecret", "", INVENTORY, lambda _: {"participant": "inventory"}),
     Row("ListParticipants", "", VIEWERS | INITIATORS),
     Row("ListTransactions", "", VIEWERS),
     Row("ShowTransaction", "", VIEWERS, xid),
@@ -304,6 +313,9 @@ ERRORS = {
     ("Try", "after the owner's"): "INVALID_ARGUMENT",
     ("Try", "owner's branch"): "INVALID_ARGUMENT",
     ("ReportBranch", "unknown branch"): "UNKNOWN_BRANCH",
+    ("AddParticipant", ""): "INVALID_ARGUMENT",
+    ("AddParticipant", "foreign topic"): "INVALID_ARGUMENT",
+    ("RotateSecret", ""): "UNKNOWN_PARTICIPANT",
     ("SkipBranch", ""): "NOT_DECIDED",
     ("RemoveParticipant", ""): "PARTICIPANT_IN_USE",
 }

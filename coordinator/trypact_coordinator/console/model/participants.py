@@ -32,7 +32,7 @@ class ParticipantRow:
 
     @property
     def live_instances(self) -> int:
-        """The number of instances with recent heartbeats."""
+        """The number of instances with recent heartbeats or with a URL."""
         return sum(
             instance.state == registry_pb2.INSTANCE_STATE_LIVE
             for instance in self.participant.instances

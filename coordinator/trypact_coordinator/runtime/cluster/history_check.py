@@ -43,7 +43,7 @@ def signed_position(incarnation: str, term_id: str, batch: int) -> JournalPositi
 class HistoryCheck:
     """Suspends deadlines until participants have confirmed the journal's history.
 
-    This concerns transactions of earlier epochs only. Each registered instance has to report once;
+    This concerns transactions of earlier epochs only. Each registered process has to report once;
     after the heartbeat timeout the missing ones are ignored. If one reports a later batch, all
     coordinators suspend deadlines until an operator accepts the loss. A running coordinator that
     has confirmed the history ends the wait.
@@ -84,7 +84,9 @@ class HistoryCheck:
         """Start to wait for the reports of the registered instances."""
         self._term, self._term_id = term, term_id
         self._current_terms = {term_id}
-        self._missing = {(i.participant, i.instance) for i in instances if not i.draining}
+        self._missing = {
+            (i.participant, i.instance) for i in instances if not (i.draining or i.is_http)
+        }
         if term.loss:
             self._on_loss(term.loss)
         elif self._missing:

@@ -176,7 +176,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         return admin_pb2.ShowTransactionResponse(
             transaction=transaction,
             explanation=explain(
-                tx, now, self._coordinator.writer.stalled_for(), self._lost_history(tx)
+                tx,
+                now,
+                self._coordinator.writer.stalled_for(),
+                self._lost_history(tx),
+                self._coordinator.registry.urls(),
             ),
             now=wire.timestamp(now),
             allowed_commands=allowed_commands(tx, now, self._coordinator.policy),
@@ -291,7 +295,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def PingParticipant(
         self, request: admin_pb2.PingParticipantRequest, context: object
     ) -> admin_pb2.PingParticipantResponse:
-        """Call the health service of every instance of a participant."""
+        """Check the health of every instance of a participant."""
         pings = await self._coordinator.ping(request.participant)
         return admin_pb2.PingParticipantResponse(
             pings=[

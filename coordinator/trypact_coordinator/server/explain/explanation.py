@@ -4,9 +4,9 @@ The text states what the transaction is doing, which participant blocks it and s
 happens next and when, and which commands are safe. `trypact tx explain` and `tx show` print it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
-from trypact.protocol.connection_faults import PARTICIPANT
+from trypact.protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.sentences import cancel_reason
@@ -68,15 +68,32 @@ _REPAIRS: dict[Failure | None, str] = {
         for failure, fault in CONNECTION_FAULTS.items()
     },
 }
+# The same for a participant that is called over HTTP.
+_HTTP_REPAIRS: dict[Failure | None, str] = {
+    **_REPAIRS,
+    Failure.INVALID_ANSWER: "check the URL of {participant}, its proxy and its answers",
+    **{
+        failure: f"for {{participant}}, {HTTP_PARTICIPANT.remedy(fault)}"
+        for failure, fault in {
+            **CONNECTION_FAULTS,
+            Failure.CALL_KEY_REJECTED: Fault.CALL_KEY_REJECTED,
+        }.items()
+    },
+}
 
 
 def explain(
-    tx: Transaction, now: int, stall: tuple[float, str] | None = None, lost_history: str = ""
+    tx: Transaction,
+    now: int,
+    stall: tuple[float, str] | None = None,
+    lost_history: str = "",
+    over_http: Container[str] = (),
 ) -> str:
     """Describe a transaction at `now` (microseconds, the journal's clock).
 
     `stall` is set while the journal accepts no writes: for how many seconds, and the error.
     `lost_history` is set if its deadline is suspended because the journal has lost history.
+    `over_http` has the participants with a URL.
     Paragraphs are separated by empty lines. Each is one line, which the caller wraps.
     """
     paragraphs = [_headline(tx, now), *_suspension(tx)]
@@ -85,7 +102,8 @@ def explain(
     elif lost_history and not (tx.frozen or tx.pivot_sent):
         paragraphs += [*_blocking(tx, now), *_lost_decision(tx, lost_history)]
     else:
-        paragraphs += [*_blocking(tx, now), *_next(tx, now), *_incomplete(tx), _advice(tx)]
+        advice = _advice(tx, _repair(tx, over_http))
+        paragraphs += [*_blocking(tx, now), *_next(tx, now), *_incomplete(tx), advice]
     return "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
 
 
@@ -311,7 +329,7 @@ def _incomplete(tx: Transaction) -> Iterator[str]:
 # ---------------------------------------------------------------- what an operator can do
 
 
-def _advice(tx: Transaction) -> str:
+def _advice(tx: Transaction, repair: str) -> str:
     command = "`trypact tx {} " + tx.xid + " --reason ...`"
     if tx.frozen:
         return (
@@ -324,7 +342,7 @@ def _advice(tx: Transaction) -> str:
     if tx.paused:
         return f"What to do: {command.format('resume')} resumes its calls."
     if not tx.decided:
-        return f"What to do: {_advice_undecided(tx, command)}"
+        return f"What to do: {_advice_undecided(tx, command, repair)}"
     if any(branch.stuck for branch in tx.branches):
         stuck = next(branch for branch in tx.branches if branch.stuck)
         if stuck.pending:
@@ -336,7 +354,7 @@ def _advice(tx: Transaction) -> str:
         )
     if not calls_in_backoff(tx):
         return "What to do: nothing; it continues automatically."
-    return f"What to do: {_repair(tx)} {command.format('retry')} retries immediately."
+    return f"What to do: {repair} {command.format('retry')} retries immediately."
 
 
 def _advice_closed(tx: Transaction) -> str:
@@ -359,21 +377,22 @@ def _find_report(branch: Branch) -> str:
     )
 
 
-def _repair(tx: Transaction) -> str:
+def _repair(tx: Transaction, over_http: Container[str]) -> str:
     """Describe how to repair the branch with the most failures, if that is necessary."""
     for branch in blocking_branches(tx):
         if branch.pending:
             return _find_report(branch)
         if branch.failure in _REPAIRS and failed_calls(tx, branch) >= _FAILED_CALLS_MIN:
             spec = branch.spec
-            advice = _REPAIRS[branch.failure].format(
+            repairs = _HTTP_REPAIRS if spec.participant in over_http else _REPAIRS
+            advice = repairs[branch.failure].format(
                 participant=spec.participant, action=spec.action
             )
             return f"{advice}. The transaction then continues automatically."
     return "nothing; it continues automatically."
 
 
-def _advice_undecided(tx: Transaction, command: str) -> str:
+def _advice_undecided(tx: Transaction, command: str, repair: str) -> str:
     if tx.pivot_sent:
         retry = f"{command.format('retry')} retries immediately."
         pivot = _pivot(tx)
@@ -386,7 +405,7 @@ def _advice_undecided(tx: Transaction, command: str) -> str:
             f"nothing, unless the initiator has stopped. Then {cancel}. Do not confirm it: "
             "without a Commit, some of its branches may be missing."
         )
-    return f"{_repair(tx)} {cancel}."
+    return f"{repair} {cancel}."
 
 
 def _lost_decision(tx: Transaction, lost_history: str) -> Iterator[str]:

@@ -1,0 +1,74 @@
+"""The Transport of a coordinator: HTTP for an endpoint that is a URL, and gRPC for the others."""
+
+from collections.abc import Callable
+
+from trypact.protocol.certificate import ClientTls
+
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.ports import URL_PREFIXES, AnswerCallback, Endpoint, Transport
+from trypact_coordinator.transport.grpc import GrpcTransport
+from trypact_coordinator.transport.permitted_endpoints import DEFAULT_ENDPOINTS
+
+
+class TransportByScheme:
+    """Passes each call to the transport of its endpoint.
+
+    Args:
+        machine_time: the machine's clock in microseconds, for the timestamps of signatures.
+        authority: verifies participants with TLS; None for the public authorities.
+        endpoints: the endpoints that may be called; see `PermittedEndpoints`.
+        insecure: allow http:// for other addresses than loopback ones.
+    """
+
+    def __init__(
+        self,
+        machine_time: Callable[[], int],
+        authority: ClientTls | None = None,
+        endpoints: str = DEFAULT_ENDPOINTS,
+        *,
+        insecure: bool = False,
+    ) -> None:
+        self._machine_time = machine_time
+        self._authority = authority or ClientTls("")
+        self._endpoints = endpoints
+        self._insecure = insecure
+        self._grpc = GrpcTransport(authority=authority, endpoints=endpoints)
+        self._http: Transport | None = None
+        self._closed = False
+
+    def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
+        """Send a call; `done` gets exactly one answer, in a later turn of the event loop."""
+        self._of(endpoint.address).send(call, endpoint, done)
+
+    async def check_endpoint(self, address: str) -> None:
+        """Raise InvalidArgument unless an address is permitted, or has an unresolved host name."""
+        await self._of(address).check_endpoint(address)
+
+    def disconnect(self, endpoint: Endpoint) -> None:
+        """Close the connections to an endpoint; its calls in flight are soon answered Unknown."""
+        self._of(endpoint.address).disconnect(endpoint)
+
+    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+        """Check an address without calling a handler; return the error, or None if it serves."""
+        return await self._of(address).ping(address, timeout_ms)
+
+    async def close(self) -> None:
+        """Close all connections; pending calls are answered with Unknown."""
+        self._closed = True
+        await self._grpc.close()
+        if self._http is not None:
+            await self._http.close()
+
+    def _of(self, address: str) -> Transport:
+        # Once it is closed, the gRPC transport rejects the calls to any address.
+        if not address.startswith(URL_PREFIXES) or (self._closed and self._http is None):
+            return self._grpc
+        if self._http is None:
+            # Imported at the first URL, to save memory.
+            from trypact_coordinator.transport.http import HttpTransport
+
+            self._http = HttpTransport(
+                self._machine_time, self._authority, self._endpoints, insecure=self._insecure
+            )
+        return self._http

@@ -1,0 +1,432 @@
+"""The Transport port over HTTP.
+
+Each endpoint has a pool of connections. The pool is replaced after a failure and at an interval,
+so that no connection keeps calls at a server that no longer works, or that DNS no longer names.
+A participant controls its responses, so they are limited in size and time, and never decompressed,
+followed or quoted.
+"""
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+
+import aiohttp
+import structlog
+from aiohttp.abc import AbstractResolver, ResolveResult
+from trypact.protocol import limits
+from trypact.protocol.certificate import ClientTls
+from trypact.protocol.connection_faults import HTTP_PARTICIPANT, Fault, describe
+from trypact.protocol.signatures import key_of
+from yarl import URL
+
+from trypact_coordinator.core.errors import InvalidArgument
+from trypact_coordinator.core.events import Answer, Ok, Refused, Retry, Unknown
+from trypact_coordinator.core.policy import SECOND
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
+from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
+from trypact_coordinator.transport import http_wire, wire
+from trypact_coordinator.transport.permitted_endpoints import (
+    IpAddress,
+    ParsedEndpoint,
+    PermittedEndpoints,
+    parse_url,
+    unmapped,
+)
+from trypact_coordinator.transport.resolver import NoTarget, Resolver
+
+# A pool is replaced after the longer time, or after the shorter one if a call has failed.
+POOL_AGE_MIN_S = 1.0
+POOL_AGE_MAX_S = 60.0
+# Below the 5 s after which Node and uvicorn close idle connections.
+IDLE_S = 4.0
+# The connection of a call stays open for this time after its timeout, for a late answer.
+LATE_ANSWERS_S = 60.0
+# A registration waits so long for the addresses of a host name. Each connection checks them again.
+_CHECK_TIMEOUT_S = 1.0
+_HEADERS = {"user-agent": "trypact", "accept": http_wire.JSON, "accept-encoding": "identity"}
+_TIMED_OUT = Unknown("no answer within the call's timeout", Failure.TIMED_OUT)
+_CLOSED = Unknown("the coordinator has closed the connection")
+_ACCEPTS_UNSIGNED = wire.invalid_answer("a request without a signature must get the status 401")
+# The results of X509_verify_cert in OpenSSL. Any other one stands for an unknown authority.
+_VERIFY_FAULTS = {
+    9: Fault.CERTIFICATE_EXPIRED,
+    10: Fault.CERTIFICATE_EXPIRED,
+    62: Fault.WRONG_HOST_NAME,
+    64: Fault.WRONG_HOST_NAME,
+}
+
+log = structlog.get_logger(__name__)
+
+
+class HttpTransport:
+    """Calls participants over HTTP.
+
+    Args:
+        machine_time: the machine's clock in microseconds, for the timestamps of signatures.
+        authority: verifies their certificates.
+        endpoints: the endpoints that may be called; see `PermittedEndpoints`.
+        insecure: allow http:// for other addresses than loopback ones.
+    """
+
+    def __init__(
+        self,
+        machine_time: Callable[[], int],
+        authority: ClientTls,
+        endpoints: str,
+        *,
+        insecure: bool,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._now_s = lambda: machine_time() / SECOND
+        self._authority = authority
+        self._resolver = Resolver(PermittedEndpoints(endpoints))
+        self._insecure = insecure
+        # The pools for new calls.
+        self._current: dict[Endpoint, _Pool] = {}
+        # All open pools, each with the task that closes it.
+        self._open: dict[_Pool, asyncio.Task[None]] = {}
+        # The number of calls that have timed out and still have a connection, by URL.
+        self._late: Counter[str] = Counter()
+        # The failure that was logged last, for each URL that has not responded since.
+        self._logged: dict[str, Failure] = {}
+        self._closed = False
+
+    def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
+        """Send a call; `done` gets exactly one answer, in a later turn of the event loop."""
+        if self._closed:
+            self._loop.call_soon(done, call, _CLOSED)
+            return
+        pool = self._current.get(endpoint) or self._add_pool(endpoint)
+        request = self._loop.create_task(pool.call(call))
+        timeout = self._loop.call_later(call.timeout_ms / 1000, self._on_timeout, pool, request)
+        pool.calls[request] = _PendingCall(call, done, timeout)
+        request.add_done_callback(partial(self._on_done, pool))
+
+    async def check_endpoint(self, address: str) -> None:
+        """Raise InvalidArgument unless a URL is permitted, or has an unresolved host name."""
+        parsed = parse_url(address)
+        if parsed is None:
+            # Without the URL, which may contain a password.
+            forms = "https://HOST[:PORT][/PATH], without a user, a password or a query"
+            raise InvalidArgument("url", "has an unsupported form", forms)
+        if self._needs_loopback(address) and not _is_loopback(parsed):
+            why = f"{address!r} has no TLS, so others could read the calls and forge their answers"
+            allowed = "https://, a loopback address, or a coordinator with --insecure"
+            raise InvalidArgument("url", why, allowed)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                    await self._host(address).addresses()
+        except NoTarget as error:
+            if error.fault is Fault.ENDPOINT_NOT_PERMITTED:
+                why = f"{address!r} is not permitted; {HTTP_PARTICIPANT.remedy(error.fault)}"
+                raise InvalidArgument("url", why) from None
+
+    def disconnect(self, endpoint: Endpoint) -> None:
+        """End the calls to an endpoint; those in flight are soon answered Unknown."""
+        self._logged.pop(endpoint.address, None)
+        for pool in self._open:
+            if pool.endpoint == endpoint:
+                pool.abort()
+
+    async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
+        """Send a request without a signature; return the error, or None if it gets a 401."""
+        if self._closed:
+            return _CLOSED
+        host = self._host(address)
+        try:
+            async with asyncio.timeout(timeout_ms / 1000), host.session() as session:
+                answer = await host.post(session, b"{}", {"content-type": http_wire.JSON})
+        except Exception as error:  # a fault of the connection, or an unreadable file of TLS
+            return host.answer_of(error)
+        if isinstance(answer, Retry):
+            return Unknown(answer.reason, Failure.PARTICIPANT_ERROR)
+        if not isinstance(answer, Unknown):
+            return _ACCEPTS_UNSIGNED
+        return None if answer.failure is Failure.CALL_KEY_REJECTED else answer
+
+    async def close(self) -> None:
+        """Close all connections; pending calls are answered with Unknown."""
+        self._closed = True
+        for pool in self._open:
+            pool.abort()
+            pool.may_end.set()
+        if self._open:
+            await asyncio.wait(self._open.values())
+
+    def _needs_loopback(self, url: str) -> bool:
+        return url.startswith("http:") and not self._insecure
+
+    def _host(self, url: str) -> "_Host":
+        tls = partial(self._authority.http_context, log.warning)
+        return _Host(
+            url, self._resolver, tls, self._now_s, needs_loopback=self._needs_loopback(url)
+        )
+
+    def _add_pool(self, endpoint: Endpoint) -> "_Pool":
+        pool = self._current[endpoint] = _Pool(endpoint, self._host(endpoint.address))
+        self._open[pool] = self._loop.create_task(self._replace_later(pool))
+        return pool
+
+    async def _replace_later(self, pool: "_Pool") -> None:
+        """Give new calls another pool when it is time, and close this one after its calls."""
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POOL_AGE_MAX_S):
+                    await pool.may_end.wait()
+            del self._current[pool.endpoint]
+            await pool.close()
+        finally:
+            del self._open[pool]
+
+    def _on_timeout(self, pool: "_Pool", request: asyncio.Task[Answer]) -> None:
+        if request.done():
+            return
+        pending, url = pool.calls[request], pool.endpoint.address
+        pending.is_late = True
+        self._late[url] += 1
+        waits_s = LATE_ANSWERS_S if self._late[url] <= limits.LATE_HTTP_CALLS_MAX else 0
+        pending.timer = self._loop.call_later(waits_s, request.cancel)
+        self._answer(pool, pending, pool.host.answer_of(TimeoutError()))
+
+    def _on_done(self, pool: "_Pool", request: asyncio.Task[Answer]) -> None:
+        pending, url = pool.calls.pop(request), pool.endpoint.address
+        pending.timer.cancel()
+        answer = _CLOSED if request.cancelled() else request.result()
+        if not pending.is_late:
+            self._answer(pool, pending, answer)
+            return
+        self._late -= Counter([url])
+        if isinstance(answer, Ok | Refused):
+            pending.done(pending.call, LateAnswer(answer))
+
+    def _answer(self, pool: "_Pool", pending: "_PendingCall", answer: Answer) -> None:
+        url = pool.endpoint.address
+        if type(answer) is Unknown and not answer.responded:
+            pool.on_failure()
+            if answer is not _CLOSED and self._logged.get(url) is not answer.failure:
+                self._logged[url] = answer.failure
+                remedy = _remedy(answer.failure)
+                log.warning("calls to a URL fail", url=url, why=answer.error, remedy=remedy)
+        elif type(answer) is Retry and answer.failure is None:
+            # The status 503: a load balancer may have a server that does not stop.
+            pool.on_failure()
+        elif self._logged and pool.is_old_enough:
+            self._logged.pop(url, None)
+        pending.done(pending.call, answer)
+
+
+class _PendingCall:
+    """A call with a request in progress."""
+
+    __slots__ = ("call", "done", "is_late", "timer")
+
+    def __init__(self, call: Call, done: AnswerCallback, timer: asyncio.TimerHandle) -> None:
+        self.call = call
+        self.done = done
+        self.timer = timer
+        # Whether it was answered with its timeout.
+        self.is_late = False
+
+
+class _Pool:
+    """The connections to one endpoint."""
+
+    def __init__(self, endpoint: Endpoint, host: "_Host") -> None:
+        self.endpoint = endpoint
+        self.host = host
+        self.calls: dict[asyncio.Task[Answer], _PendingCall] = {}
+        # Set when new calls should use another pool.
+        self.may_end = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._old_enough_at = self._loop.time() + POOL_AGE_MIN_S
+        self._has_failed = False
+        self._keys = [key_of(secret) for secret in endpoint.call_keys]
+        self._session: aiohttp.ClientSession | None = None
+
+    @property
+    def is_old_enough(self) -> bool:
+        """Whether it has worked for the minimum age."""
+        return not self._has_failed and self._loop.time() >= self._old_enough_at
+
+    def on_failure(self) -> None:
+        """End the pool when it has its minimum age, which limits the rate of new connections."""
+        if not self._has_failed:
+            self._has_failed = True
+            self._loop.call_at(self._old_enough_at, self.may_end.set)
+
+    def abort(self) -> None:
+        """End all requests."""
+        self.on_failure()
+        for request in self.calls:
+            request.cancel()
+
+    async def close(self) -> None:
+        """Close the connections when all requests have ended."""
+        if self.calls:
+            await asyncio.wait(self.calls)
+        if self._session is not None:
+            await self._session.close()
+
+    async def call(self, call: Call) -> Answer:
+        """Send a call and return its answer, however long that takes."""
+        host = self.host
+        try:
+            body = http_wire.body_of(call)
+            headers = http_wire.headers_of(call, body, self._keys, host.now_s())
+            self._session = self._session or host.session()
+            may_reuse = host.has_responded
+            try:
+                return await host.post(self._session, body, headers)
+            except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
+                if not may_reuse or isinstance(error, aiohttp.ClientConnectorError):
+                    raise
+            # The server may have closed an idle connection while the request was sent. A duplicate
+            # is harmless, and Unknown would delay the call and spend its budget of attempts.
+            async with host.session() as session:
+                return await host.post(session, body, headers)
+        except http_wire.NotJson as error:
+            # The participant had no URL when the transaction was admitted.
+            return Unknown(str(error), Failure.NO_HANDLER)
+        except Exception as error:  # a fault of the connection, or an unreadable file of TLS
+            return host.answer_of(error)
+
+
+class _Host(AbstractResolver):
+    """Sends requests to a URL, and connects only to its permitted addresses."""
+
+    def __init__(
+        self,
+        url: str,
+        resolver: Resolver,
+        tls: Callable[[], ssl.SSLContext],
+        now_s: Callable[[], float],
+        *,
+        needs_loopback: bool,
+    ) -> None:
+        self._url = URL(url, encoded=True)
+        self._parsed = parse_url(url)
+        self._resolver = resolver
+        self._tls = tls
+        self.now_s = now_s
+        self._needs_loopback = needs_loopback
+        # The number of lookups in progress.
+        self._lookups = 0
+        self.has_responded = False
+
+    def session(self) -> aiohttp.ClientSession:
+        """Return a session without connections, cookies, timeouts and proxies."""
+        connector = aiohttp.TCPConnector(
+            resolver=self,
+            ssl=self._tls() if self._url.scheme == "https" else False,
+            keepalive_timeout=IDLE_S,
+            # The dispatcher limits the calls.
+            limit=0,
+        )
+        return aiohttp.ClientSession(
+            connector=connector,
+            headers=_HEADERS,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(),
+            auto_decompress=False,
+            trust_env=False,
+        )
+
+    async def post(
+        self, session: aiohttp.ClientSession, body: bytes, headers: Mapping[str, str]
+    ) -> Answer:
+        """Send a request and convert its response. Raises NoTarget and the errors of aiohttp."""
+        if not (self.has_responded or (self._parsed and self._parsed.name)):
+            # aiohttp passes only host names to its resolver.
+            await self.addresses()
+        request = session.post(self._url, data=body, headers=headers, allow_redirects=False)
+        async with request as response:
+            self.has_responded = True
+            content = bytearray()
+            while len(content) <= http_wire.ANSWER_BYTES_MAX and not response.content.at_eof():
+                content += await response.content.readany()
+            header = response.headers.get
+            return http_wire.answer_of(
+                response.status,
+                header("content-type", ""),
+                header("retry-after", ""),
+                bytes(content),
+                self.now_s(),
+            )
+
+    async def addresses(self) -> list[IpAddress]:
+        """Return the addresses that may be called. Raises NoTarget."""
+        self._lookups += 1
+        try:
+            found = await self._resolver.permitted_addresses(self._parsed) if self._parsed else []
+        finally:
+            self._lookups -= 1
+        found = [each for each in found if each.is_loopback or not self._needs_loopback]
+        if not found:
+            raise NoTarget(Fault.ENDPOINT_NOT_PERMITTED)
+        return found[: limits.ENDPOINT_ADDRESSES_MAX]
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        """Return the addresses to which aiohttp connects."""
+        return [
+            ResolveResult(
+                hostname=host,
+                host=str(address),
+                port=port,
+                family=socket.AF_INET if address.version == 4 else socket.AF_INET6,
+                proto=0,
+                flags=socket.AI_NUMERICHOST,
+            )
+            for address in await self.addresses()
+        ]
+
+    async def close(self) -> None:
+        """Do nothing, because the resolver is shared."""
+
+    def answer_of(self, error: Exception) -> Unknown:
+        """Return the answer for a failed request. Messages of aiohttp may quote the response."""
+        match error:
+            case NoTarget(fault=fault):
+                return _of_fault(fault)
+            case TimeoutError():
+                return _of_fault(Fault.NAME_NOT_RESOLVED) if self._lookups else _TIMED_OUT
+            case aiohttp.ClientConnectorCertificateError():
+                code = getattr(error.certificate_error, "verify_code", 0)
+                return _of_fault(_VERIFY_FAULTS.get(code, Fault.UNKNOWN_AUTHORITY))
+            case aiohttp.ClientConnectorError(os_error=ssl.SSLError(reason=reason)):
+                if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+                    return _of_fault(Fault.TLS_NOT_SERVED)
+                return Unknown(f"the TLS handshake has failed: {reason}", Failure.UNREACHABLE)
+            case aiohttp.ClientConnectorError(errno=number):
+                why = os.strerror(number) if number else "refused or closed"
+                return Unknown(f"no connection: {why}", Failure.UNREACHABLE)
+            case aiohttp.ClientConnectionError() | aiohttp.ClientPayloadError():
+                return Unknown("the connection has ended during the call", Failure.UNREACHABLE)
+            case aiohttp.ClientResponseError() | aiohttp.http.HttpProcessingError():
+                why = "the response is not valid HTTP"
+                return Unknown(why, Failure.INVALID_ANSWER, is_undecodable=True)
+        return Unknown(f"the request has failed with {type(error).__name__}")
+
+
+def _is_loopback(parsed: ParsedEndpoint) -> bool:
+    if parsed.address is not None:
+        return unmapped(parsed.address).is_loopback
+    return parsed.name.removesuffix(".").rpartition(".")[2] == "localhost"
+
+
+def _of_fault(fault: Fault) -> Unknown:
+    return Unknown(describe(fault, ""), wire.FAULT_FAILURES[fault])
+
+
+def _remedy(failure: Failure) -> str:
+    if failure is Failure.CALL_KEY_REJECTED:
+        return HTTP_PARTICIPANT.remedy(Fault.CALL_KEY_REJECTED)
+    return HTTP_PARTICIPANT.remedy(CONNECTION_FAULTS.get(failure, Fault.UNREACHABLE))
