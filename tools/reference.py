@@ -8,9 +8,9 @@ An error without help or a limit without a description below fails the build.
 import sys
 
 from trypact.protocol import limits
+from trypact.protocol.durations import write_ms
 from trypact_coordinator import settings
 from trypact_coordinator.cli.error_help.catalog import ErrorEntry, ErrorSource, entries
-from trypact_coordinator.durations import write_ms
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS
 
 ERRORS_HEAD = """\

@@ -1,29 +1,6 @@
-"""Parses and formats durations: `250ms`, `5s`, `1h30m`, `3 minutes`."""
+"""Formats durations for people: `3 minutes`, `250ms`."""
 
-import re
-
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
-
-DURATION_ALLOWED = "a duration such as 250ms, 5s, 10m, 1h30m or 2d"
-
-
-def parse_ms(text: str) -> int:
-    """Parse a duration and return its milliseconds. Raises ValueError with the allowed format."""
-    parts = _PART.findall(text.strip())
-    if not parts or "".join(number + unit for number, unit in parts) != text.strip():
-        raise ValueError(f"{text!r} is not {DURATION_ALLOWED}")
-    return round(sum(float(number) * _UNITS_MS[unit] for number, unit in parts))
-
-
-def write_ms(duration_ms: int) -> str:
-    """Format a duration for `parse_ms`: `1h30m`, `5s`, `250ms`, `0ms`."""
-    parts = []
-    for unit in ("d", "h", "m", "s", "ms"):
-        count, duration_ms = divmod(duration_ms, _UNITS_MS[unit])
-        if count:
-            parts.append(f"{count}{unit}")
-    return "".join(parts) or "0ms"
+from trypact.protocol.durations import UNITS_MS
 
 
 def in_words(duration_us: int) -> str:
@@ -46,8 +23,8 @@ def briefly(duration_us: int) -> str:
     """Format a duration with its largest unit, for tables: `250ms`, `3s`, `5m`, `2d`."""
     milliseconds = abs(duration_us) // 1_000
     for unit in ("d", "h", "m", "s"):
-        if milliseconds >= _UNITS_MS[unit]:
-            return f"{milliseconds // _UNITS_MS[unit]}{unit}"
+        if milliseconds >= UNITS_MS[unit]:
+            return f"{milliseconds // UNITS_MS[unit]}{unit}"
     return f"{milliseconds}ms"
 
 

@@ -16,12 +16,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
+from trypact.protocol.durations import parse_ms, write_ms
 from trypact.protocol.urls import has_secret, hide_secrets, url_problem
 
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.transaction import Kind
-from trypact_coordinator.durations import parse_ms, write_ms
 from trypact_coordinator.journal import url as urls
 from trypact_coordinator.ports import HTTP_INSTANCE, Credential, Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from trypact.protocol.connection_faults import NO_RESPONSE
+from trypact.protocol.durations import parse_ms
 from trypact.protocol.metadata import token_metadata
 from trypact.protocol.urls import has_secret, hide_secrets
 
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error
-from trypact_coordinator.durations import parse_ms
 
 if TYPE_CHECKING:
     from trypact.protocol.channels import Channel

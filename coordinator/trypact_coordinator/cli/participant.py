@@ -5,12 +5,12 @@ from typing import Any
 
 import click
 from trypact.protocol.admin_socket import local_socket
+from trypact.protocol.durations import write_ms
 
 from trypact_coordinator.cli.connection import connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
 from trypact_coordinator.cli.token import access_stub
-from trypact_coordinator.durations import write_ms
 from trypact_coordinator.text import one_line
 
 _secret_file = click.option(

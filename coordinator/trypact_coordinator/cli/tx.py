@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import click
+from trypact.protocol.durations import write_ms
 
 from trypact_coordinator.cli.connection import (
     Remote,
@@ -24,7 +25,7 @@ from trypact_coordinator.cli.output import (
     print_rows,
 )
 from trypact_coordinator.cli.tx_actions import COMMANDS, raise_combined
-from trypact_coordinator.durations import briefly, write_ms
+from trypact_coordinator.durations import briefly
 
 _PAGE_SIZE = 500
 # `tx stuck` searches at most this number of transactions with calls for failing ones.

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from trypact.protocol import limits
+from trypact.protocol.durations import parse_ms
 
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import State
-from trypact_coordinator.durations import parse_ms
 from trypact_coordinator.ports import Query
 
 FILTER_BYTES_MAX = 4096
