@@ -15,6 +15,7 @@ _INSTALLED_BY = {
     "nats": "trypact[nats]",
     "opentelemetry": "trypact[otel]",
     "psycopg": "trypact[psycopg]",
+    "pymysql": "trypact[mysql]",
     "redis": "trypact[redis]",
     "rocketmq": "trypact[rocketmq]",
     "sqlalchemy": "trypact[sqlalchemy]",

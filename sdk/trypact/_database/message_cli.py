@@ -1,21 +1,24 @@
-"""Options and output that `trypact outbox` and `trypact inbox` share."""
+"""Options and output that `trypact outbox`, `trypact inbox` and `trypact fence` share."""
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from sqlalchemy import Connection, create_engine, make_url
+from sqlalchemy import Connection, Engine, create_engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 from trypact._database.locking import begin_read_committed
+from trypact._optional_imports import requires_extra
 from trypact.protocol.urls import hide_secrets, url_problem
 
 ResultT = TypeVar("ResultT")
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 # The drivers that the extras of trypact install, for URLs that name none.
 _DRIVERS = {
+    "postgres": "postgresql+psycopg",
     "postgresql": "postgresql+psycopg",
     "mysql": "mysql+pymysql",
     "mariadb": "mariadb+pymysql",
@@ -29,7 +32,9 @@ class NotFound(click.ClickException):
     exit_code = 4
 
 
-class _PartlyDone(click.ClickException):
+class PartlyDone(click.ClickException):
+    """A part of the work is left to the user."""
+
     exit_code = 6
 
 
@@ -82,21 +87,35 @@ def selected_ids(ids: Sequence[str], everything: bool, state: str) -> Sequence[s
 
 def run_in_transaction(database: str, table: str, work: Callable[[Connection], ResultT]) -> ResultT:
     """Run `work` in one transaction of the database. Raises ClickException for its errors."""
+    with (
+        opened(database, "--database", table) as engine,
+        engine.connect() as connection,
+        begin_read_committed(connection),
+    ):
+        return work(connection)
+
+
+@contextmanager
+def opened(database: str, argument: str, table: str) -> Iterator[Engine]:
+    """Return the engine of a URL. Raises ClickException for the URL and for the database's errors.
+
+    `argument` and `table` name the URL's source and the table in these errors.
+    """
     if problem := url_problem(database):
-        raise click.UsageError(f"--database: {problem}")
+        raise click.UsageError(f"{argument}: {problem}")
     try:
         url = make_url(database)
         url = url.set(drivername=_DRIVERS.get(url.drivername, url.drivername))
-        engine = create_engine(url, hide_parameters=True)
+        with requires_extra("this database"):
+            engine = create_engine(url, hide_parameters=True)
     except (ArgumentError, NoSuchModuleError, ImportError) as error:
-        raise click.UsageError(f"--database: {hide_secrets(str(error))}") from None
+        raise click.UsageError(f"{argument}: {hide_secrets(str(error))}") from None
     is_file = url.get_backend_name() == "sqlite" and url.database not in (None, "", ":memory:")
     if is_file and "uri" not in url.query and not Path(str(url.database)).exists():
         # SQLite would create it.
-        raise click.UsageError(f"--database: the file {url.database} does not exist")
+        raise click.UsageError(f"{argument}: the file {url.database} does not exist")
     try:
-        with engine.connect() as connection, begin_read_committed(connection):
-            return work(connection)
+        yield engine
     except SQLAlchemyError as error:
         cause = error.orig if isinstance(error, DBAPIError) and error.orig else error
         raise click.ClickException(f"{table} cannot be read or written: {cause}") from None
@@ -132,7 +151,7 @@ def print_result(count: int, ids: Collection[str], done: str, not_done: str) -> 
     click.echo(f"{count} {'message' if count == 1 else 'messages'} {done}", err=True)
     named = len(set(ids))
     if count < named:
-        error = _PartlyDone if count else NotFound
+        error = PartlyDone if count else NotFound
         raise error(f"{named - count} of {named} {not_done}")
 
 

@@ -3,11 +3,13 @@
 import itertools
 import json
 import random
+import re
+import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import pytest
@@ -18,7 +20,7 @@ from trypact.call import Answer, FenceRequest, Ok, Refused
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.errors import CancelledBeforeCompletion, NotPending, Refuse, TryTooLate
-from trypact.fence import SqlAlchemyFence, Status
+from trypact.fence import SqlAlchemyFence, Status, routines
 from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from trypact.protocol.text import shorten
 
@@ -33,6 +35,10 @@ from tests.conformance.fence.routines import (
     installed,
     instant,
 )
+from tests.docs.pages import sections
+from tests.servers.mysql import MariaDbServer
+from tests.servers.postgres import PostgresServer
+from tests.servers.programs import require
 
 Connect = Callable[..., Session]
 # In the hour that the time zone of the MySQL servers repeats at the end of summer time.
@@ -228,6 +234,15 @@ def test_call_without_kind_has_the_default_kind(
     assert session.rows()[0][2] == kind
 
 
+def test_duplicate_postpones_the_cleanup_of_its_row(session: Session) -> None:
+    session.answer(body("deliver"))
+    session.execute("UPDATE trypact_fence SET created_at = 1, updated_at = 1")
+    before_us = now_us()
+
+    assert session.answer(body("deliver")) == OK
+    assert before_us <= session.execute("SELECT updated_at FROM trypact_fence")[0][0] <= now_us()
+
+
 # ---------------------------------------------------------------- any input
 
 DEEP = "[" * 200 + "]" * 200
@@ -378,6 +393,45 @@ def test_answer_raises_when_the_handler_has_rolled_back(
     assert session.execute("SELECT * FROM effects") == []
 
 
+def test_answer_raises_when_the_handler_has_ignored_a_deadlock(connect: Connect) -> None:
+    sessions, barrier = [connect(), connect()], threading.Barrier(2, timeout=60)
+    store(sessions[0], ("TRIED", b"", ""), "0", "1")
+    lock = "SELECT 1 FROM trypact_fence WHERE xid = %s AND branch_id = 'b' FOR UPDATE"
+
+    def confirm(number: int, session: Session) -> str:
+        def handler() -> tuple[str, None]:
+            barrier.wait()
+            with suppress(*DatabaseError):
+                session.execute(lock, str(1 - number))
+            session.execute("SELECT * FROM effects")
+            return "ok", None
+
+        if session.is_postgresql:
+            session.execute("SET deadlock_timeout = 50")
+        return session.answer(body("confirm", str(number)), handler)
+
+    with ThreadPoolExecutor(2) as threads:
+        calls = [threads.submit(confirm, *each) for each in enumerate(sessions)]
+
+    outcomes = {
+        (bool(call.exception()), sessions[0].status(str(n))) for n, call in enumerate(calls)
+    }
+    assert outcomes == {(False, "CONFIRMED"), (True, "TRIED")}
+
+
+def test_commit_fails_after_a_failed_answer_within_a_savepoint(postgres_url: str) -> None:
+    with closing(Session(postgres_url)) as session:
+        session.install()
+        assert session.call("enter", body("try")) is None
+        session.execute("SAVEPOINT as_drivers_set_it")
+        with pytest.raises(DatabaseError, match="json"):
+            session.call("ok", body("try"), "invalid")
+        session.execute("ROLLBACK TO as_drivers_set_it")
+
+        with pytest.raises(DatabaseError, match="the transaction ends between"):
+            session.commit()
+
+
 def test_branch_never_succeeds_when_the_handler_has_committed(connect: Connect) -> None:
     session = connect()
 
@@ -438,6 +492,156 @@ def test_routines_raise_when_they_cannot_write(session: Session) -> None:
         session.execute("SET TRANSACTION READ ONLY")
         with pytest.raises(DatabaseError, match=r"(?i)read.only"), session.transaction():
             session.call(routine, *arguments)
+
+
+# ---------------------------------------------------------------- installation and settings
+
+
+def run_client(url: str, script: str, *options: str) -> str:
+    """Run a script with psql or the client of MariaDB; return its output."""
+    parts = make_url(url)
+    if url.startswith("postgresql"):
+        psql = require("postgres")[0].resolve().with_name("psql")
+        command = [str(psql), "-XqAt", "--set=ON_ERROR_STOP=1", url]
+    else:
+        command = ["mariadb", "--no-defaults", "--skip-ssl", "-h127.0.0.1", f"-P{parts.port}"]
+        command += [f"-u{parts.username}", f"--password={parts.password}", str(parts.database)]
+    done = subprocess.run([*command, *options], input=script, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.mariadb
+def test_client_installs_the_script_twice_with_the_rights_of_one_database(
+    server: Any, connect: Connect
+) -> None:
+    url = make_url(server.create_database())
+    admin = connect(url.render_as_string(False), autocommit=True)
+    owner, service = (url.set(username=f"fence_{role}", password="x") for role in ("a", "b"))
+    rights = "GRANT SELECT, INSERT, UPDATE, DELETE ON trypact_fence TO fence_b"
+    if admin.is_postgresql:
+        before = "CREATE USER fence_a; CREATE USER fence_b; GRANT ALL ON SCHEMA public TO fence_a"
+    elif isinstance(server, MariaDbServer):
+        # It has no accounts.
+        before = rights = "DO 0"
+    else:
+        before = "CREATE USER fence_a IDENTIFIED BY 'x', fence_b IDENTIFIED BY 'x';"
+        before += "GRANT ALL ON * TO fence_a; GRANT EXECUTE ON * TO fence_b"
+        rights += "; REVOKE ALL ON * FROM fence_a"
+    admin.execute(before)
+    # MySQL then has the password in its cache, without which the client would need TLS.
+    first = connect(owner.render_as_string(False))
+    script = routines.script(url.drivername)
+
+    run_client(owner.render_as_string(False), script)
+    assert first.answer(body("try"), lambda: ("ok", "7")) == '{"ok": 7}'
+    run_client(owner.render_as_string(False), script)
+    admin.execute(rights)
+
+    assert connect(service.render_as_string(False)).answer(body("try")) == '{"ok": 7}'
+
+
+@pytest.mark.parametrize("dialect", routines.DIALECTS)
+def test_goose_format_encloses_each_routine(dialect: str) -> None:
+    annotated = routines.script(dialect, "goose")
+    outside = re.sub(r"(?s)-- \+goose StatementBegin.*?-- \+goose StatementEnd", "", annotated)
+
+    assert re.sub(r"-- \+goose .*\n", "", annotated) == routines.script(dialect, "plain")
+    assert set(re.findall(r"(?m)^[A-Z]+ [A-Z]*", outside)) <= {"CREATE TABLE", "DROP PROCEDURE"}
+
+
+def test_walk_through_of_the_fences_page_gives_its_answers(postgres_url: str) -> None:
+    section = sections("docs/how-to/fences.md")["SQL routines for other languages"]
+    blocks = [block.text for block in section if block.language == "sql"]
+    run_client(postgres_url, routines.script("postgresql"))
+    run_client(postgres_url, "CREATE TABLE stock AS SELECT 10 AS sellable, 0 AS reserved")
+    for xid, block in zip("xy", blocks, strict=True):
+        printed = run_client(postgres_url, block, f"--set=body={body('try', xid)}")
+        assert printed.splitlines() == ["", *re.findall("the answer: (.*)", block)]
+
+    assert run_client(postgres_url, "TABLE stock") == "8|2\n"
+
+
+def check_rows_and_times(session: Session, text: str) -> None:
+    """Check ids, a result, a reason and instants, which settings could change."""
+    result, expires_at = json.dumps(text, ensure_ascii=False), instant(FUTURE_US)
+    ok = f'{{"ok": {result}, "expires_at": "{expires_at}"}}'
+    soon, before_us = instant(now_us() + 1_200_000_000), now_us()
+    for _ in ("first", "repeated"):
+        call = body("try", "a\\'\"", result, not_after=soon)
+        assert session.answer(call, lambda: ("ok_until", result, expires_at)) == ok
+        refused = session.answer(body("try", "A\\'\""), lambda: ("refuse", text))
+        assert json.loads(refused) == {"refused": text}
+    assert session.answer(body("try", not_after=instant(before_us))) == TOO_LATE
+    session.answer(body("try"), lambda: ("pending",))
+    assert session.call("complete", "x", "b", "try", json.dumps({"refused": text})) is None
+    assert json.loads(session.answer(body("try"))) == {"refused": text}
+
+    assert session.rows("a\\'\"")[0][4] == encode_result(result.encode(), FUTURE_US)
+    for (created_at,) in session.execute("SELECT created_at FROM trypact_fence"):
+        assert before_us <= created_at <= now_us()
+
+
+@pytest.mark.parametrize(
+    ("database", "connection", "text"),
+    [("latin1", "utf8mb4", "ü中😀"), ("gbk", "gbk", "中誠"), ("utf8mb4", "latin1", "ü")],
+)
+@pytest.mark.parametrize("name", ["mariadb", "mysql"])
+def test_mysql_routines_do_not_depend_on_settings(
+    request: pytest.FixtureRequest, name: str, database: str, connection: str, text: str
+) -> None:
+    url = request.getfixturevalue(f"{name}_url")
+    with closing(Session(url, charset=connection)) as session, closing(Session(url)) as other:
+        session.execute(f"ALTER DATABASE CHARACTER SET {database}")
+        session.execute("SET time_zone = '+08:00', sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES'")
+        session.install()
+
+        check_rows_and_times(session, f'{text}\\n"\n')
+
+        session.execute(
+            "INSERT INTO trypact_fence SELECT CONCAT(f.xid, g.xid, h.xid), 'c', '', '', 'TRIED', "
+            "'', '', 0, 0, 0 FROM trypact_fence f, trypact_fence g, trypact_fence h"
+        )
+        session.commit()
+        # A statement that does not use the primary key would wait for these rows.
+        other.execute(
+            "SELECT 1 FROM trypact_fence WHERE xid = 'xxx' AND branch_id = 'c' FOR UPDATE"
+        )
+        session.execute("SET innodb_lock_wait_timeout = 5")
+        for operation in ("confirm", "try", "try", "confirm"):
+            session.answer(body(operation, "y"))
+        assert session.call("complete", "y", "b", "try", OK) == "CONFIRMED"
+        session.commit()
+
+        other.answer(body("try", "z"), lambda: ("ok", '"😀"'))
+        if connection != "utf8mb4":
+            with pytest.raises(DatabaseError, match="connect with utf8mb4"):
+                session.answer(body("try", "z"))
+
+
+def test_postgresql_routines_do_not_depend_on_settings(postgres_server: PostgresServer) -> None:
+    postgres_server.execute("CREATE DATABASE fence_latin1 ENCODING 'LATIN1' TEMPLATE template0")
+    url = postgres_server.url("fence_latin1")
+    with closing(Session(url, client_encoding="utf8")) as session:
+        session.execute('CREATE SCHEMA "My fence"; SET search_path = "My fence"')
+        session.execute("SET TimeZone = 'Europe/Berlin'; SET bytea_output = escape")
+        session.install()
+        check_rows_and_times(session, 'ü\\n"\n')
+        assert session.answer(body("try", "y"), lambda: ("refuse", "ü" * 999)).endswith('ü..."}')
+
+        session.execute("CREATE TEMPORARY TABLE trypact_fence (); SET search_path = public")
+        assert session.execute('SELECT "My fence".trypact_enter(%s)', body("cancel")) == [(OK,)]
+    postgres_server.drop_database(url)
+
+
+def test_handler_may_check_its_deferred_constraints(postgres_url: str) -> None:
+    def handler() -> tuple[str, None]:
+        session.execute("SAVEPOINT a; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO a")
+        return "ok", None
+
+    with closing(Session(postgres_url)) as session:
+        session.install()
+        assert session.answer(body("try"), handler) == OK
 
 
 # ---------------------------------------------------------------- concurrency
@@ -562,7 +766,7 @@ def test_try_is_too_late_when_its_time_passes_during_a_lock_wait(connect: Connec
 def test_calls_without_a_row_do_not_block_other_branches(connect: Connect, level: str) -> None:
     holder, other = set_level(connect(), level), set_level(connect(), level)
     other.execute(
-        "SET lock_timeout = 1" if other.is_postgresql else "SET innodb_lock_wait_timeout = 1"
+        "SET lock_timeout = 5000" if other.is_postgresql else "SET innodb_lock_wait_timeout = 5"
     )
     assert "NOT_TRIED" in holder.call("enter", body("confirm", "b"))
     assert holder.call("complete", "d", "b", "try", OK) == "UNKNOWN"

@@ -340,11 +340,12 @@ BEGIN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: xid, branch_id, action or kind is too long; allowed: 128, 64, 129 and 8 bytes';
   END IF;
-  -- An existing row is changed, because only then it counts as two rows with every driver.
+  -- Each call postpones the cleanup of an existing row, because the call can be replayed for some
+  -- minutes. The row always changes, because only then it counts as two rows with every driver.
   INSERT INTO trypact_fence
     (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
     VALUES (xid, branch_id, action, kind, status, result, reason, now_us, now_us, not_after)
-    ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, created_at) + 1;
+    ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at + 1, now_us);
   SET inserted = ROW_COUNT() = 1;
 END $$
 
@@ -430,12 +431,13 @@ BEGIN
   IF @@character_set_results NOT IN ('utf8mb4', 'binary', '')
     AND LENGTH(answer) > CHAR_LENGTH(answer)
   THEN
-    SET @trypact_text = answer, @trypact_convert = CONCAT(
-      'SET @trypact_text = CONVERT(@trypact_text USING ', @@character_set_results, ')');
-    PREPARE trypact_convert FROM @trypact_convert;
-    EXECUTE trypact_convert;
-    DEALLOCATE PREPARE trypact_convert;
-    IF HEX(CONVERT(@trypact_text USING utf8mb4)) <> HEX(answer) THEN
+    SET @trypact_answer = answer, @trypact_check = CONCAT(
+      'SET @trypact_fits = HEX(@trypact_answer) = HEX(CONVERT(CONVERT(@trypact_answer USING ',
+      @@character_set_results, ') USING utf8mb4))');
+    PREPARE trypact_check FROM @trypact_check;
+    EXECUTE trypact_check;
+    DEALLOCATE PREPARE trypact_check;
+    IF NOT @trypact_fits THEN
       SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
         'trypact: the connection''s character set cannot hold the answer; connect with utf8mb4';
     END IF;

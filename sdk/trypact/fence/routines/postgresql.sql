@@ -92,10 +92,13 @@ CREATE OR REPLACE FUNCTION trypact_ok_until(body text, result text, expires_at t
 LANGUAGE plpgsql AS $$
 DECLARE
   c record := _trypact_read_call(body);
+  answer text;
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
+  answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+  -- Last, because a rollback to a savepoint does not open the cursor again.
   EXECUTE 'CLOSE trypact_handler';
-  RETURN _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+  RETURN answer;
 END $$;
 
 -- Stores that trypact_complete will complete the operation later. Returns the answer.
@@ -104,8 +107,8 @@ DECLARE
   c record := _trypact_read_call(body);
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
-  EXECUTE 'CLOSE trypact_handler';
   PERFORM _trypact_update(c.xid, c.branch_id, _trypact_pending_status(c.operation), NULL, '');
+  EXECUTE 'CLOSE trypact_handler';
   RETURN '{"pending": true}';
 END $$;
 
@@ -174,8 +177,9 @@ DECLARE
   stored trypact_fence;
   refused text := ': the fence refused ' || operation || ': the branch ';
 BEGIN
-  SELECT * INTO stored FROM trypact_fence
-    WHERE xid = key_xid AND branch_id = key_branch_id FOR UPDATE;
+  -- Each call postpones the row's cleanup, because the call can be replayed for some minutes.
+  UPDATE trypact_fence SET updated_at = _trypact_now()
+    WHERE xid = key_xid AND branch_id = key_branch_id RETURNING * INTO stored;
   IF NOT FOUND THEN
     RAISE serialization_failure USING
       MESSAGE = 'trypact: the fence row was deleted while the call was read; repeat the call';
