@@ -10,6 +10,7 @@
 # The service `credentials` creates the tokens and keys, and each other service mounts only its own.
 # This needs Docker 26 or later. Ports are published on loopback only;
 # http://127.0.0.1:7080/metrics has a coordinator's metrics, for the token `prometheus/token`.
+# The same port serves /v1/transactions, which always needs a token.
 # The services use a private network, so they run without TLS.
 name: trypact
 

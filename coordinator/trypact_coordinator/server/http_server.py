@@ -121,6 +121,8 @@ class HttpServer:
             access_log=False,
             proxy_headers=False,
             server_header=False,
+            # A request must not inherit the caller of the previous one on its connection.
+            reset_contextvars=True,
             # The event loop accepts up to this number at once.
             backlog=self._limit.connections_max,
             timeout_keep_alive=_KEEP_ALIVE_SECONDS,

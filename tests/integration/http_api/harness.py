@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -53,3 +54,52 @@ def problem(response: httpx.Response) -> tuple[int, str]:
 async def until(condition: Callable[[], object]) -> None:
     """Poll a state that has no event."""
     await asyncio.to_thread(wait_for, "the condition", condition, 60)
+
+
+def head(*headers: str, xid: str = "t") -> bytes:
+    """Return the request line and the headers of a PUT."""
+    lines = (f"PUT /v1/transactions/{xid} HTTP/1.1", "content-type: application/json", *headers)
+    return "\r\n".join((*lines, "", "")).encode()
+
+
+class RawConnection(asyncio.Protocol):
+    """Sends any bytes. Unlike a stream, it keeps what it has received when it is reset."""
+
+    def __init__(self) -> None:
+        self.received = b""
+        self.responded = asyncio.Event()
+        self.closed = asyncio.Event()
+        self.transport: Any = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.received += data
+        self.responded.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed.set()
+
+    def send(self, data: bytes) -> None:
+        self.transport.write(data)
+
+    async def send_and_wait(self, data: bytes) -> None:
+        """Send, and let the server in this event loop read and respond before the next write."""
+        self.send(data)
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+    def statuses(self) -> list[int]:
+        return [int(status) for status in re.findall(rb"HTTP/1.1 (\d+) ", self.received)]
+
+
+@contextlib.asynccontextmanager
+async def connect(client: httpx.AsyncClient) -> AsyncIterator[RawConnection]:
+    """Open a connection to the server of a client."""
+    loop, port = asyncio.get_running_loop(), client.base_url.port or 0
+    transport, connection = await loop.create_connection(RawConnection, "127.0.0.1", port)
+    try:
+        yield connection
+    finally:
+        transport.abort()

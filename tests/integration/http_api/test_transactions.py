@@ -9,10 +9,13 @@ import pytest
 import trypact
 from trypact.errors import Overloaded, TrypactError
 from trypact.http import status_of
+from trypact_coordinator.core import errors as core_errors
 from trypact_coordinator.core.errors import UnknownTransaction
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.server import errors
 from trypact_coordinator.server.http_api import exchange
+from trypact_coordinator.server.http_api.responses import problem_of
 
 from tests.integration.http_api.harness import JSON, ORDER, RESERVE, problem, serve_http, until
 from tests.integration.server.harness import Harness, branch, hold_journal, run_harness
@@ -178,6 +181,15 @@ async def test_statuses_agree_with_those_of_the_sdk() -> None:
         assert overloaded.headers["retry-after"] == status_of(Overloaded()).headers["Retry-After"]
 
 
+@pytest.mark.parametrize("name", ["AlreadyConfirmed", "ParticipantUnavailable"])
+def test_status_of_an_error_agrees_with_that_of_the_sdk(name: str) -> None:
+    response = problem_of(errors.status_of(getattr(core_errors, name)())).response()
+    expected = status_of(getattr(trypact.errors, name)("a test"))
+    assert response.status == expected.status
+    assert (b"retry-after" in dict(response.headers)) == bool(expected.headers)
+
+
+@pytest.mark.long
 async def test_request_returns_202_while_its_transaction_is_open(
     harness: Harness, http: httpx.AsyncClient
 ) -> None:

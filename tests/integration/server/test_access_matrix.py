@@ -1,14 +1,16 @@
-"""Every RPC with every role: at the driving coordinator, through forwarding and on a stream.
+"""Every RPC with every role: directly, through forwarding, on a stream and over HTTP.
 
 The requests refer to a transaction that `shop` has started with a branch of `inventory`. A
 denied request must leave that transaction, the participants and the tokens unchanged.
 """
 
 import itertools
+import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NamedTuple
 
 import grpc
+import httpx
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
@@ -20,6 +22,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server.access import SCOPES
 from trypact_coordinator.server.grpc_server import SERVICES
 
+from tests.integration.http_api.harness import problem, serve_http
 from tests.integration.server.harness import MESSAGE, TCC, Error, Harness, branch, run_harness
 
 METHODS = {
@@ -212,12 +215,56 @@ IN_STREAM = {
 }
 
 
+def as_json(sent: transaction_pb2.Branch) -> dict[str, Any]:
+    fields = {"id": sent.id, "action": sent.action, "topic": sent.topic}
+    kind = "tcc" if sent.kind == TCC else "message"
+    return {**fields, "kind": kind, "payload": json.loads(sent.payload or "null")}
+
+
+def over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | None:
+    """Return the HTTP method, the path and the body of a request; None if HTTP lacks it."""
+    path = fields.get("xid") or fields.get("begin", {}).get("xid")
+    deliveries = {"deliveries": [as_json(each) for each in fields.get("deliveries", ())]}
+    match method:
+        case _ if "call_id" in fields:
+            request = None
+        case "Execute":
+            branches = [as_json(each) for each in fields["branches"]]
+            request = "PUT", f"{path}?until=decided", {"name": "test", "branches": branches}
+        case "Begin":
+            request = "PUT", path, {"name": "test"}
+        case "Try":
+            sent = as_json(fields["branch"])
+            request = "PUT", f"{path}/branches/{sent.pop('id')}", sent | deliveries
+        case "Commit":
+            request = "POST", f"{path}/commit", {"branches": fields["branch_ids"], **deliveries}
+        case "Rollback":
+            request = "POST", f"{path}/rollback", deliveries
+        case "Get":
+            request = "GET", path, None
+        case "ReportBranch":
+            answer = {"operation": "try", "ok": None}
+            request = "POST", f"{path}/branches/{fields['branch_id']}/report", answer
+        case _:
+            request = None
+    return request
+
+
+# The rollback of an unknown xid calls GetDecision.
+ONLY_HTTP = [
+    Row("Rollback", "unknown", INITIATORS, lambda c: {"xid": c.new}),
+    Row("Rollback", "reserved xid", OWNER | ADMIN, lambda c: {"xid": f"order-{c.new}"}),
+    Row("Try", "reserved xid", OWNER | ADMIN, lambda c: try_(c, "c", xid=f"order-{c.new}")),
+]
+
+
 class Cluster:
     """Two coordinators of one journal, with a token for each role."""
 
     def __init__(self, driving: Harness, other: Harness) -> None:
         self.driving, self.other = driving, other
         self.tokens: dict[str, str] = {}
+        self.http: httpx.AsyncClient | None = None
         self._numbers = itertools.count()
 
     async def start(self) -> None:
@@ -239,7 +286,7 @@ class Cluster:
 
     async def state(self, cell: Cell, route: str) -> object:
         """Return everything that a denied request must not change."""
-        coordinator = (self.other if route == "forwarded" else self.driving).coordinator
+        coordinator = (self.other if "forwarded" in route else self.driving).coordinator
         tx = await self.driving.coordinator.get(cell.xid)
         return (
             (tx.state, tx.branches, tx.ended_calls, tx.paused),
@@ -265,6 +312,12 @@ class Cluster:
     async def result(self, row: Row, role: str, cell: Cell, route: str) -> str:
         """Return the reason of the error; "" for a success."""
         fields = row.fields(cell)
+        if self.http is not None and (request := over_http(row.method, fields)):
+            headers = (
+                {"authorization": f"Bearer {self.tokens[role]}"} if role in self.tokens else {}
+            )
+            reply = await self.http.request(*request[:2], json=request[2], headers=headers)
+            return "" if reply.is_success else problem(reply)[1]
         try:
             if route == "stream":
                 items = [{"id": 1, IN_STREAM[METHODS[row.method].input_type.name]: fields}]
@@ -323,11 +376,23 @@ ERRORS = {
 
 @pytest.mark.parametrize("route", ["direct", "forwarded", "stream"])
 async def test_request_is_allowed_only_for_its_roles(cluster: Cluster, route: str) -> None:
+    rows = [r for r in ROWS if route != "stream" or METHODS[r.method].input_type.name in IN_STREAM]
+    await check(cluster, route, rows)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("route", ["http", "http forwarded"])
+async def test_http_request_is_allowed_only_for_its_roles(cluster: Cluster, route: str) -> None:
+    rows = [row for row in ROWS if over_http(row.method, row.fields(Cell("x", "", "y", "")))]
+    async with serve_http(cluster.other if "forwarded" in route else cluster.driving) as http:
+        cluster.http = http
+        await check(cluster, route, rows + ONLY_HTTP)
+
+
+async def check(cluster: Cluster, route: str, rows: list[Row]) -> None:
     found, expected = {}, {}
     cell = await cluster.new_cell()
-    for row in ROWS:
-        if route == "stream" and METHODS[row.method].input_type.name not in IN_STREAM:
-            continue
+    for row in rows:
         before = await cluster.state(cell, route)
         for role in (*UNAUTHENTICATED, *(name for name in ROLES if name not in row.allowed)):
             key = row.method, row.case, role

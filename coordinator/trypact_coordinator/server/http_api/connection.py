@@ -70,6 +70,8 @@ class Connection(HttpToolsProtocol):
         self._limit = limit
         self._task: asyncio.Task[Any] | None = None
         self._is_receiving = False
+        # Whether the client wants to use the connection after the current request.
+        self._keeps_alive = True
         self._deadline: asyncio.TimerHandle | None = None
         # Received since the last piece of a body, or since the end of the last headers.
         self._head_bytes = 0
@@ -150,6 +152,9 @@ class Connection(HttpToolsProtocol):
             super().on_headers_complete()
             # Trailers must not become headers.
             self.headers = []
+            # Closing before the end of the request would reset the connection, and a proxy would
+            # return 502 instead of an early response such as 401 or 413.
+            self._keeps_alive, self.cycle.keep_alive = self.cycle.keep_alive, True
 
     def on_body(self, body: bytes) -> None:
         """Pass on a piece of the body."""
@@ -166,8 +171,11 @@ class Connection(HttpToolsProtocol):
         super().on_message_complete()
         self._is_receiving = False
         self._end_deadline()
+        self.cycle.keep_alive &= self._keeps_alive
         if not self.cycle.response_complete:
             self._limit.idle.pop(self.transport, None)
+        elif not self._keeps_alive:
+            self.transport.close()
 
     def on_response_complete(self) -> None:
         """Become idle."""

@@ -80,11 +80,14 @@ class Exchange:
 
     async def admit(self, name: str) -> None:
         """Check that the caller may call a method, before the request is known."""
-        method, steps = _METHODS[name][0], self._server.steps
         try:
-            await steps.admit(method, self, None)
+            await self._server.steps.admit(_METHODS[name][0], self, None)
         except Exception as error:  # converted to a response
-            raise responses.problem_of(steps.on_error(method, self, error)) from None
+            raise self.problem_of(name, error) from None
+
+    def problem_of(self, name: str, error: Exception) -> Problem:
+        """Convert the error of a method, and record a denial in the audit log."""
+        return responses.problem_of(self._server.steps.on_error(_METHODS[name][0], self, error))
 
     async def start(self, request: Any) -> Response:
         """Run a one-shot transaction, or start an interactive one."""
@@ -213,12 +216,12 @@ class Exchange:
             raise responses.unknown_outcome(_TOO_SLOW) from None
 
     async def _call(self, name: str, request: Any) -> Any:
-        (method, response_class), steps = _METHODS[name], self._server.steps
+        method, response_class = _METHODS[name]
         try:
             serve = getattr(self._server.transactions, name)
-            response = await steps.run(method, serve, request, self)
+            response = await self._server.steps.run(method, serve, request, self)
         except Exception as error:  # converted to a response
-            raise responses.problem_of(steps.on_error(method, self, error)) from None
+            raise self.problem_of(name, error) from None
         return response_class.FromString(response) if isinstance(response, bytes) else response
 
     def _wait_seconds(self) -> float:

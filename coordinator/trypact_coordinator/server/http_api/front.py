@@ -42,6 +42,10 @@ _UNTIL: Mapping[bytes, int] = {
     b"until=settled": initiator_pb2.WAIT_UNTIL_SETTLED,
 }
 _INVALID = InvalidArgument.reason
+_EXPOSED = (
+    "Transactions need a token, because other machines can reach this port. Create one with "
+    "`trypact token create`."
+)
 
 log = structlog.get_logger(__name__)
 
@@ -130,12 +134,15 @@ class Front:
 
     async def _respond(self, scope: Any, receive: Any) -> Response:
         headers = dict(scope["headers"])
-        self._check_sender(headers)
+        has_token = headers.get(b"authorization", b"").rstrip().startswith(b"Bearer ")
+        self._check_sender(headers, has_token=has_token)
         route, ids = _route_of(scope["method"], scope["raw_path"])
         until = _until_of(route, scope["query_string"])
         if self._server is None:
             raise problem_of(status_of(Starting()))
         exchange = Exchange(self._server, headers, _peer_of(scope["client"]), until)
+        if self._requires_token and not has_token:
+            raise exchange.problem_of(route.method, Unauthenticated(_EXPOSED))
         length = int(headers.get(b"content-length", 0))
         if length > _SMALL_BODY_BYTES or b"transfer-encoding" in headers:
             await exchange.admit(route.method)
@@ -161,7 +168,7 @@ class Front:
             return convert()
         return await asyncio.get_running_loop().run_in_executor(_PARSING, convert)
 
-    def _check_sender(self, headers: Mapping[bytes, bytes]) -> None:
+    def _check_sender(self, headers: Mapping[bytes, bytes], *, has_token: bool) -> None:
         """Reject the requests that the rules for gRPC would accept, but that this port must not."""
         if self._requires_certificate:
             raise Problem(
@@ -170,15 +177,13 @@ class Front:
                 "This coordinator requires client certificates (tls-client-ca), which it verifies "
                 "only over gRPC. Use gRPC, or a coordinator without this setting.",
             )
-        if headers.get(b"authorization", b"").rstrip().startswith(b"Bearer "):
+        if has_token:
             return
-        if self._requires_token:
-            why = (
-                "Transactions need a token, because other machines can reach this port. Create one "
-                "with `trypact token create`, and send it as `Authorization: Bearer TOKEN`."
-            )
-            raise problem_of(status_of(Unauthenticated(why)))
-        if b"host" in headers and not self._accepts_host(headers[b"host"]):
+        if (
+            not self._requires_token
+            and b"host" in headers
+            and not self._accepts_host(headers[b"host"])
+        ):
             raise Problem(
                 421,
                 NotAllowed.reason,

@@ -95,11 +95,13 @@ def problem_of(status: status_pb2.Status) -> Problem:
         return unknown_outcome(status.message)
     code = _STATUS_BY_REASON.get(info.reason) or _STATUS_BY_CODE.get(status.code, 503)
     headers: Headers = ()
+    message = status.message
     if code in (429, 503):
         headers = _retry_after(retry.retry_delay.ToMilliseconds())
     elif code == HTTPStatus.UNAUTHORIZED:
         headers = ((b"www-authenticate", b"Bearer"),)
-    return Problem(code, info.reason, status.message, headers)
+        message += " Over HTTP, send it as `Authorization: Bearer TOKEN`."
+    return Problem(code, info.reason, message, headers)
 
 
 def unknown_outcome(why: str) -> Problem:

@@ -1,0 +1,513 @@
+openapi: 3.1.0
+info:
+  title: trypact
+  version: "1"
+  description: >
+    The paths are served by the coordinator, and the webhook is its call to a participant.
+    docs/reference/http.md has the rules. Limits on text are in bytes of UTF-8.
+servers:
+  - url: http://127.0.0.1:7080
+    description: trypact dev
+security:
+  - token: []
+  - {}
+
+paths:
+  /v1/transactions/{xid}:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+    put:
+      operationId: startTransaction
+      summary: Run a one-shot transaction, or without branches start an interactive one
+      parameters:
+        - $ref: "#/components/parameters/until"
+        - $ref: "#/components/parameters/prefer"
+        - $ref: "#/components/parameters/traceparent"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Start"}
+            example:
+              name: transfer
+              branches: [{action: wallet.debit, payload: {cents: 510}}]
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "202": {$ref: "#/components/responses/Open"}
+        "409": {$ref: "#/components/responses/Cancelled"}
+        "422": {$ref: "#/components/responses/OtherContent"}
+        "429": {$ref: "#/components/responses/Overloaded"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+    get:
+      operationId: getTransaction
+      summary: Return a transaction
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/transactions/{xid}/branches/{branch_id}:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+      - $ref: "#/components/parameters/branch_id"
+    put:
+      operationId: tryBranch
+      summary: Add a branch to an interactive transaction, and call its Try
+      description: Starts the transaction if it does not exist.
+      parameters:
+        - $ref: "#/components/parameters/prefer"
+        - $ref: "#/components/parameters/traceparent"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Try"}
+            example: {action: fees.charge, payload: {cents: 500}}
+      responses:
+        "200":
+          description: The Try has succeeded.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [result]
+                properties:
+                  result: {$ref: "#/components/schemas/Value"}
+                  result_base64: {$ref: "#/components/schemas/ResultBase64"}
+        "202": {$ref: "#/components/responses/Open"}
+        "409": {$ref: "#/components/responses/Cancelled"}
+        "422": {$ref: "#/components/responses/OtherContent"}
+        "429": {$ref: "#/components/responses/Overloaded"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/transactions/{xid}/commit:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+    post:
+      operationId: commit
+      summary: Decide Confirm
+      parameters:
+        - $ref: "#/components/parameters/until"
+        - $ref: "#/components/parameters/prefer"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [branches]
+              properties:
+                branches: {$ref: "#/components/schemas/BranchIds"}
+                deliveries: {$ref: "#/components/schemas/Deliveries"}
+            example: {branches: [fee]}
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "202": {$ref: "#/components/responses/Open"}
+        "409": {$ref: "#/components/responses/Cancelled"}
+        "422": {$ref: "#/components/responses/OtherContent"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/transactions/{xid}/rollback:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+    post:
+      operationId: rollback
+      summary: Decide Cancel, even for an unknown xid
+      parameters:
+        - $ref: "#/components/parameters/until"
+        - $ref: "#/components/parameters/prefer"
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                reason: {type: string, maxLength: 1024}
+                deliveries: {$ref: "#/components/schemas/Deliveries"}
+      responses:
+        "200": {$ref: "#/components/responses/Done"}
+        "202": {$ref: "#/components/responses/Open"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/transactions/{xid}/branches/{branch_id}/report:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+      - $ref: "#/components/parameters/branch_id"
+    post:
+      operationId: report
+      summary: Complete a pending operation, with the token of its participant
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              oneOf:
+                - type: object
+                  additionalProperties: false
+                  required: [operation, ok]
+                  properties:
+                    operation: {$ref: "#/components/schemas/Operation"}
+                    ok: {$ref: "#/components/schemas/Value"}
+                    expires_at: {type: string, format: date-time}
+                - type: object
+                  additionalProperties: false
+                  required: [operation, refused]
+                  properties:
+                    operation: {$ref: "#/components/schemas/Operation"}
+                    refused: {type: string, maxLength: 1024}
+                    failed: {type: boolean}
+            example: {operation: try, ok: null}
+      responses:
+        "200":
+          description: The current decision.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [decision, accepted]
+                properties:
+                  decision: {$ref: "#/components/schemas/Decision"}
+                  accepted:
+                    type: boolean
+                    description: False for a late or duplicate report, which changed nothing.
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
+webhooks:
+  call:
+    post:
+      operationId: callParticipant
+      summary: A Try, Confirm, Cancel or Deliver, sent to the URL of a participant
+      description: Signed as Standard Webhooks specifies.
+      security: []
+      parameters:
+        - {name: webhook-id, in: header, required: true, schema: {type: string}}
+        - name: webhook-timestamp
+          in: header
+          required: true
+          schema: {type: string, pattern: "^[0-9]+$"}
+        - name: webhook-signature
+          in: header
+          required: true
+          description: During a rotation, two signatures with a space between them.
+          schema: {type: string, pattern: "^v1,"}
+        - $ref: "#/components/parameters/traceparent"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Call"}
+      responses:
+        "200":
+          description: Done, or refused without an effect.
+          content:
+            application/json:
+              schema:
+                oneOf:
+                  - $ref: "#/components/schemas/Ok"
+                  - $ref: "#/components/schemas/Refused"
+              example: {ok: {cents: 10}}
+        "202":
+          description: Accepted. The participant reports the result later.
+          content:
+            application/json:
+              schema:
+                type: object
+                additionalProperties: false
+                required: [pending]
+                properties:
+                  pending: {const: true}
+              example: {pending: true}
+        "401":
+          description: The signature is invalid.
+        "409":
+          description: Refused, without an effect.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/Refused"}
+              example: {refused: over_limit}
+        "429": {$ref: "#/components/responses/NotRun"}
+        "500":
+          description: Failed. The coordinator repeats the call.
+          content:
+            application/json:
+              schema:
+                type: object
+                additionalProperties: false
+                required: [error]
+                properties:
+                  error:
+                    enum: [handler_failed, database_unavailable, no_handler, try_too_late]
+              example: {error: handler_failed}
+        "503": {$ref: "#/components/responses/NotRun"}
+        default:
+          description: The outcome is unknown, so the coordinator repeats the call.
+
+components:
+  securitySchemes:
+    token:
+      type: http
+      scheme: bearer
+      description: Optional only on a loopback address, until the first token is created.
+
+  parameters:
+    xid:
+      name: xid
+      in: path
+      required: true
+      description: Chosen by the initiator. A repeated request must have the same xid.
+      schema: {type: string, pattern: "^[!-~]+$", minLength: 1, maxLength: 128}
+      example: t-1
+    branch_id:
+      name: branch_id
+      in: path
+      required: true
+      schema: {$ref: "#/components/schemas/BranchId"}
+      example: fee
+    until:
+      name: until
+      in: query
+      description: By default, the request waits until a Confirm is settled or a Cancel is decided.
+      schema: {type: string, enum: [begun, decided, settled]}
+    prefer:
+      name: Prefer
+      in: header
+      description: wait=SECONDS sets the time before the status 202, from 1 to 300; by default 20.
+      schema: {type: string}
+      example: wait=5
+    traceparent:
+      name: traceparent
+      in: header
+      description: W3C Trace Context.
+      schema: {type: string}
+
+  headers:
+    Retry-After:
+      description: The seconds after which to repeat the request.
+      schema: {type: integer, minimum: 0}
+
+  responses:
+    Done:
+      description: Done. A one-shot transaction or a commit is confirmed.
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/Transaction"}
+    Open:
+      description: Still open. Repeat the request.
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/Transaction"}
+    Cancelled:
+      description: The transaction is cancelled, or the request contradicts its state.
+      content:
+        application/problem+json:
+          schema: {$ref: "#/components/schemas/Problem"}
+    OtherContent:
+      description: The xid or the branch id was used with other content.
+      content:
+        application/problem+json:
+          schema: {$ref: "#/components/schemas/Problem"}
+    Overloaded:
+      description: Nothing was started. Repeat the request.
+      headers:
+        Retry-After: {$ref: "#/components/headers/Retry-After"}
+      content:
+        application/problem+json:
+          schema: {$ref: "#/components/schemas/Problem"}
+    Unavailable:
+      description: >
+        With Retry-After, the outcome is unknown; repeat the request. Without it, the transaction is
+        cancelled because a participant has failed.
+      headers:
+        Retry-After: {$ref: "#/components/headers/Retry-After"}
+      content:
+        application/problem+json:
+          schema: {$ref: "#/components/schemas/Problem"}
+    Error:
+      description: With a status below 500, the request had no effect.
+      content:
+        application/problem+json:
+          schema: {$ref: "#/components/schemas/Problem"}
+    NotRun:
+      description: Not run. The coordinator retries at the time of Retry-After.
+      headers:
+        Retry-After:
+          required: true
+          description: Seconds, or an HTTP date.
+          schema: {type: string}
+
+  schemas:
+    Value:
+      description: Any JSON value. Null stands for none.
+    ResultBase64:
+      type: string
+      contentEncoding: base64
+      description: The result of a participant over gRPC, if it is not JSON.
+    Texts:
+      type: object
+      additionalProperties: {type: string}
+    Action:
+      type: string
+      description: participant.verb
+      pattern: "^[a-z][a-z0-9_]*\\.[a-z][a-z0-9_]*$"
+    BranchId: {type: string, pattern: "^[!-~]+$", minLength: 1, maxLength: 64}
+    BranchIds:
+      type: array
+      maxItems: 256
+      items: {$ref: "#/components/schemas/BranchId"}
+    Kind: {type: string, enum: [tcc, saga, message, notice]}
+    Operation: {type: string, enum: [try, confirm, cancel, deliver]}
+    Decision: {type: string, enum: [undecided, confirm, cancel]}
+    Attempts:
+      type: integer
+      minimum: 0
+      maximum: 1000
+      description: The failed calls after which a Try or a notice is given up.
+    RetryForMs:
+      type: integer
+      format: int64
+      minimum: 0
+      description: The time after which a failing Try or notice is given up.
+
+    Start:
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties:
+        name: {type: string, minLength: 1, maxLength: 128}
+        branches:
+          type: array
+          minItems: 1
+          maxItems: 256
+          items: {$ref: "#/components/schemas/Branch"}
+        timeout_ms:
+          type: integer
+          format: int64
+          minimum: 0
+          description: An undecided transaction is cancelled after this time.
+        labels: {$ref: "#/components/schemas/Texts"}
+        metadata: {$ref: "#/components/schemas/Texts"}
+    Branch:
+      type: object
+      description: Has an action or a topic.
+      additionalProperties: false
+      properties:
+        id: {$ref: "#/components/schemas/BranchId"}
+        action: {$ref: "#/components/schemas/Action"}
+        topic: {type: string, maxLength: 128}
+        payload: {$ref: "#/components/schemas/Value"}
+        kind: {$ref: "#/components/schemas/Kind"}
+        after: {$ref: "#/components/schemas/BranchIds"}
+        "on": {type: string, enum: [confirm, cancel, any]}
+        delay_ms: {type: integer, format: int64, minimum: 0}
+        pivot: {type: boolean}
+        attempts_max: {$ref: "#/components/schemas/Attempts"}
+        retry_for_ms: {$ref: "#/components/schemas/RetryForMs"}
+    Deliveries:
+      type: array
+      description: Messages and notices.
+      maxItems: 256
+      items: {$ref: "#/components/schemas/Branch"}
+    Try:
+      type: object
+      additionalProperties: false
+      required: [action]
+      properties:
+        action: {$ref: "#/components/schemas/Action"}
+        payload: {$ref: "#/components/schemas/Value"}
+        kind: {type: string, enum: [tcc, saga]}
+        after: {$ref: "#/components/schemas/BranchIds"}
+        attempts_max: {$ref: "#/components/schemas/Attempts"}
+        retry_for_ms: {$ref: "#/components/schemas/RetryForMs"}
+        deliveries: {$ref: "#/components/schemas/Deliveries"}
+
+    Transaction:
+      type: object
+      required: [xid, name, state, decision, reason, refused_branch_id, failed_branch_id, branches]
+      properties:
+        xid: {type: string}
+        name: {type: string}
+        state: {type: string, enum: [trying, confirming, cancelling, confirmed, cancelled]}
+        decision: {$ref: "#/components/schemas/Decision"}
+        reason: {type: string}
+        refused_branch_id: {type: string}
+        failed_branch_id: {type: string}
+        branches:
+          type: array
+          items: {$ref: "#/components/schemas/BranchOutcome"}
+    BranchOutcome:
+      type: object
+      required: [id, kind, action, state, result, reason]
+      properties:
+        id: {type: string}
+        kind: {$ref: "#/components/schemas/Kind"}
+        action: {type: string}
+        state:
+          type: string
+          enum: [registered, trying, tried, refused, confirming, confirmed, cancelling, cancelled,
+                 delivering, delivered, undelivered, not_needed, skipped]
+        result: {$ref: "#/components/schemas/Value"}
+        result_base64: {$ref: "#/components/schemas/ResultBase64"}
+        reason: {type: string}
+    Problem:
+      type: object
+      required: [status, title, code, detail]
+      properties:
+        status: {type: integer}
+        title: {type: string}
+        code:
+          type: string
+          description: An error code, which `trypact explain CODE` describes.
+        detail: {type: string}
+        reason:
+          type: string
+          description: Why the transaction is cancelled, such as the reason of a refusal.
+        transaction: {$ref: "#/components/schemas/Transaction"}
+
+    Call:
+      type: object
+      description: Ignore further fields.
+      required: [xid, branch_id, action, kind, operation, attempt, not_after, decision, initiator,
+                 metadata, payload]
+      properties:
+        xid: {type: string}
+        branch_id: {type: string}
+        action: {$ref: "#/components/schemas/Action"}
+        kind: {$ref: "#/components/schemas/Kind"}
+        operation: {$ref: "#/components/schemas/Operation"}
+        attempt: {type: integer, minimum: 1}
+        not_after:
+          type: [string, "null"]
+          format: date-time
+          description: For a Try, the instant after which it must not run.
+        decision:
+          enum: [confirm, cancel, null]
+          description: For a Deliver.
+        initiator: {type: string}
+        metadata: {$ref: "#/components/schemas/Texts"}
+        payload: {$ref: "#/components/schemas/Value"}
+    Ok:
+      type: object
+      additionalProperties: false
+      required: [ok]
+      properties:
+        ok: {$ref: "#/components/schemas/Value"}
+        expires_at:
+          type: string
+          format: date-time
+          description: For the Try of a tcc branch, when its reservation expires.
+    Refused:
+      type: object
+      additionalProperties: false
+      required: [refused]
+      properties:
+        refused: {type: string}
+        failed:
+          type: boolean
+          description: The reason is a technical one.

@@ -1,0 +1,31 @@
+"""The commands of the page about transactions over HTTP print the fields that it shows."""
+
+import json
+import shlex
+import subprocess
+
+import pytest
+
+from tests.docs.conftest import Sandbox
+from tests.docs.pages import sections
+
+
+@pytest.mark.curl
+def test_http_initiators_page_commands_print_shown_fields(sandbox: Sandbox) -> None:
+    script, *runs = (
+        block for blocks in sections("docs/how-to/http-initiators.md").values() for block in blocks
+    )
+    command = (
+        f"trypact dev --listen {sandbox.address} --http-listen 127.0.0.1:0 --console-listen off"
+    )
+    address = sandbox.terminal(command, "listening on").wait_for(r"HTTP +http://([^/]+)/v1")[1]
+    sandbox.save([script])
+    sandbox.terminal("python stock.py", "is registered with the coordinator")
+
+    assert runs
+    for command_block, shown in zip(runs[::2], runs[1::2], strict=True):
+        line = command_block.text.replace("127.0.0.1:7080", address).replace("\\\n", "")
+        for _ in range(2):
+            words = ["curl", "--noproxy", "*", *shlex.split(line)[1:]]
+            printed = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
+            assert printed == printed | json.loads(shown.text)
