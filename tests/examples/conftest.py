@@ -101,7 +101,8 @@ def terminal(
 ) -> Iterator[Terminal]:
     """A terminal in a copy of the examples."""
     folder = tmp_path / "examples"
-    shutil.copytree(EXAMPLES, folder, ignore=shutil.ignore_patterns("*.db*", "__pycache__"))
+    generated = shutil.ignore_patterns("*.db*", "__pycache__", "node_modules", "target")
+    shutil.copytree(EXAMPLES, folder, ignore=generated)
     mariadb_url = mariadb_server.create_database()
     servers = {
         REDIS_SHOWN: redis_server.url,

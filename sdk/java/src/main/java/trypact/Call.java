@@ -1,0 +1,67 @@
+package trypact;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Instant;
+
+/** One call of the coordinator, with its decoded payload. It is valid while its handler runs. */
+public final class Call<P> {
+  private final String body;
+  private final JsonNode fields;
+  private final P payload;
+  private final Connection connection;
+  Object result;
+  Instant expiresAt;
+  boolean isPending;
+
+  Call(String body, JsonNode fields, P payload, Connection connection) {
+    this.body = body;
+    this.fields = fields;
+    this.payload = payload;
+    this.connection = connection;
+  }
+
+  public P payload() {
+    return payload;
+  }
+
+  /** Returns the connection of the local transaction, which rejects commit and rollback. */
+  public Connection connection() {
+    return connection;
+  }
+
+  public String xid() {
+    return fields.path("xid").asText();
+  }
+
+  public String branchId() {
+    return fields.path("branch_id").asText();
+  }
+
+  /** Returns another field of the request, such as "attempt", "decision" or "metadata". */
+  public JsonNode field(String name) {
+    return fields.path(name);
+  }
+
+  /** Returns the result of the branch's Try, in a Confirm or Cancel; null if it had none. */
+  public <R> R tryResult(Class<R> type) throws SQLException, IOException {
+    return Json.MAPPER.readValue(Routines.call(connection, "try_result", body), type);
+  }
+
+  /** Sets the result, which is stored as JSON of at most 64 KiB. */
+  public void result(Object value) {
+    result = value;
+  }
+
+  /** Sets the end of a tcc Try's reservation, before which the transaction is decided. */
+  public void expiresAt(Instant instant) {
+    expiresAt = instant;
+  }
+
+  /** Leaves the operation open after the commit, until {@link Participant#complete} ends it. */
+  public void pending() {
+    isPending = true;
+  }
+}

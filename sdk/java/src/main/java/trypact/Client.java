@@ -1,0 +1,169 @@
+package trypact;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.net.URI;
+import java.net.URLEncoder;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.List;
+import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeoutException;
+import trypact.TrypactException.Cancelled;
+import trypact.TrypactException.OutcomeUnknown;
+
+/** Starts transactions. It is thread-safe, and repeats each request with the same xid. */
+public final class Client {
+  private static final long SECOND_NS = 1_000_000_000;
+  // The coordinator answers within 20 s, so after this time the connection is probably dead.
+  private static final long ATTEMPT_NS = 30 * SECOND_NS;
+  private static final Set<String> CANCELLED =
+      Set.of("BRANCH_REFUSED", "TRANSACTION_CANCELLED", "TRANSACTION_FAILED", "ALREADY_CANCELLED");
+  // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
+  private static final Set<String> FINAL =
+      Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED");
+
+  private final String url;
+  private final String token;
+  private final Duration deadline;
+  private final HttpClient http;
+
+  /** Reads TRYPACT_URL (by default that of `trypact dev`) and TRYPACT_TOKEN; repeats for 60 s. */
+  public Client() {
+    this(
+        System.getenv().getOrDefault("TRYPACT_URL", "http://127.0.0.1:7080"),
+        System.getenv("TRYPACT_TOKEN"),
+        Duration.ofSeconds(60));
+  }
+
+  /** The token may be null. The deadline is the time for which each request is repeated. */
+  public Client(String url, String token, Duration deadline) {
+    this(url, token, deadline, HttpClient.newHttpClient());
+  }
+
+  /** The HTTP client can set a proxy or the trusted certificates. */
+  public Client(String url, String token, Duration deadline, HttpClient http) {
+    this.url = url.replaceFirst("/+$", "");
+    this.token = token == null ? "" : token.strip();
+    this.deadline = deadline;
+    this.http = http;
+  }
+
+  /** Returns a transaction with a random xid. Nothing is sent yet. */
+  public Transaction transaction(String name) {
+    return transaction(name, UUID.randomUUID().toString());
+  }
+
+  /** Returns a transaction with an xid of the caller, which is its idempotency key. */
+  public Transaction transaction(String name, String xid) {
+    return new Transaction(this, name, xid);
+  }
+
+  /** Returns the current state of a transaction. */
+  public Outcome get(String xid) {
+    return new Outcome(repeat("GET", xid, "", null, "xid"));
+  }
+
+  void report(String xid, String branchId, JsonNode answer) {
+    Duration brief = Collections.min(List.of(deadline, Duration.ofSeconds(5)));
+    new Client(url, token, brief, http)
+        .repeat("POST", xid, "/branches/" + escape(branchId) + "/report", answer, "accepted");
+  }
+
+  /** Sends a request until it gets a final answer; a successful one has the expected field. */
+  JsonNode repeat(String method, String xid, String path, JsonNode body, String expected) {
+    HttpRequest request = request(method, escape(xid) + path, body);
+    long end = System.nanoTime() + deadline.toNanos();
+    boolean mayHaveRun = false;
+    try {
+      for (long backoff = SECOND_NS / 20; ; backoff = Math.min(2 * backoff, 2 * SECOND_NS)) {
+        long pause = ThreadLocalRandom.current().nextLong(backoff / 2, backoff);
+        Exception last;
+        try {
+          var response = send(request, Math.min(ATTEMPT_NS, end - System.nanoTime()));
+          int status = response.statusCode();
+          String delay = response.headers().firstValue("retry-after").orElse("");
+          pause += delay.matches("\\d{1,6}") ? Long.parseLong(delay) * SECOND_NS : 0;
+          JsonNode answer = parse(response, status < 300 ? "json" : "problem+json");
+          if (status == 200 && answer.has(expected)) {
+            return answer;
+          }
+          if (status < 400 || !answer.has("code")) {
+            throw new IOException("status " + status + " without a final answer");
+          }
+          TrypactException error = errorOf(xid, answer);
+          if (error instanceof Cancelled || FINAL.contains(error.code())) {
+            throw error;
+          }
+          if (status < 500 && status != 429 && status != 408) {
+            throw mayHaveRun ? new OutcomeUnknown(xid, error) : error;
+          }
+          mayHaveRun |= status >= 500;
+          last = error;
+        } catch (IOException | ExecutionException | TimeoutException error) {
+          mayHaveRun = true;
+          last = error;
+        }
+        if (pause >= end - System.nanoTime()) {
+          throw mayHaveRun ? new OutcomeUnknown(xid, last) : (TrypactException) last;
+        }
+        NANOSECONDS.sleep(pause);
+      }
+    } catch (InterruptedException error) {
+      Thread.currentThread().interrupt();
+      throw new OutcomeUnknown(xid, error);
+    }
+  }
+
+  static String escape(String segment) {
+    return URLEncoder.encode(segment, UTF_8).replace("+", "%20");
+  }
+
+  private HttpRequest request(String method, String path, JsonNode body) {
+    var request = HttpRequest.newBuilder(URI.create(url + "/v1/transactions/" + path));
+    if (!token.isEmpty()) {
+      request.header("authorization", "Bearer " + token);
+    }
+    if (body != null) {
+      request.header("content-type", "application/json");
+      request.method(method, HttpRequest.BodyPublishers.ofString(body.toString()));
+    }
+    return request.version(HttpClient.Version.HTTP_1_1).build();
+  }
+
+  /** Limits the time of the whole response, whereas a request's timeout ends with the headers. */
+  private HttpResponse<byte[]> send(HttpRequest request, long timeoutNs)
+      throws InterruptedException, ExecutionException, TimeoutException {
+    var response = http.sendAsync(request, HttpResponse.BodyHandlers.ofByteArray());
+    try {
+      return response.get(timeoutNs, NANOSECONDS);
+    } finally {
+      response.cancel(true);
+    }
+  }
+
+  private static JsonNode parse(HttpResponse<byte[]> response, String subtype) throws IOException {
+    String type = response.headers().firstValue("content-type").orElse("");
+    if (!type.startsWith("application/" + subtype)) {
+      throw new IOException("status " + response.statusCode() + " with the content type " + type);
+    }
+    return Json.MAPPER.readTree(response.body());
+  }
+
+  private static TrypactException errorOf(String xid, JsonNode problem) {
+    String code = problem.path("code").asText();
+    String detail = problem.path("detail").asText();
+    return CANCELLED.contains(code)
+        ? new Cancelled(xid, code, detail, problem.path("reason").asText())
+        : new TrypactException(xid, code, detail, null);
+  }
+}

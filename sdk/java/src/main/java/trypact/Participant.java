@@ -1,0 +1,287 @@
+package trypact;
+
+import static java.lang.System.Logger.Level.ERROR;
+import static java.lang.System.Logger.Level.WARNING;
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.databind.JsonMappingException;
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.io.InputStream;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.function.UnaryOperator;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
+
+/**
+ * Answers the coordinator's calls: verifies the signature, and runs a handler in one local
+ * transaction with the fence. Add all handlers before the first call.
+ */
+public final class Participant {
+  /** The HTTP response to a call. The body is JSON, to be sent in UTF-8. */
+  public record Response(int status, Map<String, String> headers, String body) {}
+
+  private record Route<P>(Class<P> type, Handler<Call<P>> handler) {}
+
+  static final int BODY_BYTES_MAX = 1 << 20;
+  private static final System.Logger LOG = System.getLogger("trypact");
+  private static final String JSON = "application/json";
+
+  private final Transactions transactions;
+  private final Signatures signatures;
+  private final Map<List<String>, Route<?>> routes = new LinkedHashMap<>();
+  private final Map<Class<?>, String> reasons = new LinkedHashMap<>();
+
+  /** Reads TRYPACT_SIGNING_SECRET, and throws IllegalArgumentException if it is not set. */
+  public Participant(Transactions transactions) {
+    this(transactions, System.getenv("TRYPACT_SIGNING_SECRET"));
+  }
+
+  public Participant(Transactions transactions, String signingSecret) {
+    this.transactions = transactions;
+    this.signatures = new Signatures(signingSecret);
+  }
+
+  /** Adds a tcc action, such as "wallet.debit". The type is Void if it has no payload. */
+  public <P> Participant tcc(
+      String action,
+      Class<P> type,
+      Handler<Call<P>> reserve,
+      Handler<Call<P>> confirm,
+      Handler<Call<P>> cancel) {
+    return add(action, "tcc", "try", type, reserve)
+        .add(action, "tcc", "confirm", type, confirm)
+        .add(action, "tcc", "cancel", type, cancel);
+  }
+
+  /** Adds a saga step with its compensation. */
+  public <P> Participant saga(
+      String action, Class<P> type, Handler<Call<P>> step, Handler<Call<P>> compensate) {
+    return add(action, "saga", "try", type, step).add(action, "saga", "cancel", type, compensate);
+  }
+
+  /** Adds an action that receives messages and notices. */
+  public <P> Participant message(String action, Class<P> type, Handler<Call<P>> deliver) {
+    return add(action, "message", "deliver", type, deliver)
+        .add(action, "notice", "deliver", type, deliver);
+  }
+
+  /** Refuses a Try that throws this exception, so that business code needs no {@link Refusal}. */
+  public Participant refuseOn(Class<? extends Exception> type, String reason) {
+    reasons.put(type, Objects.requireNonNull(reason));
+    return this;
+  }
+
+  private <P> Participant add(
+      String action, String kind, String operation, Class<P> type, Handler<Call<P>> handler) {
+    var route = new Route<>(type, Objects.requireNonNull(handler));
+    if (routes.putIfAbsent(List.of(action, kind, operation), route) != null) {
+      throw new IllegalArgumentException(action + " has " + kind + " handlers already");
+    }
+    return this;
+  }
+
+  /**
+   * Answers one POST request.
+   *
+   * @param headers returns the value of a header, or null
+   * @param request the raw body, because the signature covers its bytes
+   * @throws IOException if the body cannot be read
+   */
+  public Response handle(UnaryOperator<String> headers, InputStream request) throws IOException {
+    byte[] bytes = request.readNBytes(BODY_BYTES_MAX + 1);
+    if (bytes.length > BODY_BYTES_MAX) {
+      return error(413, "body_too_large");
+    }
+    JsonNode fields;
+    try {
+      signatures.verify(headers, bytes);
+      fields = Json.MAPPER.readTree(bytes);
+    } catch (SecurityException error) {
+      String hint = bytes.length == 0 ? "; the body is empty, or a filter has read it" : "";
+      LOG.log(WARNING, "rejected a call: " + error.getMessage() + hint);
+      return error(401, "invalid_signature");
+    } catch (JsonProcessingException error) {
+      return error(400, "invalid_json");
+    }
+    var key = Stream.of("action", "kind", "operation").map(n -> fields.path(n).asText()).toList();
+    String subject = String.join(" ", key) + " of " + fields.path("xid").asText();
+    if (!routes.containsKey(key)) {
+      LOG.log(ERROR, "no handler for " + subject);
+      return error(500, "no_handler");
+    }
+    var run = new Run(new String(bytes, UTF_8), fields);
+    try {
+      String text = run.answer(routes.get(key));
+      JsonNode answer = Json.MAPPER.readTree(text);
+      int status = answer.has("pending") ? 202 : answer.has("error") ? 500 : 200;
+      return new Response(status, Map.of("content-type", JSON), text);
+    } catch (RetryLater later) {
+      var delay = Map.of("content-type", JSON, "retry-after", Long.toString(later.delaySeconds));
+      return new Response(503, delay, "{}");
+    } catch (Throwable error) {
+      LOG.log(ERROR, subject + " failed; the coordinator repeats the call", error);
+      // SQLSTATE 08 is a lost connection, and 57P is PostgreSQL's end of a session.
+      boolean isDatabase = !run.hasEntered || hasSqlState(error, "(08|57P).*");
+      return error(500, isDatabase ? "database_unavailable" : "handler_failed");
+    }
+  }
+
+  /**
+   * Completes a pending operation together with its effect, and reports it to the coordinator. A
+   * lost report is only logged, because the coordinator calls again and gets the same answer.
+   *
+   * @param operation "try", "confirm", "cancel" or "deliver"
+   * @param effect writes in the same local transaction; after an exception, the operation stays
+   *     pending
+   * @return null if the operation was pending; otherwise the branch's status, and nothing is
+   *     written
+   */
+  public String complete(
+      Client client,
+      String xid,
+      String branchId,
+      String operation,
+      Object result,
+      Handler<Connection> effect)
+      throws Exception {
+    ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", Json.MAPPER.valueToTree(result));
+    return finish(client, xid, branchId, operation, answer, effect);
+  }
+
+  /** Completes a pending operation as refused, and returns what {@link #complete} returns. */
+  public String refuse(Client client, String xid, String branchId, String operation, String reason)
+      throws Exception {
+    ObjectNode answer = Json.MAPPER.createObjectNode().put("refused", reason);
+    return finish(client, xid, branchId, operation, answer, connection -> {});
+  }
+
+  private String finish(
+      Client client,
+      String xid,
+      String id,
+      String operation,
+      ObjectNode answer,
+      Handler<Connection> effect)
+      throws Exception {
+    String status =
+        transactions.run(
+            db -> {
+              String found = Routines.call(db, "complete", xid, id, operation, answer.toString());
+              if (found == null) {
+                runEffect(db, effect);
+              }
+              return found;
+            });
+    try {
+      if (status == null) {
+        client.report(xid, id, answer.put("operation", operation));
+      }
+    } catch (TrypactException error) {
+      LOG.log(WARNING, "the report failed, so the result waits for the next call", error);
+    }
+    return status;
+  }
+
+  /**
+   * Throws if the transaction ends within the effect, as `trypact_ok` does for a handler. After a
+   * deadlock that the effect has caught, MySQL would commit the next statements without the fence.
+   */
+  private void runEffect(Connection db, Handler<Connection> effect) throws Exception {
+    try (Statement statement = db.createStatement()) {
+      statement.execute("SAVEPOINT trypact_effect");
+      effect.run(Routines.withoutCommit(db));
+      transactions.flush();
+      statement.execute("RELEASE SAVEPOINT trypact_effect");
+    }
+  }
+
+  private static Response error(int status, String code) {
+    return new Response(status, Map.of("content-type", JSON), "{\"error\":\"" + code + "\"}");
+  }
+
+  private static boolean hasSqlState(Throwable error, String pattern) {
+    return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+        .limit(32)
+        .anyMatch(e -> e instanceof SQLException sql && ("" + sql.getSQLState()).matches(pattern));
+  }
+
+  private static <P> P decode(JsonNode payload, Class<P> type) throws IOException {
+    try {
+      P value = Json.MAPPER.treeToValue(payload, type);
+      if (value == null && type != Void.class && type != Object.class) {
+        throw new Refusal("invalid payload: it is missing", true);
+      }
+      return value;
+    } catch (InvalidDefinitionException error) {
+      throw error; // The fault is in the class, so a retry after a deployment can succeed.
+    } catch (JsonProcessingException error) {
+      // Jackson's message is only logged, because it quotes values and class names.
+      LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
+      String path =
+          error instanceof JsonMappingException mapping
+              ? mapping.getPath().stream()
+                  .map(
+                      at -> at.getIndex() < 0 ? "." + at.getFieldName() : "[" + at.getIndex() + "]")
+                  .collect(Collectors.joining())
+              : "";
+      throw new Refusal("invalid payload: $" + path + " is missing or does not fit", true);
+    }
+  }
+
+  /** The local transactions of one call. */
+  private final class Run {
+    private final String body;
+    private final JsonNode fields;
+    private boolean hasEntered;
+
+    Run(String body, JsonNode fields) {
+      this.body = body;
+      this.fields = fields;
+    }
+
+    String answer(Route<?> route) throws Exception {
+      try {
+        return transactions.run(db -> fenced(route, db));
+      } catch (Refusal refusal) {
+        String routine = refusal.failed ? "fail" : "refuse";
+        return transactions.run(db -> Routines.call(db, routine, body, refusal.getMessage()));
+      }
+    }
+
+    private <P> String fenced(Route<P> route, Connection db) throws Exception {
+      String answer = Routines.call(db, "enter", body);
+      if (answer != null) {
+        return answer;
+      }
+      hasEntered = true;
+      P payload = decode(fields.path("payload"), route.type);
+      var call = new Call<>(body, fields, payload, Routines.withoutCommit(db));
+      try {
+        route.handler.run(call);
+        transactions.flush();
+      } catch (Exception error) {
+        for (var reason : reasons.entrySet()) {
+          if (reason.getKey().isInstance(error)
+              && fields.path("operation").asText().equals("try")) {
+            throw new Refusal(reason.getValue());
+          }
+        }
+        throw error;
+      }
+      String result = Json.MAPPER.writeValueAsString(call.result);
+      return call.isPending
+          ? Routines.call(db, "pending", body)
+          : Routines.call(db, "ok_until", body, result, Objects.toString(call.expiresAt, null));
+    }
+  }
+}

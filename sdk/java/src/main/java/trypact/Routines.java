@@ -1,0 +1,51 @@
+package trypact;
+
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Proxy;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.util.Collections;
+
+/** Calls the fence's routines, and keeps business code inside of their local transaction. */
+final class Routines {
+  private Routines() {}
+
+  static String call(Connection connection, String name, String... values) throws SQLException {
+    boolean isPostgres = connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
+    String marks = String.join(", ", Collections.nCopies(values.length, "?"));
+    String sql = (isPostgres ? "SELECT" : "CALL") + " trypact_" + name + "(" + marks + ")";
+    try (PreparedStatement statement = connection.prepareStatement(sql)) {
+      for (int i = 0; i < values.length; i++) {
+        statement.setString(i + 1, values[i]);
+      }
+      try (ResultSet rows = statement.executeQuery()) {
+        rows.next();
+        return rows.getString(1);
+      }
+    }
+  }
+
+  static Connection withoutCommit(Connection connection) {
+    return (Connection)
+        Proxy.newProxyInstance(
+            Routines.class.getClassLoader(),
+            new Class<?>[] {Connection.class},
+            (proxy, method, arguments) -> {
+              String name = method.getName();
+              if (name.equals("close")) {
+                return null;
+              }
+              if (arguments == null && (name.equals("commit") || name.equals("rollback"))
+                  || name.equals("setAutoCommit") && (boolean) arguments[0]) {
+                throw new SQLException("a handler must not call " + name + "; the fence does that");
+              }
+              try {
+                return method.invoke(connection, arguments);
+              } catch (InvocationTargetException error) {
+                throw error.getCause();
+              }
+            });
+  }
+}

@@ -1,0 +1,61 @@
+package trypact;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.security.GeneralSecurityException;
+import java.security.MessageDigest;
+import java.time.Instant;
+import java.util.Arrays;
+import java.util.Base64;
+import java.util.function.UnaryOperator;
+import javax.crypto.Mac;
+import javax.crypto.spec.SecretKeySpec;
+
+/** Verifies signatures as https://www.standardwebhooks.com specifies them. */
+final class Signatures {
+  private static final String PREFIX = "whsec_";
+  private static final long TOLERANCE_S = 300;
+  private final SecretKeySpec key;
+
+  Signatures(String secret) {
+    if (secret == null || secret.isBlank() || secret.strip().equals(PREFIX)) {
+      throw new IllegalArgumentException(
+          "the participant has no signing secret; set TRYPACT_SIGNING_SECRET to the secret that"
+              + " `trypact participant add` has printed");
+    }
+    byte[] bytes =
+        secret.startsWith(PREFIX)
+            ? Base64.getDecoder().decode(secret.strip().substring(PREFIX.length()))
+            : secret.getBytes(UTF_8);
+    key = new SecretKeySpec(bytes, "HmacSHA256");
+  }
+
+  /** Throws SecurityException unless the request is signed with the key, and recent. */
+  void verify(UnaryOperator<String> headers, byte[] body) {
+    String id = headers.apply("webhook-id");
+    String timestamp = headers.apply("webhook-timestamp");
+    String received = headers.apply("webhook-signature");
+    if (id == null || received == null || timestamp == null || !timestamp.matches("\\d{1,18}")) {
+      throw new SecurityException("a signature header is missing or invalid");
+    }
+    byte[] expected = sign(id, timestamp, body).getBytes(UTF_8);
+    if (Arrays.stream(received.split(" "))
+        .noneMatch(one -> MessageDigest.isEqual(expected, one.getBytes(UTF_8)))) {
+      throw new SecurityException("no signature matches the signing secret");
+    }
+    if (Math.abs(Instant.now().getEpochSecond() - Long.parseLong(timestamp)) > TOLERANCE_S) {
+      throw new SecurityException("the timestamp differs from this clock by more than 5 minutes");
+    }
+  }
+
+  String sign(String id, String timestamp, byte[] body) {
+    try {
+      Mac mac = Mac.getInstance(key.getAlgorithm());
+      mac.init(key);
+      mac.update((id + "." + timestamp + ".").getBytes(UTF_8));
+      return "v1," + Base64.getEncoder().encodeToString(mac.doFinal(body));
+    } catch (GeneralSecurityException error) {
+      throw new IllegalStateException(error);
+    }
+  }
+}

@@ -1,0 +1,47 @@
+package trypact;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import javax.sql.DataSource;
+
+/** Runs local transactions in the database that has the fence and the business tables. */
+public interface Transactions {
+  /** The statements of one local transaction. */
+  interface Work<T> {
+    T run(Connection connection) throws Exception;
+  }
+
+  /** Runs the work in a new transaction. Returns only after the commit; rolls back otherwise. */
+  <T> T run(Work<T> work) throws Exception;
+
+  /** Sends the writes that an ORM has buffered in this thread's transaction. */
+  default void flush() {}
+
+  /** Returns transactions of plain JDBC. With Spring, use {@link SpringTransactions} instead. */
+  static Transactions jdbc(DataSource database) {
+    return new Transactions() {
+      @Override
+      public <T> T run(Work<T> work) throws Exception {
+        try (Connection connection = database.getConnection()) {
+          boolean autoCommit = connection.getAutoCommit();
+          connection.setAutoCommit(false);
+          try {
+            T result = work.run(connection);
+            connection.commit();
+            connection.setAutoCommit(autoCommit);
+            return result;
+          } catch (Throwable error) {
+            try {
+              connection.rollback();
+              // Only after a successful rollback, because enabling auto-commit commits.
+              connection.setAutoCommit(autoCommit);
+            } catch (SQLException second) {
+              error.addSuppressed(second);
+            }
+            throw error;
+          }
+        }
+      }
+    };
+  }
+}

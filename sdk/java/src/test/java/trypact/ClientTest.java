@@ -1,0 +1,260 @@
+package trypact;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import java.io.IOException;
+import java.math.BigDecimal;
+import java.net.InetSocketAddress;
+import java.net.ServerSocket;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.time.Duration;
+import java.util.List;
+import java.util.Queue;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.Executors;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.LinkedBlockingQueue;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import trypact.TrypactException.Cancelled;
+import trypact.TrypactException.OutcomeUnknown;
+
+/**
+ * Needs a coordinator at TRYPACT_URL. It has the participant `bank` with the tcc action `debit`,
+ * the secret TRYPACT_SIGNING_SECRET, and the URL http://127.0.0.1:PORT/trypact.
+ */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+@Timeout(120)
+class ClientTest {
+  record Debit(BigDecimal amount, String then) {}
+
+  private static final BigDecimal AMOUNT = new BigDecimal("12345678901234567890.123456789");
+  private static final BlockingQueue<String> PENDING = new LinkedBlockingQueue<>();
+  // What the proxy does with the next requests. Without a fault, it forwards the request.
+  private static final Queue<Handler<HttpExchange>> FAULTS = new ConcurrentLinkedQueue<>();
+  private static final HttpClient HTTP = HttpClient.newHttpClient();
+  private static Database database;
+  private static Participant bank;
+  private static HttpServer server;
+  private static String proxy;
+
+  private final String xid = Database.id();
+  private final Client client = new Client(proxy, null, Duration.ofSeconds(60));
+
+  @BeforeAll
+  static void serveParticipantAndProxy() throws IOException {
+    database = Database.all().get(0);
+    bank = new Participant(Transactions.jdbc(database.pool));
+    bank.tcc("bank.debit", Debit.class, ClientTest::reserve, Database::write, call -> {});
+    int port = Integer.parseInt(System.getenv("PORT"));
+    proxy = "http://127.0.0.1:" + port;
+    server = HttpServer.create(new InetSocketAddress("127.0.0.1", port), 0);
+    server.setExecutor(Executors.newCachedThreadPool());
+    server.createContext(
+        "/trypact",
+        exchange -> {
+          var answer =
+              bank.handle(exchange.getRequestHeaders()::getFirst, exchange.getRequestBody());
+          respond(exchange, answer.status(), answer.headers().get("content-type"), answer.body());
+        });
+    server.createContext("/v1", ClientTest::proxy);
+    server.start();
+  }
+
+  @AfterAll
+  static void stop() {
+    server.stop(0);
+  }
+
+  @BeforeEach
+  void clearFaults() {
+    FAULTS.clear();
+  }
+
+  private static void reserve(Call<Debit> call) {
+    switch (call.payload().then()) {
+      case "refuse" -> throw new Refusal("NO");
+      case "pend" -> {
+        call.pending();
+        PENDING.add(call.xid());
+      }
+      default -> call.result(call.payload().amount());
+    }
+  }
+
+  private static Branch debit(String then) {
+    return Branch.tcc("bank.debit", new Debit(AMOUNT, then));
+  }
+
+  private static void proxy(HttpExchange exchange) throws IOException {
+    try {
+      Handler<HttpExchange> fault = FAULTS.poll();
+      if (fault != null) {
+        fault.run(exchange);
+        return;
+      }
+      var response = forward(exchange);
+      String type = response.headers().firstValue("content-type").orElseThrow();
+      respond(exchange, response.statusCode(), type, response.body());
+    } catch (Exception error) {
+      throw new IOException(error);
+    }
+  }
+
+  private static HttpResponse<String> forward(HttpExchange exchange) throws Exception {
+    var body = HttpRequest.BodyPublishers.ofByteArray(exchange.getRequestBody().readAllBytes());
+    var request =
+        HttpRequest.newBuilder(URI.create(System.getenv("TRYPACT_URL") + exchange.getRequestURI()))
+            .version(HttpClient.Version.HTTP_1_1)
+            .header("content-type", "application/json")
+            .method(exchange.getRequestMethod(), body);
+    return HTTP.send(request.build(), HttpResponse.BodyHandlers.ofString());
+  }
+
+  private static void respond(HttpExchange exchange, int status, String type, String body)
+      throws IOException {
+    exchange.getResponseHeaders().set("content-type", type);
+    exchange.sendResponseHeaders(status, 0);
+    exchange.getResponseBody().write(body.getBytes(UTF_8));
+    exchange.close();
+  }
+
+  private static Handler<HttpExchange> problem(int status, String code) {
+    String body = "{\"code\": \"" + code + "\"}";
+    return exchange -> respond(exchange, status, "application/problem+json", body);
+  }
+
+  private static void loseResponse(HttpExchange exchange) throws Exception {
+    forward(exchange);
+    exchange.close();
+  }
+
+  @Test
+  void oneShotTransactionRunsOnceDespiteLostAndForeignResponses() {
+    FAULTS.add(problem(429, "OVERLOADED"));
+    FAULTS.add(exchange -> respond(exchange, 200, "text/html", "{\"xid\": \"page\"}"));
+    FAULTS.add(exchange -> respond(exchange, 202, "application/json", "{\"xid\": \"open\"}"));
+    FAULTS.add(ClientTest::loseResponse);
+    FAULTS.add(exchange -> respond(exchange, 409, "text/html", "{\"code\": \"BRANCH_REFUSED\"}"));
+
+    Outcome outcome = client.transaction("pay").execute(debit("ok"));
+
+    assertEquals(AMOUNT, outcome.result("debit", BigDecimal.class));
+    assertEquals("1 CONFIRMED", database.state(outcome.xid()));
+  }
+
+  /** The example of the README. */
+  private static String pay(Client client, String orderId, Object debit) {
+    try {
+      client.transaction("pay", orderId).execute(Branch.tcc("bank.debit", debit));
+      return "paid";
+    } catch (TrypactException.Cancelled cancelled) {
+      return "not paid: " + cancelled.reason();
+    } catch (TrypactException.OutcomeUnknown unknown) {
+      return "not known yet; repeat with the xid " + unknown.xid();
+    }
+  }
+
+  @Test
+  void eachOutcomeHasItsOwnResultOrException() {
+    var unreachable = new Client("http://127.0.0.1:1", null, Duration.ofMillis(200));
+    var debit = new Debit(AMOUNT, "ok");
+    assertEquals("not known yet; repeat with the xid " + xid, pay(unreachable, xid, debit));
+    assertEquals("paid", pay(client, xid, debit));
+    assertEquals("not paid: NO", pay(client, Database.id(), new Debit(AMOUNT, "refuse")));
+  }
+
+  @Test
+  void refusalAndConflictAreFinalWithAnXidThatNeedsEscaping() {
+    var transaction = new Client().transaction("pay", xid + "/+%?#");
+    var cancelled = assertThrows(Cancelled.class, () -> transaction.execute(debit("refuse")));
+    assertEquals("NO", cancelled.reason());
+    assertEquals(transaction.xid(), client.get(transaction.xid()).xid());
+    var conflict = assertThrows(TrypactException.class, () -> transaction.execute(debit("ok")));
+    assertEquals("XID_CONFLICT", conflict.code());
+  }
+
+  @Test
+  void rejectionAfterALostResponseLeavesTheOutcomeUnknown() {
+    var transaction = client.transaction("pay", xid);
+    FAULTS.add(problem(401, "UNAUTHENTICATED"));
+    var rejected = assertThrows(TrypactException.class, () -> transaction.execute(debit("ok")));
+    assertEquals("UNAUTHENTICATED", rejected.code());
+
+    FAULTS.addAll(List.of(ClientTest::loseResponse, problem(401, "UNAUTHENTICATED")));
+    assertEquals(
+        xid, assertThrows(OutcomeUnknown.class, () -> transaction.execute(debit("ok"))).xid());
+    assertEquals("confirm", transaction.execute(debit("ok")).decision());
+  }
+
+  @Test
+  void deadlineEndsAResponseThatStopsAfterItsHeaders() throws Exception {
+    try (var silent = new ServerSocket(0)) {
+      var accepted =
+          new FutureTask<>(
+              () -> {
+                var socket = silent.accept();
+                String head = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{";
+                socket.getOutputStream().write(head.getBytes(UTF_8));
+                return socket;
+              });
+      new Thread(accepted).start();
+      var hurried =
+          new Client("http://127.0.0.1:" + silent.getLocalPort(), null, Duration.ofMillis(500));
+      assertThrows(OutcomeUnknown.class, () -> hurried.transaction("pay").execute(debit("ok")));
+    }
+  }
+
+  @Test
+  void interactiveTransactionConfirmsEachBranch() {
+    try (var transaction = client.transaction("pay", xid).with("timeout_ms", 120_000)) {
+      assertEquals(AMOUNT, transaction.add(debit("ok"), BigDecimal.class));
+      assertThrows(IllegalArgumentException.class, () -> transaction.add(debit("ok"), Void.class));
+      transaction.add(debit("ok").with("id", "second"), Object.class);
+      FAULTS.add(ClientTest::loseResponse);
+      transaction.commit();
+    }
+    assertEquals("2 CONFIRMED", database.state(xid));
+  }
+
+  @Test
+  void interactiveTransactionIsCancelledWithoutACommit() {
+    try (var transaction = client.transaction("pay", xid).with("timeout_ms", 600_000)) {
+      transaction.add(debit("ok"), Object.class);
+    }
+    assertEquals("cancel", client.get(xid).decision());
+  }
+
+  @Test
+  void completionIsReported() throws Exception {
+    var transaction = new Client().transaction("pay", xid).with("timeout_ms", 120_000);
+    var running = new FutureTask<>(() -> transaction.execute(debit("pend")));
+    new Thread(running).start();
+    assertEquals(xid, PENDING.take());
+    var reports = new LinkedBlockingQueue<HttpResponse<String>>();
+    FAULTS.add(
+        exchange -> {
+          reports.add(forward(exchange));
+          exchange.close();
+        });
+
+    assertNull(bank.complete(client, xid, "debit", "try", 7, db -> Database.write(db, xid)));
+
+    assertEquals(200, reports.take().statusCode());
+    assertEquals(7, running.get().result("debit", Integer.class));
+    assertEquals("2 CONFIRMED", database.state(xid));
+  }
+}

@@ -1,0 +1,110 @@
+package trypact;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.DriverManager;
+import java.sql.SQLException;
+import java.time.Instant;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+
+/** A database of TRYPACT_TEST_DATABASES, which has the fence, with a pool of one connection. */
+final class Database {
+  static final String VARIABLE = "TRYPACT_TEST_DATABASES";
+  static final String SECRET = "whsec_dGhlIHNlY3JldCBvZiB0aGUgdGVzdHM=";
+  private static List<Database> all;
+  final HikariDataSource pool = new HikariDataSource();
+  private final String url;
+
+  private Database(String url) {
+    this.url = url;
+    pool.setJdbcUrl(url);
+    pool.setMaximumPoolSize(1);
+    query("CREATE TABLE IF NOT EXISTS effect (id VARCHAR(64) PRIMARY KEY, xid VARCHAR(64))");
+  }
+
+  static synchronized List<Database> all() {
+    if (all == null) {
+      all = Arrays.stream(System.getenv(VARIABLE).split(" ")).map(Database::new).toList();
+    }
+    return all;
+  }
+
+  boolean isPostgres() {
+    return url.startsWith("jdbc:postgresql");
+  }
+
+  Connection connect() throws SQLException {
+    return DriverManager.getConnection(url);
+  }
+
+  /** Runs a statement outside of the pool, so that it reads only committed rows. */
+  String query(String sql) {
+    try (Connection connection = connect()) {
+      return query(connection, sql);
+    } catch (SQLException error) {
+      throw new IllegalStateException(error);
+    }
+  }
+
+  static String query(Connection connection, String sql) throws SQLException {
+    try (var statement = connection.createStatement()) {
+      var rows = statement.execute(sql) ? statement.getResultSet() : null;
+      return rows != null && rows.next() ? rows.getString(1) : null;
+    }
+  }
+
+  static void write(Connection connection, String xid) throws SQLException {
+    query(connection, "INSERT INTO effect VALUES ('" + id() + "', '" + xid + "')");
+  }
+
+  static void write(Call<?> call) throws SQLException {
+    write(call.connection(), call.xid());
+  }
+
+  /** Returns the number of effects and the status of the fence row, such as "1 TRIED". */
+  String state(String xid) {
+    String where = " WHERE xid = '" + xid + "'";
+    return query("SELECT count(*) FROM effect" + where)
+        + " "
+        + query("SELECT status FROM trypact_fence" + where);
+  }
+
+  static String id() {
+    return UUID.randomUUID().toString();
+  }
+
+  static byte[] body(String xid, String kind, String operation, String payload) {
+    return """
+        {"xid": "%s", "branch_id": "b", "action": "a.b", "kind": "%s", "operation": "%s",
+         "attempt": 1, "not_after": null, "metadata": {}, "payload": %s}"""
+        .formatted(xid, kind, operation, payload)
+        .getBytes(UTF_8);
+  }
+
+  static Participant.Response send(Participant participant, byte[] body) throws IOException {
+    String now = Long.toString(Instant.now().getEpochSecond());
+    String signature = "v1,b2xk " + new Signatures(SECRET).sign("id", now, body);
+    var headers =
+        Map.of("webhook-id", "id", "webhook-timestamp", now, "webhook-signature", signature);
+    return participant.handle(headers::get, new ByteArrayInputStream(body));
+  }
+
+  /** Sends a signed call of a tcc branch; returns the status and the body without spaces. */
+  static String call(Participant participant, String xid, String operation, String payload)
+      throws IOException {
+    var response = send(participant, body(xid, "tcc", operation, payload));
+    return response.status() + " " + response.body().replace(" ", "").replace('"', '\'');
+  }
+
+  @Override
+  public String toString() {
+    return url;
+  }
+}

@@ -1,0 +1,288 @@
+package trypact;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+import static trypact.Database.SECRET;
+import static trypact.Database.call;
+import static trypact.Database.query;
+import static trypact.Database.write;
+
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.math.BigDecimal;
+import java.math.BigInteger;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.FutureTask;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.Arguments;
+import org.junit.jupiter.params.provider.MethodSource;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+
+/** Runs on each database, with plain JDBC and with Spring's transactions. */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+@ParameterizedClass
+@MethodSource("setups")
+class ParticipantTest {
+  record Debit(long cents) {}
+
+  record Exact(BigInteger count, BigDecimal rate, Object any, String text) {}
+
+  private static final String OK = "200 {'ok':null}";
+  private static final String FAILED = "500 {'error':'handler_failed'}";
+  private static final Client UNREACHABLE = new Client("http://127.0.0.1:1", null, Duration.ZERO);
+  private final String xid = Database.id();
+  private final Database database;
+  private final Transactions transactions;
+
+  ParticipantTest(Database database, Transactions transactions) {
+    this.database = database;
+    this.transactions = transactions;
+  }
+
+  static Stream<Arguments> setups() {
+    return Database.all().stream()
+        .flatMap(
+            db ->
+                Stream.of(
+                        Transactions.jdbc(db.pool),
+                        new SpringTransactions(new DataSourceTransactionManager(db.pool), db.pool))
+                    .map(transactions -> Arguments.of(db, transactions)));
+  }
+
+  private <P> Participant participant(Class<P> type, Handler<Call<P>> handler) {
+    return new Participant(transactions, SECRET).tcc("a.b", type, handler, handler, handler);
+  }
+
+  private String tryWith(Handler<Call<Void>> afterWrite) throws IOException {
+    Handler<Call<Void>> handler =
+        call -> {
+          write(call);
+          afterWrite.run(call);
+        };
+    return call(participant(Void.class, handler), xid, "try", "null");
+  }
+
+  private static <T> Handler<T> throwing(Exception error) {
+    return ignored -> {
+      throw error;
+    };
+  }
+
+  @Test
+  void numbersAndTextReachTheConfirmUnchangedAsTheResultOfTheTry() throws Exception {
+    String json =
+        "{\"count\":123456789012345678901,\"rate\":0.10,\"any\":0.1234567890123456789012,"
+            + "\"text\":\"é€😀\"}";
+    List<Exact> seen = new ArrayList<>();
+    var participant =
+        new Participant(transactions, SECRET)
+            .tcc(
+                "a.b",
+                Exact.class,
+                call -> call.result(call.payload()),
+                call -> seen.add(call.tryResult(Exact.class)),
+                Database::write);
+
+    assertEquals("200 {'ok':" + json.replace('"', '\'') + "}", call(participant, xid, "try", json));
+    assertEquals(OK, call(participant, xid, "confirm", json));
+    assertEquals(OK, call(participant, xid, "confirm", json));
+    assertEquals("[" + json + "]", Json.MAPPER.writeValueAsString(seen));
+  }
+
+  @Test
+  void sagasMessagesAndNoticesRunOnce() throws Exception {
+    var participant =
+        new Participant(transactions, SECRET)
+            .saga("a.b", Void.class, Database::write, Database::write)
+            .message("a.b", Void.class, Database::write);
+    for (String step : List.of("saga try", "saga cancel", "message deliver", "notice deliver")) {
+      String[] words = step.split(" ");
+      byte[] body = Database.body(xid + words[0], words[0], words[1], "null");
+      assertEquals(200, Database.send(participant, body).status());
+      assertEquals(200, Database.send(participant, body).status());
+    }
+    assertEquals("2 CANCELLED", database.state(xid + "saga"));
+    assertEquals("1 DELIVERED", database.state(xid + "message"));
+    assertEquals("1 DELIVERED", database.state(xid + "notice"));
+    assertEquals("500 {'error':'no_handler'}", call(participant, xid, "cancel", "null"));
+    assertEquals("0 null", database.state(xid));
+  }
+
+  @Test
+  void refusalRollsBackAndIsStored() throws Exception {
+    assertEquals("200 {'refused':'NO'}", tryWith(throwing(new Refusal("NO"))));
+    assertEquals("200 {'refused':'NO'}", tryWith(call -> {}));
+    assertEquals("0 REFUSED", database.state(xid));
+  }
+
+  @Test
+  void mappedExceptionRefusesOnlyATry() throws Exception {
+    var participant =
+        participant(Void.class, throwing(new IOException())).refuseOn(IOException.class, "NO");
+    assertEquals("200 {'refused':'NO'}", call(participant, Database.id(), "try", "null"));
+    assertEquals(OK, tryWith(call -> {}));
+    assertEquals(FAILED, call(participant, xid, "confirm", "null"));
+  }
+
+  @Test
+  void payloadThatDoesNotFitIsRefusedAsFailed() throws Exception {
+    var participant = participant(Debit.class, Database::write);
+    String tooLarge = "{\"cents\": 9223372036854775808}";
+    for (String payload :
+        List.of("{\"cents\": 5.9}", "{}", "{\"cents\": null}", tooLarge, "null", "[]")) {
+      String id = Database.id();
+      String answer = call(participant, id, "try", payload);
+      assertTrue(
+          answer.matches("200 .'refused':'invalidpayload.*'failed':true."), payload + answer);
+      assertEquals(OK, call(participant, id, "cancel", payload));
+      assertEquals("0 REFUSED", database.state(id));
+    }
+  }
+
+  @Test
+  void handlerThatFailsOrEndsTheTransactionLeavesNothing() throws Exception {
+    List<Handler<Call<Void>>> faults =
+        List.of(
+            throwing(new IOException("a secret")),
+            call -> assertEquals("an Error", ""),
+            call -> call.connection().commit(),
+            call -> call.connection().setAutoCommit(true),
+            call -> call.result("x".repeat(70_000)),
+            call -> {
+              query(call.connection(), "ROLLBACK");
+              write(call);
+            },
+            call -> {
+              catchAbortingError(call.connection());
+              write(call);
+            });
+    for (var fault : faults) {
+      assertEquals(FAILED, tryWith(fault));
+      assertEquals("0 null", database.state(xid));
+    }
+    assertEquals(OK, tryWith(call -> call.connection().close()));
+    assertEquals("1 TRIED", database.state(xid));
+  }
+
+  /** On MySQL, this is a deadlock whose victim is the connection, because it has written less. */
+  private void catchAbortingError(Connection connection) throws Exception {
+    if (database.isPostgres()) {
+      assertThrows(SQLException.class, () -> query(connection, "SELECT 1 / 0"));
+      return;
+    }
+    String first = "INSERT INTO effect VALUES ('" + Database.id() + "', '')";
+    String second = "INSERT INTO effect VALUES ('" + Database.id() + "', '')";
+    try (Connection other = database.connect()) {
+      other.setAutoCommit(false);
+      for (int i = 0; i < 30; i++) {
+        write(other, "");
+      }
+      query(connection, first);
+      query(other, second);
+      var waiting = new FutureTask<>(() -> query(other, first));
+      new Thread(waiting).start();
+      assertThrows(SQLException.class, () -> query(connection, second));
+      waiting.get();
+    }
+  }
+
+  @Test
+  void commitThatFailsIsNotAnsweredAsOk() throws Exception {
+    Transactions dying =
+        new Transactions() {
+          @Override
+          public <T> T run(Work<T> work) throws Exception {
+            return transactions.run(
+                connection -> {
+                  T result = work.run(connection);
+                  kill(connection);
+                  return result;
+                });
+          }
+        };
+    Handler<Call<Void>> write = Database::write;
+    var participant = new Participant(dying, SECRET).tcc("a.b", Void.class, write, write, write);
+
+    assertEquals("500 {'error':'database_unavailable'}", call(participant, xid, "try", "null"));
+    assertEquals("0 null", database.state(xid));
+    assertEquals(OK, tryWith(call -> {}));
+  }
+
+  private void kill(Connection connection) throws SQLException {
+    database.query(
+        database.isPostgres()
+            ? "SELECT pg_terminate_backend(%s, 30000)"
+                .formatted(query(connection, "SELECT pg_backend_pid()"))
+            : "KILL " + query(connection, "SELECT CONNECTION_ID()"));
+  }
+
+  @Test
+  void retryLaterRoundsItsDelayUp() throws Exception {
+    var participant = participant(Void.class, throwing(new RetryLater(Duration.ofMillis(1500))));
+    var response = Database.send(participant, Database.body(xid, "tcc", "try", "null"));
+    assertEquals("503 2", response.status() + " " + response.headers().get("retry-after"));
+    assertEquals("0 null", database.state(xid));
+  }
+
+  @Test
+  void expiryIsPartOfTheAnswer() throws Exception {
+    assertEquals(
+        "200 {'ok':null,'expires_at':'2100-01-01T00:00:00.123456Z'}",
+        tryWith(call -> call.expiresAt(Instant.parse("2100-01-01T00:00:00.123456789Z"))));
+  }
+
+  @Test
+  void pendingOperationIsCompletedOnceEvenIfTheReportIsLost() throws Exception {
+    var participant = participant(Void.class, Call::pending);
+    Handler<Connection> effect = connection -> write(connection, xid);
+    Handler<Connection> aborted =
+        connection -> {
+          catchAbortingError(connection);
+          write(connection, xid);
+        };
+    assertEquals("202 {'pending':true}", call(participant, xid, "try", "null"));
+
+    assertThrows(
+        SQLException.class, () -> participant.complete(UNREACHABLE, xid, "b", "try", 7, aborted));
+    assertEquals("0 TRY_PENDING", database.state(xid));
+    assertNull(participant.complete(UNREACHABLE, xid, "b", "try", 7, effect));
+    assertEquals("TRIED", participant.complete(UNREACHABLE, xid, "b", "try", 8, effect));
+    assertEquals("TRIED", participant.refuse(UNREACHABLE, xid, "b", "try", "NO"));
+
+    assertEquals("200 {'ok':7}", call(participant, xid, "try", "null"));
+    assertEquals("1 TRIED", database.state(xid));
+  }
+
+  @Test
+  void unsignedOldAndOversizedCallsAreRejected() throws Exception {
+    var participant = participant(Void.class, Database::write);
+    byte[] body = Database.body(xid, "tcc", "try", "null");
+    long now = Instant.now().getEpochSecond();
+    var secrets = Map.of(now, "another", now - 900, SECRET, now + 900, SECRET);
+    for (var entry : secrets.entrySet()) {
+      String time = entry.getKey().toString();
+      String signature = new Signatures(entry.getValue()).sign("id", time, body);
+      var headers =
+          Map.of("webhook-id", "id", "webhook-timestamp", time, "webhook-signature", signature);
+      assertEquals(401, participant.handle(headers::get, new ByteArrayInputStream(body)).status());
+    }
+    assertEquals(401, participant.handle(name -> null, new ByteArrayInputStream(body)).status());
+    assertEquals(413, Database.send(participant, new byte[(1 << 20) + 1]).status());
+    assertEquals(400, Database.send(participant, new byte[] {'{'}).status());
+    assertEquals("0 null", database.state(xid));
+    for (String secret : new String[] {null, "", "whsec_"}) {
+      assertThrows(IllegalArgumentException.class, () -> new Participant(transactions, secret));
+    }
+  }
+}

@@ -1,0 +1,158 @@
+package trypact;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.Id;
+import jakarta.persistence.Table;
+import java.io.IOException;
+import java.util.ArrayList;
+import java.util.List;
+import javax.sql.DataSource;
+import org.apache.ibatis.annotations.Insert;
+import org.apache.ibatis.annotations.Param;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.MethodSource;
+import org.mybatis.spring.SqlSessionFactoryBean;
+import org.mybatis.spring.SqlSessionTemplate;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.dao.DataIntegrityViolationException;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.SharedEntityManagerCreator;
+import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.TransactionManager;
+import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionInterceptor;
+
+/** Business code with @Transactional, JdbcTemplate, JPA and MyBatis joins the fence. */
+@EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
+@ParameterizedClass
+@MethodSource("setups")
+class SpringTransactionsTest {
+  @Entity
+  @Table(name = "effect")
+  static class Effect {
+    @Id String id;
+    String xid;
+  }
+
+  interface Mapper {
+    @Insert("INSERT INTO effect VALUES (#{id}, #{xid})")
+    void insert(@Param("id") String id, @Param("xid") String xid);
+  }
+
+  interface Service {
+    /** Writes three effects, and then throws the error unless it is null. */
+    @Transactional
+    void write(String xid, Exception error) throws Exception;
+  }
+
+  record Setup(Database database, JpaTransactionManager manager, Service service) {}
+
+  private static final String FAILED = "500 {'error':'handler_failed'}";
+  private final String xid = Database.id();
+  private final Setup setup;
+
+  SpringTransactionsTest(Setup setup) {
+    this.setup = setup;
+  }
+
+  static List<Setup> setups() throws Exception {
+    var setups = new ArrayList<Setup>();
+    for (Database database : Database.all()) {
+      var jpa = new LocalContainerEntityManagerFactoryBean();
+      jpa.setDataSource(database.pool);
+      jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+      jpa.setManagedTypes(PersistenceManagedTypes.of(Effect.class.getName()));
+      jpa.afterPropertiesSet();
+      var manager = new JpaTransactionManager(jpa.getObject());
+      var proxy = new ProxyFactory(service(database, jpa));
+      proxy.addAdvice(
+          new TransactionInterceptor(
+              (TransactionManager) manager, new AnnotationTransactionAttributeSource()));
+      setups.add(new Setup(database, manager, (Service) proxy.getProxy()));
+    }
+    return setups;
+  }
+
+  private static Service service(Database database, LocalContainerEntityManagerFactoryBean jpa)
+      throws Exception {
+    EntityManager entities = SharedEntityManagerCreator.createSharedEntityManager(jpa.getObject());
+    var sessions = new SqlSessionFactoryBean();
+    sessions.setDataSource(database.pool);
+    sessions.getObject().getConfiguration().addMapper(Mapper.class);
+    Mapper mapper = new SqlSessionTemplate(sessions.getObject()).getMapper(Mapper.class);
+    return (xid, error) -> {
+      new JdbcTemplate(database.pool)
+          .update("INSERT INTO effect VALUES (?, ?)", Database.id(), xid);
+      mapper.insert(Database.id(), xid);
+      var effect = new Effect();
+      effect.id = xid;
+      effect.xid = xid;
+      entities.persist(effect);
+      if (error != null) {
+        throw error;
+      }
+    };
+  }
+
+  private Participant participant(DataSource pool, Handler<Call<Void>> handler) {
+    return new Participant(new SpringTransactions(setup.manager, pool), Database.SECRET)
+        .tcc("a.b", Void.class, handler, handler, handler)
+        .refuseOn(DataIntegrityViolationException.class, "DUPLICATE");
+  }
+
+  private void check(String answer, String state, Handler<Call<Void>> handler) throws IOException {
+    assertEquals(
+        answer, Database.call(participant(setup.database.pool, handler), xid, "try", "null"));
+    assertEquals(state, setup.database.state(xid));
+  }
+
+  @Test
+  void allWritesCommitWithTheFenceRow() throws Exception {
+    check("200 {'ok':null}", "3 TRIED", call -> setup.service.write(xid, null));
+  }
+
+  @Test
+  void refusalThroughATransactionalMethodIsStored() throws Exception {
+    check("200 {'refused':'NO'}", "0 REFUSED", call -> setup.service.write(xid, new Refusal("NO")));
+  }
+
+  @Test
+  void checkedExceptionRollsBack() throws Exception {
+    check(FAILED, "0 null", call -> setup.service.write(xid, new IOException()));
+  }
+
+  @Test
+  void caughtExceptionOfATransactionalMethodIsNotAnsweredAsOk() throws Exception {
+    var error = new IllegalStateException();
+    check(
+        FAILED,
+        "0 null",
+        call -> assertThrows(IllegalStateException.class, () -> setup.service.write(xid, error)));
+  }
+
+  @Test
+  void violationThatJpaFindsAtTheFlushCanRefuse() throws Exception {
+    setup.database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
+    check("200 {'refused':'DUPLICATE'}", "0 REFUSED", call -> setup.service.write(xid, null));
+  }
+
+  @Test
+  void dataSourceOfAnotherManagerIsRejected() throws Exception {
+    var other = new DelegatingDataSource(setup.database.pool);
+    var participant = participant(other, call -> setup.service.write(xid, null));
+    assertEquals(
+        "500 {'error':'database_unavailable'}", Database.call(participant, xid, "try", "null"));
+    assertEquals("0 null", setup.database.state(xid));
+  }
+}

@@ -1,0 +1,78 @@
+"""The library for Java: its own tests, its README, and its example under the conformance suite."""
+
+import re
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.integration.languages import wallet
+from tests.integration.languages.services import (
+    SECRET,
+    TOOL_SECONDS_MAX,
+    check_conformance,
+    install_fence,
+    run_tool,
+)
+from tests.servers.process import BIN, free_address, free_port, start_coordinator
+
+
+@pytest.mark.maven
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+def test_java_library_passes_its_own_tests(
+    postgres_url: str, mysql_url: str, tmp_path: Path
+) -> None:
+    wallet.build()
+    install_fence(postgres_url)
+    install_fence(mysql_url)
+    postgres, http, port = urlsplit(postgres_url), free_address(), free_port()
+    (tmp_path / "secret").write_text(SECRET)
+    coordinator, server = start_coordinator(
+        f"sqlite:///{tmp_path}/journal.db", arguments=("--http-listen", http)
+    )
+    try:
+        add = ("participant", "add", "bank", "--action", "debit:tcc", "--secret-file", "secret")
+        url = f"http://127.0.0.1:{port}/trypact"
+        run_tool([BIN / "trypact", *add, "--url", url, "--server", server], tmp_path)
+        output = wallet.maven(
+            wallet.LIBRARY,
+            "test",
+            TRYPACT_TEST_DATABASES=f"jdbc:{mysql_url} jdbc:postgresql://{postgres.hostname}:"
+            f"{postgres.port}{postgres.path}?user={postgres.username}",
+            TRYPACT_URL=f"http://{http}",
+            TRYPACT_SIGNING_SECRET=SECRET,
+            PORT=str(port),
+        )
+    finally:
+        coordinator.kill()
+
+    assert re.search(r"Tests run: [1-9]\d+, Failures: 0, Errors: 0, Skipped: 0\n", output), output
+
+
+@pytest.mark.maven
+@pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.curl
+def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None:
+    install_fence(mysql_url)
+    with wallet.start_wallet(mysql_url, SECRET) as service:
+        assert service.get("/accounts/ada") == {"balance": 1_000_000, "frozen": 0}
+        check_conformance(
+            service,
+            "wallet.debit",
+            # The note shows that the signature is verified on bytes, not on decoded text.
+            payload={"account": "ada", "cents": 510, "note": "é€😀"},
+            refused={"account": "ada", "cents": 2_000_000},
+            probe="/accounts/ada",
+            table="account",
+        )
+
+
+@pytest.mark.reads_repository
+def test_java_readme_quotes_code_that_runs() -> None:
+    files = [*wallet.LIBRARY.glob("src/**/*.java"), *wallet.EXAMPLE.glob("src/**/*.java")]
+    code = " ".join(" ".join(file.read_text() for file in files).split())
+    readme = (wallet.LIBRARY / "README.md").read_text()
+    snippets = re.findall(r"```java\n(.*?)```", readme, re.DOTALL)
+
+    assert snippets
+    assert [one for one in snippets if " ".join(one.split()) not in code] == []

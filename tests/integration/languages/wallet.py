@@ -1,0 +1,53 @@
+"""Builds the library for Java and its example, the wallet."""
+
+from pathlib import Path
+
+from tests.integration.languages.services import Service, build_once, run_tool
+from tests.repo_rules.repository import ROOT
+from tests.servers.programs import require
+
+LIBRARY = ROOT / "sdk" / "java"
+EXAMPLE = ROOT / "examples" / "java"
+# The JVMs of the tests end before the optimizing compiler would pay off.
+_QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+# The crash cases start the example 13 times. A JVM starts faster with an archive of the loaded
+# classes (class data sharing), which requires unpacked jars.
+_JAR = EXAMPLE / "target" / "unpacked" / "wallet.jar"
+_ARCHIVE = _JAR.with_suffix(".jsa")
+
+
+def maven(folder: Path, *arguments: str, **variables: str) -> str:
+    """Run Maven; return its output, or fail with it."""
+    command = [require("maven")[0], "--batch-mode", "--no-transfer-progress", *arguments]
+    return run_tool(command, folder, {"MAVEN_OPTS": " ".join(_QUICK_JVM), **variables})
+
+
+def build() -> None:
+    """Install the library, which checks its format, and package the example."""
+    build_once("java", _build)
+
+
+def start_wallet(database_url: str, secret: str, port: int = 0) -> Service:
+    """Build and start the example. Needs the marker `maven`."""
+    build()
+    command = [*_java(), f"-XX:SharedArchiveFile={_ARCHIVE}", "-jar", _JAR]
+    ready = "Started WalletApplication"
+    return Service(command, database_url, secret=secret, ready=ready, port=port)
+
+
+def _java() -> list[str | Path]:
+    return [require("maven")[1].resolve().with_name("java"), *_QUICK_JVM]
+
+
+def _build() -> None:
+    maven(LIBRARY, "install", "-Dmaven.test.skip")
+    maven(EXAMPLE, "package", "-Dmaven.test.skip")
+    unpack = ("extract", "--force", "--destination", _JAR.parent)
+    run_tool([*_java(), "-Djarmode=tools", "-jar", "target/wallet.jar", *unpack], EXAMPLE)
+    # This run ends before it connects to a database.
+    record = (f"-XX:ArchiveClassesAtExit={_ARCHIVE}", "-Dspring.context.exit=onRefresh")
+    run_tool(
+        [*_java(), *record, "-jar", _JAR, "--spring.sql.init.mode=never"],
+        EXAMPLE,
+        {"DATABASE_URL": "mysql://unused", "TRYPACT_SIGNING_SECRET": "unused"},
+    )
