@@ -14,6 +14,7 @@ from trypact.protocol.certificate import ServerCertificate
 from trypact.v1 import access_pb2, access_pb2_grpc
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.cli.certificates import write_certificates
+from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server import interceptor, wire
 from trypact_coordinator.settings import Settings
 
@@ -26,7 +27,7 @@ from tests.integration.http_api.harness import (
     serve_http,
     until,
 )
-from tests.integration.server.harness import Harness, registration
+from tests.integration.server.harness import Harness, branch, registration, run_harness
 
 pytestmark = pytest.mark.long
 
@@ -202,3 +203,38 @@ async def test_shutdown_ends_waiting_requests_with_an_unknown_outcome(harness: H
 
     assert problem(response) == (503, "SHUTTING_DOWN")
     assert (response.headers["retry-after"], response.headers["connection"]) == ("1", "close")
+
+
+async def test_forwarded_request_ends_when_its_client_disconnects() -> None:
+    store = MemoryStore(shared=True)
+    async with (
+        run_harness(store, name="driving") as driving,
+        run_harness(store, name="other", registers=False) as other,
+        serve_http(other) as http,
+    ):
+        driving.participant.hold("reserve", "Try")
+        await driving.register(driving.participant.endpoint, call_timeout_ms=300_000)
+        await driving.execute(
+            branch("reserve"), xid="t", name="order", wait_until=3, timeout_ms=300_000
+        )
+        body = json.dumps({**ORDER, "timeout_ms": 300_000}).encode()
+
+        async with connect(http) as connection:
+            connection.send(head(f"content-length: {len(body)}", "prefer: wait=300") + body)
+            await until(lambda: waiting(driving))
+        await until(lambda: not waiting(driving))
+
+
+async def test_waiting_request_ends_when_the_coordinator_is_not_ready(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    harness.participant.hold("reserve", "Try")
+    request = asyncio.create_task(http.put("t", json=ORDER))
+    await harness.participant.called("reserve", "Try")
+    await harness.server._stop_checking()
+
+    harness.coordinator.readiness._update("the journal does not respond")
+
+    for response in (await request, await http.get("t")):
+        assert problem(response) == (503, "JOURNAL_UNAVAILABLE")
+        assert response.headers["retry-after"] == "1"

@@ -94,6 +94,7 @@ async def test_invalid_request_names_its_fault(harness: Harness, client: httpx.A
         assert problem(await client.put(path, json=ORDER))[0] == 400, path
     for path in ("t/", "t/x", "t/branches", "t/branches/a/b", "t/commit/x", "../other/t"):
         assert problem(await client.put(path, json=ORDER))[0] == 404, path
+    assert (await client.head("t")).status_code == 405
     deleted = await client.delete("t")
     assert (problem(deleted)[0], deleted.headers["allow"]) == (405, "PUT, GET")
     assert problem(await client.get("t")) == (404, "UNKNOWN_TRANSACTION")

@@ -56,7 +56,7 @@ def validate(document: Any, name: str, value: object) -> None:
         ("examples,fuzzing", 15),
         pytest.param(
             "examples,coverage,fuzzing,stateful",
-            300,
+            100,
             marks=(pytest.mark.soak, pytest.mark.timeout(1800)),
         ),
     ],

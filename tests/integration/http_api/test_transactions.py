@@ -2,11 +2,13 @@
 
 import asyncio
 from base64 import b64encode
+from typing import Any
 from urllib.parse import quote
 
 import httpx
 import pytest
 import trypact
+import yaml
 from trypact.errors import Overloaded, TrypactError
 from trypact.http import status_of
 from trypact_coordinator.core import errors as core_errors
@@ -18,8 +20,15 @@ from trypact_coordinator.server.http_api import exchange
 from trypact_coordinator.server.http_api.responses import problem_of
 
 from tests.integration.http_api.harness import JSON, ORDER, RESERVE, problem, serve_http, until
-from tests.integration.server.harness import Harness, branch, hold_journal, run_harness
+from tests.integration.server.harness import (
+    Harness,
+    branch,
+    hold_journal,
+    registration,
+    run_harness,
+)
 from tests.integration.server.scripted_participant import fails, ok, pends, refuses
+from tests.repo_rules.repository import ROOT
 
 SOON = {"prefer": "wait=1"}
 
@@ -277,3 +286,30 @@ async def test_request_is_forwarded_to_the_driving_coordinator() -> None:
         assert problem(await http.post("t/commit", json={"branches": []})) == (422, "XID_CONFLICT")
         assert (await http.post("t/commit", json={"branches": ["c"]})).status_code == 200
         assert other.coordinator.stats.batch_records.count == 0
+
+
+async def test_report_is_rejected_unless_it_has_one_answer(http: httpx.AsyncClient) -> None:
+    for fields in ({}, {"ok": 1, "refused": ""}, {"ok": 1, "failed": True}, {"expires_at": "soon"}):
+        response = await http.post("t/branches/b/report", json={"operation": "try", **fields})
+        assert problem(response) == (400, "INVALID_ARGUMENT")
+
+
+@pytest.mark.long
+async def test_examples_of_the_openapi_file_succeed(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    for name, verb in (("wallet", "debit"), ("fees", "charge")):
+        registered = registration(harness.participant.endpoint, name)
+        registered.actions[0].verb = verb
+        await harness.registry.Register(registered)
+    harness.participant.on("fee", "Try", ok(b'{"cents":10}'))
+    paths = yaml.safe_load((ROOT / "proto/openapi.yaml").read_text())["paths"]
+
+    async def send(method: str, xid: str, path: str) -> Any:
+        described = paths[f"/v1/transactions/{{xid}}{path}"][method]
+        body = described["requestBody"]["content"]["application/json"]["example"]
+        return (await http.request(method, xid + path.format(branch_id="fee"), json=body)).json()
+
+    assert (await send("put", "t-1", ""))["state"] == "confirmed"
+    assert await send("put", "t-2", "/branches/{branch_id}") == {"result": {"cents": 10}}
+    assert (await send("post", "t-2", "/commit"))["state"] == "confirmed"

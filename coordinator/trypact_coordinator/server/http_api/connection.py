@@ -62,6 +62,30 @@ class ConnectionLimit:
             )
 
 
+class _Output:
+    """The transport of one response. It sends the head with the body, to save a system call."""
+
+    __slots__ = ("_head", "close", "is_closing", "transport")
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self.transport, self.close, self.is_closing = (
+            transport,
+            transport.close,
+            transport.is_closing,
+        )
+        # None until uvicorn has written the head.
+        self._head: bytes | None = None
+
+    def write(self, data: bytes) -> None:
+        if self._head is None and not data.startswith(STATUS_LINE[100]):
+            self._head = data
+        elif self._head:
+            self.transport.write(self._head + data)
+            self._head = b""
+        else:
+            self.transport.write(data)
+
+
 class Connection(HttpToolsProtocol):
     """An HTTP connection that limits the size and the duration of the requests it receives."""
 
@@ -150,6 +174,8 @@ class Connection(HttpToolsProtocol):
         self._head_bytes = 0
         if not self.parser.should_upgrade():
             super().on_headers_complete()
+            if self.scope["method"] != "HEAD":
+                self.cycle.transport = _Output(self.transport)  # type: ignore[assignment]
             # Trailers must not become headers.
             self.headers = []
             # Closing before the end of the request would reset the connection, and a proxy would
