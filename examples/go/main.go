@@ -1,0 +1,99 @@
+// The service `limits` keeps each account within its daily limit, in PostgreSQL.
+package main
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"fmt"
+	"log"
+	"net"
+	"net/http"
+	"os"
+	"time"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"trypact.example/trypact"
+)
+
+const schema = `
+CREATE TABLE IF NOT EXISTS limits (
+	account text PRIMARY KEY, free bigint NOT NULL, held bigint NOT NULL);
+INSERT INTO limits VALUES ('ada', 100000, 0) ON CONFLICT DO NOTHING`
+
+// Use is the payload of limits.use.
+type Use struct {
+	Account string `json:"account"`
+	Cents   int64  `json:"cents"`
+}
+
+func hold(ctx context.Context, tx *sql.Tx, call trypact.Call[Use]) (any, error) {
+	if call.Payload.Cents <= 0 {
+		return nil, trypact.Refuse("INVALID_AMOUNT")
+	}
+	var free int64
+	err := tx.QueryRowContext(ctx, `UPDATE limits SET free = free - $1, held = held + $1
+		WHERE account = $2 AND free >= $1 RETURNING free`,
+		call.Payload.Cents, call.Payload.Account).Scan(&free)
+	if err == sql.ErrNoRows {
+		return nil, trypact.Refuse("OVER_DAILY_LIMIT")
+	}
+	return map[string]int64{"free": free}, err
+}
+
+func use(ctx context.Context, tx *sql.Tx, call trypact.Call[Use]) error {
+	_, err := tx.ExecContext(ctx, `UPDATE limits SET held = held - $1 WHERE account = $2`,
+		call.Payload.Cents, call.Payload.Account)
+	return err
+}
+
+func release(ctx context.Context, tx *sql.Tx, call trypact.Call[Use]) error {
+	_, err := tx.ExecContext(ctx, `UPDATE limits SET free = free + $1, held = held - $1
+		WHERE account = $2`, call.Payload.Cents, call.Payload.Account)
+	return err
+}
+
+func show(db *sql.DB) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var free, held int64
+		err := db.QueryRowContext(r.Context(), `SELECT free, held FROM limits WHERE account = $1`,
+			r.PathValue("account")).Scan(&free, &held)
+		if err == sql.ErrNoRows {
+			http.NotFound(w, r)
+		} else if err != nil {
+			log.Print(err)
+			http.Error(w, "the database is unavailable", http.StatusServiceUnavailable)
+		} else {
+			w.Header().Set("Content-Type", "application/json")
+			fmt.Fprintf(w, `{"free":%d,"held":%d}`+"\n", free, held)
+		}
+	}
+}
+
+func main() {
+	db, err := sql.Open("pgx", os.Getenv("DATABASE_URL"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	db.SetMaxOpenConns(10)
+	db.SetMaxIdleConns(10)
+	if _, err := db.Exec(schema); err != nil {
+		log.Fatal(err)
+	}
+	http.Handle("GET /limits/{account}", show(db))
+
+	secret := os.Getenv("TRYPACT_SIGNING_SECRET")
+	limits, err := trypact.NewParticipant(db, trypact.PostgreSQL, secret)
+	if err != nil {
+		log.Fatal(err)
+	}
+	trypact.TCC(limits, "limits.use", hold, use, release)
+	http.Handle("/trypact", limits)
+
+	listener, err := net.Listen("tcp", "127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "8082"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	log.Printf("limits is listening on %s", listener.Addr())
+	log.Fatal((&http.Server{ReadTimeout: 30 * time.Second}).Serve(listener))
+}

@@ -1,0 +1,310 @@
+package trypact
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	mathrand "math/rand"
+	"mime"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	defaultDeadline = time.Minute
+	// The coordinator responds within 30 s, so a longer silence means a dead connection.
+	attemptTimeout = 35 * time.Second
+	// Above the 256 results of 64 KiB that a transaction can have.
+	responseBytesMax = 32 << 20
+)
+
+// Client starts transactions. Its methods repeat their request until the outcome is known or the
+// context ends, for one minute if the context has no deadline. A failed request returns an [Error]
+// or an [UnknownOutcomeError]. A Client is safe for concurrent use.
+type Client struct {
+	URL   string // the coordinator's HTTP address
+	Token string
+	HTTP  *http.Client // nil for http.DefaultClient
+}
+
+// NewClient returns a client for TRYPACT_URL, by default that of `trypact dev`, and TRYPACT_TOKEN.
+func NewClient() *Client {
+	client := &Client{URL: os.Getenv("TRYPACT_URL"), Token: os.Getenv("TRYPACT_TOKEN")}
+	if client.URL == "" {
+		client.URL = "http://127.0.0.1:7080"
+	}
+	return client
+}
+
+// Request describes a transaction.
+type Request struct {
+	Xid       string            `json:"-"` // the idempotency key; generated if empty
+	Name      string            `json:"name"`
+	Branches  []Branch          `json:"branches,omitempty"`
+	TimeoutMs int64             `json:"timeout_ms,omitempty"`
+	Labels    map[string]string `json:"labels,omitempty"`
+	Metadata  map[string]string `json:"metadata,omitempty"`
+}
+
+// Branch describes a branch, which needs an Action or a Topic.
+type Branch struct {
+	Action      string   `json:"action,omitempty"`
+	Topic       string   `json:"topic,omitempty"`
+	Payload     any      `json:"payload,omitempty"`
+	ID          string   `json:"id,omitempty"`   // by default the verb of the action
+	Kind        string   `json:"kind,omitempty"` // tcc (the default), saga, message or notice
+	After       []string `json:"after,omitempty"`
+	On          string   `json:"on,omitempty"`
+	DelayMs     int64    `json:"delay_ms,omitempty"`
+	Pivot       bool     `json:"pivot,omitempty"`
+	AttemptsMax int      `json:"attempts_max,omitempty"`
+	RetryForMs  int64    `json:"retry_for_ms,omitempty"`
+}
+
+// Transaction is the state of a transaction.
+type Transaction struct {
+	Xid, Name, State, Decision, Reason string
+	RefusedBranchID                    string `json:"refused_branch_id"`
+	FailedBranchID                     string `json:"failed_branch_id"`
+	Branches                           []struct {
+		ID, Kind, Action, State, Reason string
+		Result                          json.RawMessage
+	}
+}
+
+// Error is a final response of the coordinator.
+type Error struct {
+	Xid         string
+	Status      int
+	Code        string // such as BRANCH_REFUSED; `trypact explain CODE` describes it
+	Detail      string
+	Reason      string       // of the refusal
+	Transaction *Transaction // set if the transaction is cancelled
+}
+
+func (e *Error) Error() string { return "trypact: " + e.Code + ": " + e.Detail }
+
+// UnknownOutcomeError means that a request may have had its effect, or may still have it. Repeat
+// the request with this Xid to get the outcome.
+type UnknownOutcomeError struct {
+	Xid   string
+	Cause string // of the last attempt; not an error, so that errors.As cannot find an [Error]
+}
+
+func (e *UnknownOutcomeError) Error() string {
+	return fmt.Sprintf("trypact: the outcome of %s is unknown (%s); "+
+		"repeat the request with this xid", e.Xid, e.Cause)
+}
+
+// Execute runs a one-shot transaction. Without an error, the transaction is confirmed.
+func (c *Client) Execute(ctx context.Context, request Request) (*Transaction, error) {
+	if len(request.Branches) == 0 {
+		return nil, errors.New("trypact: Execute needs at least one branch")
+	}
+	return c.transaction(ctx, "PUT", orNewXid(request.Xid), "", request)
+}
+
+// Get returns the state of a transaction.
+func (c *Client) Get(ctx context.Context, xid string) (*Transaction, error) {
+	return c.transaction(ctx, "GET", xid, "", nil)
+}
+
+// Interactive is a transaction whose branches are added one by one. It is safe for concurrent use.
+type Interactive struct {
+	Xid    string
+	client *Client
+	tried  sync.Map // the id of each branch -> whether its Try has succeeded
+}
+
+// Begin starts an interactive transaction, which is cancelled unless it is committed in time.
+func (c *Client) Begin(ctx context.Context, request Request) (*Interactive, error) {
+	if len(request.Branches) > 0 {
+		return nil, errors.New("trypact: Begin takes no branches; add them with Try")
+	}
+	begun, err := c.transaction(ctx, "PUT", orNewXid(request.Xid), "", request)
+	if err != nil {
+		return nil, err
+	}
+	return &Interactive{Xid: begun.Xid, client: c}, nil
+}
+
+// Try adds a branch, and decodes the result of its Try into result, unless that is nil. The same
+// branch can be tried again only after an error.
+func (t *Interactive) Try(ctx context.Context, branch Branch, result any) error {
+	id := branch.ID
+	if id == "" {
+		_, id, _ = strings.Cut(branch.Action, ".")
+	}
+	// The coordinator would take an equal branch for a repetition, and run only the first.
+	if done, found := t.tried.Swap(id, true); found && done == true {
+		return fmt.Errorf("trypact: the branch %q exists; give each branch its own ID", id)
+	}
+	branch.ID = ""
+	body, err := t.client.send(ctx, "PUT", t.Xid, branchPath(id), branch, "result")
+	if err != nil {
+		t.tried.Store(id, false)
+		return err
+	} else if result == nil {
+		return nil
+	}
+	return decode(body, &struct{ Result any }{result})
+}
+
+// Commit decides Confirm, and adds messages or notices. Without an error, it is confirmed.
+func (t *Interactive) Commit(ctx context.Context, deliveries ...Branch) (*Transaction, error) {
+	// With the branches whose Try has failed, so that the transaction cannot commit without them.
+	ids := []any{}
+	t.tried.Range(func(id, _ any) bool {
+		ids = append(ids, id)
+		return true
+	})
+	body := map[string]any{"branches": ids, "deliveries": append([]Branch{}, deliveries...)}
+	return t.client.transaction(ctx, "POST", t.Xid, "/commit", body)
+}
+
+// Rollback decides Cancel, and adds messages or notices. It fails if the decision is Confirm.
+func (t *Interactive) Rollback(ctx context.Context, reason string, deliveries ...Branch) error {
+	body := map[string]any{"reason": reason, "deliveries": append([]Branch{}, deliveries...)}
+	_, err := t.client.transaction(ctx, "POST", t.Xid, "/rollback", body)
+	return err
+}
+
+func orNewXid(xid string) string {
+	if xid != "" {
+		return xid
+	}
+	var random [10]byte
+	if _, err := rand.Read(random[:]); err != nil {
+		panic(err)
+	}
+	return fmt.Sprintf("%012x%x", time.Now().UnixMilli(), random)
+}
+
+func branchPath(id string) string { return "/branches/" + url.PathEscape(id) }
+
+func (c *Client) transaction(
+	ctx context.Context, method, xid, path string, request any,
+) (transaction *Transaction, err error) {
+	body, err := c.send(ctx, method, xid, path, request, "decision")
+	if err == nil {
+		err = json.Unmarshal(body, &transaction)
+	}
+	return transaction, err
+}
+
+// send repeats a request until its outcome is known. The body of a success has the field `field`.
+func (c *Client) send(
+	ctx context.Context, method, xid, path string, value any, field string,
+) ([]byte, error) {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, defaultDeadline)
+		defer cancel()
+	}
+	request, err := c.newRequest(method, "/v1/transactions/"+url.PathEscape(xid)+path, value)
+	if err != nil {
+		return nil, err
+	}
+	mayHaveEffect := false
+	for backoff := 50 * time.Millisecond; ; backoff = min(2*backoff, 2*time.Second) {
+		body, retryAfter, err := c.attempt(ctx, request, field)
+		problem, _ := err.(*Error)
+		if problem != nil {
+			problem.Xid = xid
+		}
+		switch {
+		case err == nil:
+			return body, nil
+		case problem == nil, problem.Status >= 500 && problem.Transaction == nil:
+			mayHaveEffect = true
+		case problem.Status == 408, problem.Status == 429:
+		case problem.Transaction != nil, problem.Status == 409, problem.Status == 410,
+			problem.Status == 422, !mayHaveEffect, method == "GET":
+			return nil, problem
+		default:
+			// A rejection, for example of an expired token, does not undo an earlier attempt.
+			return nil, &UnknownOutcomeError{xid, err.Error()}
+		}
+		select {
+		case <-time.After(retryAfter + time.Duration(mathrand.Int63n(int64(backoff)))):
+		case <-ctx.Done():
+			if mayHaveEffect {
+				err = &UnknownOutcomeError{xid, err.Error()}
+			}
+			return nil, err
+		}
+	}
+}
+
+func (c *Client) newRequest(method, path string, value any) (*http.Request, error) {
+	var body []byte
+	var err error
+	if value != nil {
+		if body, err = json.Marshal(value); err != nil {
+			return nil, err
+		}
+	}
+	address := strings.TrimRight(c.URL, "/") + path
+	request, err := http.NewRequest(method, address, bytes.NewReader(body))
+	if err != nil || !strings.HasPrefix(address, "http") {
+		return nil, errors.New("trypact: the coordinator's URL is invalid; allowed: http(s)://HOST")
+	}
+	request.Header.Set("Content-Type", "application/json")
+	if c.Token != "" {
+		request.Header.Set("Authorization", "Bearer "+c.Token)
+	}
+	return request, nil
+}
+
+// attempt returns the body of a success, or an error and the time before the next attempt.
+func (c *Client) attempt(
+	ctx context.Context, request *http.Request, field string,
+) ([]byte, time.Duration, error) {
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
+	defer cancel()
+	request = request.Clone(ctx)
+	request.Body, _ = request.GetBody()
+	client := *http.DefaultClient
+	if c.HTTP != nil {
+		client = *c.HTTP
+	}
+	// A redirect could turn the request into a GET, whose status 200 confirms nothing.
+	client.CheckRedirect = func(*http.Request, []*http.Request) error {
+		return http.ErrUseLastResponse
+	}
+	response, err := client.Do(request)
+	if err != nil {
+		return nil, 0, err
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(response.Body, responseBytesMax))
+	if err != nil {
+		return nil, 0, err
+	}
+	seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))
+	retryAfter := time.Duration(seconds) * time.Second
+	contentType, _, _ := mime.ParseMediaType(response.Header.Get("Content-Type"))
+	var fields map[string]json.RawMessage
+	var problem Error
+	switch {
+	case response.StatusCode == http.StatusAccepted:
+		return nil, retryAfter, errors.New("the transaction is still open")
+	case response.StatusCode == http.StatusOK && contentType == "application/json" &&
+		json.Unmarshal(body, &fields) == nil && fields[field] != nil:
+		return body, 0, nil
+	case contentType == "application/problem+json" &&
+		json.Unmarshal(body, &problem) == nil && problem.Code != "":
+		problem.Status = response.StatusCode
+		return nil, retryAfter, &problem
+	}
+	return nil, retryAfter, fmt.Errorf("status %d, not from a coordinator", response.StatusCode)
+}

@@ -1,0 +1,130 @@
+// Package trypact lets a service take part in the transactions of a trypact coordinator
+// ([Participant]) and start them ([Client]), both over HTTP.
+package trypact
+
+import (
+	"bytes"
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// Key identifies an operation. Store it to [Participant.Complete] a pending operation.
+type Key struct {
+	Xid       string `json:"xid"`
+	BranchID  string `json:"branch_id"`
+	Operation string `json:"operation"` // try, confirm, cancel or deliver
+}
+
+// Call is a call of the coordinator, with a payload of type P.
+type Call[P any] struct {
+	Key
+	Action      string
+	Kind        string // tcc, saga, message or notice
+	Attempt     int    // 1 for the first call of this operation
+	Decision    string // for a Deliver, confirm or cancel
+	Initiator   string // the name of the token that started the transaction
+	Metadata    map[string]string
+	TraceParent string `json:"-"`
+	Payload     P      `json:"-"`
+
+	tryResult func() (string, error)
+}
+
+// TryResult decodes the result of the branch's Try, in the handler of a Confirm or Cancel.
+func (c Call[P]) TryResult(into any) error {
+	result, err := c.tryResult()
+	if err != nil {
+		return err
+	}
+	return decode([]byte(result), into)
+}
+
+// A Handler writes the effect of an operation in tx, and must neither commit nor roll back. After
+// an error its writes are rolled back and the call is repeated; [Refusal], [RetryLater] and
+// [ErrPending] are the errors with another meaning.
+type Handler[P any] func(ctx context.Context, tx *sql.Tx, call Call[P]) error
+
+// A TryHandler is a [Handler] that also returns a result, of at most 64 KiB as JSON.
+type TryHandler[P any] func(ctx context.Context, tx *sql.Tx, call Call[P]) (any, error)
+
+// Refusal is the error of a handler that refuses its call. Refusing a Try cancels the transaction.
+type Refusal struct {
+	Reason string `json:"refused"`
+	Failed bool   `json:"failed,omitempty"` // the reason is a technical one
+}
+
+func (r *Refusal) Error() string { return "refused: " + r.Reason }
+
+// Refuse returns a [Refusal] with a business reason, which the initiator receives.
+func Refuse(reason string) error { return &Refusal{Reason: reason} }
+
+// RetryLater is the error of a handler that is to be called again after this time.
+type RetryLater time.Duration
+
+func (r RetryLater) Error() string { return "retry after " + time.Duration(r).String() }
+
+// ErrPending commits the handler's writes, and leaves the operation to [Participant.Complete].
+var ErrPending = errors.New("the operation is pending")
+
+// Expiring is the result of a tcc Try whose reservation expires. The coordinator decides before At.
+type Expiring struct {
+	Result any
+	At     time.Time
+}
+
+// TCC serves an action such as "limits.use": try reserves, confirm uses, and cancel releases.
+func TCC[P any](p *Participant, action string, try TryHandler[P], confirm, cancel Handler[P]) {
+	serve(p, route{action, "tcc", "try"}, try)
+	serve(p, route{action, "tcc", "confirm"}, withoutResult(confirm))
+	serve(p, route{action, "tcc", "cancel"}, withoutResult(cancel))
+}
+
+// Saga serves an action whose try has its effect at once, and whose cancel compensates the effect.
+func Saga[P any](p *Participant, action string, try TryHandler[P], cancel Handler[P]) {
+	serve(p, route{action, "saga", "try"}, try)
+	serve(p, route{action, "saga", "cancel"}, withoutResult(cancel))
+}
+
+// Message serves an action that receives messages or notices after the decision.
+func Message[P any](p *Participant, action string, deliver Handler[P]) {
+	serve(p, route{action, "message", "deliver"}, withoutResult(deliver))
+	serve(p, route{action, "notice", "deliver"}, withoutResult(deliver))
+}
+
+type route struct{ action, kind, operation string }
+
+type rawCall = Call[json.RawMessage]
+
+func serve[P any](p *Participant, at route, handler TryHandler[P]) {
+	if p.handlers[at] != nil {
+		panic(fmt.Sprintf("trypact: %s has two %s handlers", at.action, at.kind))
+	}
+	p.handlers[at] = func(ctx context.Context, tx *sql.Tx, raw rawCall) (any, error) {
+		var payload P
+		if err := decode(raw.Payload, &payload); err != nil {
+			// A repetition would have the same payload, so this is a refusal.
+			return nil, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
+		}
+		return handler(ctx, tx, Call[P]{
+			raw.Key, raw.Action, raw.Kind, raw.Attempt, raw.Decision, raw.Initiator, raw.Metadata,
+			raw.TraceParent, payload, raw.tryResult,
+		})
+	}
+}
+
+func withoutResult[P any](handler Handler[P]) TryHandler[P] {
+	return func(ctx context.Context, tx *sql.Tx, call Call[P]) (any, error) {
+		return nil, handler(ctx, tx, call)
+	}
+}
+
+// decode makes a json.Number of each number without a declared type, because float64 would round.
+func decode(data []byte, into any) error {
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	return decoder.Decode(into)
+}

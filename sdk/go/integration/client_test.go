@@ -1,0 +1,192 @@
+package integration
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"trypact.example/trypact"
+)
+
+var (
+	background = context.Background()
+	debit      = trypact.Branch{Action: "bank.debit", Payload: amount{9007199254740993}}
+)
+
+// serveBank serves a bank at the address with which it is registered.
+func serveBank(t *testing.T) *bank {
+	b := newBank(t, trypact.PostgreSQL)
+	server := &http.Server{Handler: b}
+	go server.Serve(must(net.Listen("tcp", variable(t, "BANK_ADDRESS"))))
+	t.Cleanup(func() { server.Shutdown(background) })
+	return b
+}
+
+func (b *bank) request() trypact.Request {
+	return trypact.Request{Xid: b.xid, Name: "pay", Branches: []trypact.Branch{debit}}
+}
+
+// behindProxy returns a client whose first requests get these responses instead of the real ones.
+func behindProxy(t *testing.T, faults ...http.HandlerFunc) *trypact.Client {
+	forward := httputil.NewSingleHostReverseProxy(must(url.Parse(variable(t, "TRYPACT_URL"))))
+	var requests atomic.Int32
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if index := int(requests.Add(1)) - 1; index < len(faults) {
+			forward.ServeHTTP(httptest.NewRecorder(), r)
+			faults[index](w, r)
+		} else {
+			forward.ServeHTTP(w, r)
+		}
+	}))
+	t.Cleanup(proxy.Close)
+	return &trypact.Client{URL: proxy.URL}
+}
+
+func respond(status int, contentType, body string, header ...string) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", contentType)
+		if header != nil {
+			w.Header().Set(header[0], header[1])
+		}
+		w.WriteHeader(status)
+		io.WriteString(w, body)
+	}
+}
+
+func problem(status int, code string, header ...string) http.HandlerFunc {
+	body := `{"code": "` + code + `"}`
+	return respond(status, "application/problem+json", body, header...)
+}
+
+func disconnect(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
+
+func expectCode(t *testing.T, err error, code string) *trypact.Error {
+	t.Helper()
+	var problem *trypact.Error
+	if !errors.As(err, &problem) || problem.Code != code {
+		t.Fatalf("error %v, expected %s", err, code)
+	}
+	return problem
+}
+
+func TestClientRepeatsWithItsGeneratedXid(t *testing.T) {
+	b := serveBank(t)
+	client := behindProxy(t, disconnect, respond(200, "text/html", "<html>"),
+		respond(200, "application/json", "{}"),
+		respond(202, "application/json", `{"decision": "undecided"}`),
+		respond(302, "text/html", "", "Location", "/healthz"), problem(503, "NOT_READY"))
+	confirmed := must(client.Execute(background, trypact.Request{
+		Name: "pay", Branches: []trypact.Branch{debit},
+	}))
+	if result := string(confirmed.Branches[0].Result); result != `{"Cents":9007199254740993}` {
+		t.Fatal(result)
+	}
+	if got := must(client.Get(background, confirmed.Xid)); got.State != "confirmed" {
+		t.Fatal(got)
+	}
+	b.expectEffects("confirm9007199254740993 try")
+}
+
+func TestClientReturnsFinalErrorsAfterALostResponse(t *testing.T) {
+	b := serveBank(t)
+	b.returns(nil, trypact.Refuse("NO"))
+	_, err := behindProxy(t, disconnect).Execute(background, b.request())
+	if refused := expectCode(t, err, "BRANCH_REFUSED"); refused.Reason != "NO" {
+		t.Fatal(refused)
+	}
+	request := b.request()
+	request.Branches[0].Payload = "other"
+	_, err = behindProxy(t, disconnect).Execute(background, request)
+	expectCode(t, err, "XID_CONFLICT")
+	request.Xid += "invalid"
+	_, err = behindProxy(t, disconnect).Execute(background, request)
+	expectCode(t, err, "TRANSACTION_FAILED")
+}
+
+func TestClientReportsARejectionAsUnknownAfterALostResponse(t *testing.T) {
+	b := serveBank(t)
+	for _, rejection := range []http.HandlerFunc{
+		problem(401, "UNAUTHENTICATED"), problem(429, "OVERLOADED", "Retry-After", "3600"),
+	} {
+		execute := func(faults ...http.HandlerFunc) error {
+			ctx, cancel := context.WithCancel(background)
+			defer cancel()
+			client := behindProxy(t, faults...)
+			client.HTTP = &http.Client{Transport: cancelAfterRejection(cancel)}
+			_, err := client.Execute(ctx, b.request())
+			return err
+		}
+		var rejected *trypact.Error
+		if err := execute(rejection); !errors.As(err, &rejected) {
+			t.Fatal(err)
+		}
+		var unknown *trypact.UnknownOutcomeError
+		err := execute(disconnect, rejection)
+		if !errors.As(err, &unknown) || unknown.Xid != b.xid || errors.As(err, &rejected) {
+			t.Fatal(err)
+		}
+	}
+}
+
+// cancelAfterRejection is a transport that ends the client's context after a response.
+type cancelAfterRejection func()
+
+func (cancel cancelAfterRejection) RoundTrip(r *http.Request) (*http.Response, error) {
+	response, err := http.DefaultTransport.RoundTrip(r)
+	if err == nil {
+		response.Body = io.NopCloser(strings.NewReader(string(must(io.ReadAll(response.Body)))))
+		cancel()
+	}
+	return response, err
+}
+
+func TestInteractiveTransactionCommitsAndRollsBack(t *testing.T) {
+	b, client := serveBank(t), trypact.NewClient()
+	tx := must(client.Begin(background, trypact.Request{Xid: b.xid, Name: "pay"}))
+	var result amount
+	if err := tx.Try(background, debit, &result); err != nil || result != debit.Payload {
+		t.Fatal(result, err)
+	}
+	if tx.Try(background, debit, nil) == nil {
+		t.Fatal("a second branch with the same id is accepted")
+	}
+	must(tx.Commit(background))
+	b.expectEffects("confirm9007199254740993 try")
+
+	tx = must(client.Begin(background, trypact.Request{Name: "pay"}))
+	must(0, tx.Rollback(background, "changed my mind"))
+	if _, err := tx.Commit(background); expectCode(t, err, "TRANSACTION_CANCELLED").Xid != tx.Xid {
+		t.Fatal(err)
+	}
+}
+
+func TestCompletionIsReported(t *testing.T) {
+	b, keys, done := serveBank(t), make(chan trypact.Key), make(chan error)
+	b.then = func(_ context.Context, _ *sql.Tx, c call) (any, error) {
+		keys <- c.Key
+		return nil, trypact.ErrPending
+	}
+	go func() {
+		_, err := trypact.NewClient().Execute(background, b.request())
+		done <- err
+	}()
+	select {
+	case key := <-keys:
+		must(0, b.Complete(background, key, trypact.Refuse("NO"), nil))
+	case <-time.After(time.Minute):
+		t.Fatal("no Try")
+	}
+	if expectCode(t, <-done, "BRANCH_REFUSED"); b.log.Len() > 0 {
+		t.Fatal(&b.log)
+	}
+}

@@ -1,0 +1,366 @@
+// These tests need the servers that tests/integration/languages/test_libraries.py provides.
+package integration
+
+import (
+	"bytes"
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"database/sql"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	_ "github.com/go-sql-driver/mysql"
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"trypact.example/trypact"
+)
+
+type amount struct{ Cents int64 }
+
+type call = trypact.Call[amount]
+
+// bank is a participant with a pool of one connection. Its handlers add rows to `effects`.
+type bank struct {
+	*trypact.Participant
+	t       *testing.T
+	xid     string
+	db      *sql.DB
+	dialect trypact.Dialect
+	log     bytes.Buffer
+	// Runs at the end of the Try.
+	then func(context.Context, *sql.Tx, call) (any, error)
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func variable(t *testing.T, name string) string {
+	if os.Getenv(name) == "" {
+		t.Fatalf("%s is not set", name)
+	}
+	return os.Getenv(name)
+}
+
+func open(t *testing.T, dialect trypact.Dialect) *sql.DB {
+	driver, address := "pgx", variable(t, "POSTGRES_URL")
+	if dialect == trypact.MySQL {
+		u := must(url.Parse(variable(t, "MYSQL_URL")))
+		driver, address = "mysql", fmt.Sprintf("%s@tcp(%s)%s", u.User, u.Host, u.Path)
+	}
+	db := must(sql.Open(driver, address))
+	db.SetMaxOpenConns(1)
+	t.Cleanup(func() { db.Close() })
+	return db
+}
+
+func newBank(t *testing.T, dialect trypact.Dialect) *bank {
+	b := &bank{t: t, xid: fmt.Sprint("go/", time.Now().UnixNano()), dialect: dialect}
+	b.db = open(t, dialect)
+	b.Participant = must(trypact.NewParticipant(b.db, dialect, variable(t, "SECRET")))
+	b.Logger = slog.New(slog.NewTextHandler(&b.log, nil))
+	b.then = func(_ context.Context, _ *sql.Tx, c call) (any, error) { return c.Payload, nil }
+	try := func(ctx context.Context, tx *sql.Tx, c call) (any, error) {
+		if err := b.write(tx, "try"); err != nil {
+			return nil, err
+		}
+		return b.then(ctx, tx, c)
+	}
+	finish := func(_ context.Context, tx *sql.Tx, c call) error {
+		var tried amount
+		return errors.Join(c.TryResult(&tried), b.write(tx, fmt.Sprint(c.Operation, tried.Cents)))
+	}
+	trypact.TCC(b.Participant, "bank.debit", try, finish, finish)
+	trypact.Saga(b.Participant, "bank.pay", try, finish)
+	deliver := func(_ context.Context, tx *sql.Tx, _ call) error { return b.write(tx, "deliver") }
+	trypact.Message(b.Participant, "bank.notify", deliver)
+	return b
+}
+
+func onBothDatabases(t *testing.T, test func(*bank)) {
+	t.Run("PostgreSQL", func(t *testing.T) { test(newBank(t, trypact.PostgreSQL)) })
+	t.Run("MySQL", func(t *testing.T) { test(newBank(t, trypact.MySQL)) })
+}
+
+func (b *bank) write(tx *sql.Tx, effect string) error {
+	_, err := tx.Exec(fmt.Sprintf("INSERT INTO effects VALUES ('%s', '%s')", b.xid, effect))
+	return err
+}
+
+func (b *bank) expectEffects(expected string) {
+	b.t.Helper()
+	rows := must(b.db.Query("SELECT effect FROM effects WHERE xid = '" + b.xid + "' ORDER BY 1"))
+	var effects []string
+	for rows.Next() {
+		effects = append(effects, "")
+		rows.Scan(&effects[len(effects)-1])
+	}
+	if found := strings.Join(effects, " "); found != expected {
+		b.t.Fatalf("effects %q, expected %q", found, expected)
+	}
+}
+
+func (b *bank) body(action, kind, operation, payload string) string {
+	return fmt.Sprintf(`{"xid": %q, "branch_id": "b", "action": %q, "kind": %q, "operation": %q,
+		"attempt": 1, "not_after": null, "decision": null, "metadata": {}, "payload": %s}`,
+		b.xid, action, kind, operation, payload)
+}
+
+func signed(body string, at time.Time) *http.Request {
+	key := must(base64.StdEncoding.DecodeString(strings.TrimPrefix(os.Getenv("SECRET"), "whsec_")))
+	mac := hmac.New(sha256.New, key)
+	fmt.Fprintf(mac, "id.%d.%s", at.Unix(), body)
+	r := httptest.NewRequest("POST", "/", strings.NewReader(body))
+	r.Header.Set("webhook-id", "id")
+	r.Header.Set("webhook-timestamp", fmt.Sprint(at.Unix()))
+	r.Header.Set("webhook-signature", "v1,old v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)))
+	return r
+}
+
+// debit returns a call whose amount a float64 would round.
+func (b *bank) debit(operation string) *http.Request {
+	return signed(b.body("bank.debit", "tcc", operation, `{"cents": 9007199254740993}`), time.Now())
+}
+
+// expect sends a request, and compares the start of the status and the body, without spaces.
+func (b *bank) expect(r *http.Request, expected string) http.Header {
+	b.t.Helper()
+	w := httptest.NewRecorder()
+	b.ServeHTTP(w, r)
+	found := strings.ReplaceAll(fmt.Sprint(w.Code, w.Body), " ", "")
+	if !strings.HasPrefix(found, strings.ReplaceAll(expected, " ", "")) {
+		b.t.Fatalf("response %s, expected %s; log: %s", found, expected, &b.log)
+	}
+	return w.Header()
+}
+
+func (b *bank) returns(result any, err error) {
+	b.then = func(context.Context, *sql.Tx, call) (any, error) { return result, err }
+}
+
+// abort causes an error that ends the transaction, and ignores it.
+func (b *bank) abort(tx *sql.Tx) {
+	if b.dialect == trypact.PostgreSQL {
+		tx.Exec("SELECT 1 / 0")
+		return
+	}
+	// The victim of a deadlock is the transaction with fewer writes.
+	other := must(open(b.t, b.dialect).Begin())
+	must(other.Exec("INSERT INTO effects VALUES ('', '')" + strings.Repeat(", ('', '')", 100)))
+	must(other.Exec("SELECT id FROM locks WHERE id = 1 FOR UPDATE"))
+	must(tx.Exec("SELECT id FROM locks WHERE id = 2 FOR UPDATE"))
+	go func() {
+		other.Exec("SELECT id FROM locks WHERE id = 2 FOR UPDATE")
+		other.Rollback()
+	}()
+	if _, err := tx.Exec("SELECT id FROM locks WHERE id = 1 FOR UPDATE"); err == nil {
+		b.t.Error("no deadlock")
+	}
+}
+
+const ok = `200 {"ok": {"Cents": 9007199254740993}}`
+
+func TestParticipantNeedsASecret(t *testing.T) {
+	for _, secret := range []string{"", "whsec_", "whsec_!"} {
+		if _, err := trypact.NewParticipant(nil, trypact.MySQL, secret); err == nil {
+			t.Errorf("%q is accepted", secret)
+		}
+	}
+}
+
+func TestParticipantRunsEachOperationOnce(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		for _, operation := range []string{"try", "try", "confirm", "confirm"} {
+			b.expect(b.debit(operation), map[string]string{"try": ok, "confirm": "200"}[operation])
+		}
+		b.expectEffects("confirm9007199254740993 try")
+		b.xid += "saga"
+		for _, operation := range []string{"try", "cancel", "cancel"} {
+			body := b.body("bank.pay", "saga", operation, `{"cents": 5}`)
+			b.expect(signed(body, time.Now()), "200")
+		}
+		b.expectEffects("cancel5 try")
+		b.xid += "notice"
+		for range 2 {
+			b.expect(signed(b.body("bank.notify", "notice", "deliver", "null"), time.Now()), "200")
+		}
+		b.expectEffects("deliver")
+	})
+}
+
+func TestParticipantRejectsBadRequestsBeforeTheFence(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	b.db.Close()
+	body, now := b.body("bank.debit", "tcc", "try", "null"), time.Now()
+	forged := signed(body, now)
+	forged.Header.Set("webhook-id", "other")
+	b.expect(forged, "401")
+	b.expect(signed(body, now.Add(-6*time.Minute)), "401")
+	b.expect(signed(body, now.Add(6*time.Minute)), "401")
+	b.expect(signed(body+strings.Repeat(" ", 1<<20), now), "413")
+	b.expect(signed("{", now), "400")
+	b.expect(httptest.NewRequest("GET", "/", nil), "405")
+	otherKind := b.body("bank.debit", "saga", "cancel", "null")
+	b.expect(signed(otherKind, now), `500 {"error": "no_handler"}`)
+	b.expect(signed(body, now), `500 {"error": "database_unavailable"}`)
+}
+
+func TestRefusalRollsBackAndIsFinal(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		b.returns(nil, fmt.Errorf("wrapped: %w", trypact.Refuse("NO")))
+		b.expect(b.debit("try"), `200 {"refused": "NO"}`)
+		b.returns(nil, nil)
+		b.expect(b.debit("try"), `200 {"refused": "NO"}`)
+		b.expectEffects("")
+		b.xid += "as result"
+		b.returns(trypact.Refuse("NO"), nil)
+		b.expect(b.debit("try"), `200 {"refused": "NO"}`)
+		b.xid += "invalid"
+		w := httptest.NewRecorder()
+		b.ServeHTTP(w, signed(b.body("bank.debit", "tcc", "try", `{"cents": 1.5}`), time.Now()))
+		var refusal trypact.Refusal
+		if json.Unmarshal(w.Body.Bytes(), &refusal); !refusal.Failed {
+			b.t.Fatal(w.Body)
+		}
+	})
+}
+
+func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
+	const failed, unavailable = `500 {"error": "handler_failed"}`, `500 {"error": "database_un`
+	faults := map[string]struct {
+		cause    func(*bank, *sql.Tx) error
+		response string
+	}{
+		"error":    {func(*bank, *sql.Tx) error { return errors.New("secret") }, failed},
+		"panic":    {func(*bank, *sql.Tx) error { panic("secret") }, failed},
+		"rollback": {func(_ *bank, tx *sql.Tx) error { return tx.Rollback() }, failed},
+		"ignored error": {func(b *bank, tx *sql.Tx) error {
+			b.abort(tx)
+			b.write(tx, "late")
+			return nil
+		}, failed},
+		"lost connection": {func(b *bank, tx *sql.Tx) error {
+			tx.Exec(map[trypact.Dialect]string{
+				trypact.PostgreSQL: "SELECT pg_terminate_backend(pg_backend_pid())",
+				trypact.MySQL:      "KILL CONNECTION_ID()",
+			}[b.dialect])
+			return nil
+		}, unavailable},
+	}
+	for name, fault := range faults {
+		t.Run(name, func(t *testing.T) {
+			onBothDatabases(t, func(b *bank) {
+				healthy := b.then
+				b.then = func(_ context.Context, tx *sql.Tx, _ call) (any, error) {
+					return nil, fault.cause(b, tx)
+				}
+				b.expect(b.debit("try"), fault.response)
+				b.expectEffects("")
+				if !strings.Contains(b.log.String(), b.xid) {
+					b.t.Error("the failure is not logged")
+				}
+				b.then = healthy
+				b.expect(b.debit("try"), ok)
+				b.expectEffects("try")
+			})
+		})
+	}
+}
+
+func TestHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		b.then = func(_ context.Context, tx *sql.Tx, _ call) (any, error) {
+			return nil, tx.Commit()
+		}
+		b.expect(b.debit("try"), "500")
+		b.expect(b.debit("try"), "500")
+		var count int
+		b.db.QueryRow("SELECT count(*) FROM effects WHERE xid = '" + b.xid + "'").Scan(&count)
+		if count > 1 {
+			b.t.Fatal(count)
+		}
+	})
+}
+
+func TestFailedCommitIsNotOk(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	b.then = func(_ context.Context, tx *sql.Tx, _ call) (any, error) {
+		must(tx.Exec("CREATE TEMP TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
+		must(tx.Exec("INSERT INTO once VALUES (1), (1)"))
+		return nil, nil
+	}
+	b.expect(b.debit("try"), `500 {"error": "database_unavailable"}`)
+	b.expectEffects("")
+}
+
+func TestConnectionReturnsWithItsAutocommit(t *testing.T) {
+	b := newBank(t, trypact.MySQL)
+	for _, before := range []int{1, 0} {
+		must(b.db.Exec(fmt.Sprint("SET autocommit = ", before)))
+		b.expect(b.debit("try"), ok)
+		var after int
+		if b.db.QueryRow("SELECT @@autocommit").Scan(&after); after != before {
+			t.Fatal(before, after)
+		}
+	}
+}
+
+func TestHandlerOutlivesADisconnect(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		request, disconnect := context.WithCancel(context.Background())
+		b.then = func(ctx context.Context, tx *sql.Tx, c call) (any, error) {
+			disconnect()
+			_, err := tx.ExecContext(ctx, "SELECT 1")
+			return c.Payload, err
+		}
+		b.expect(b.debit("try").WithContext(request), ok)
+		b.expectEffects("try")
+	})
+}
+
+func TestHandlerCanRetryLaterAndExpire(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		b.returns(nil, trypact.RetryLater(1500*time.Millisecond))
+		if after := b.expect(b.debit("try"), "503").Get("Retry-After"); after != "2" {
+			b.t.Fatal(after)
+		}
+		b.expectEffects("")
+		b.returns(trypact.Expiring{Result: 1, At: time.Unix(4102444800, 0)}, nil)
+		b.expect(b.debit("try"), `200 {"ok": 1, "expires_at": "2100-01-01T00:00:00`)
+	})
+}
+
+func TestPendingOperationIsCompletedOnce(t *testing.T) {
+	onBothDatabases(t, func(b *bank) {
+		b.Client.URL = "no coordinator"
+		key, ctx := trypact.Key{Xid: b.xid, BranchID: "b", Operation: "try"}, context.Background()
+		effect := func(tx *sql.Tx) error { return b.write(tx, "completed") }
+		b.returns(nil, trypact.ErrPending)
+		b.expect(b.debit("try"), `202 {"pending": true}`)
+		aborted := func(tx *sql.Tx) error { b.abort(tx); effect(tx); return nil }
+		if b.Complete(ctx, key, 1, aborted) == nil {
+			b.t.Fatal("an aborted completion has succeeded")
+		}
+		must(0, b.Complete(ctx, key, 2, effect))
+		var late *trypact.NotPendingError
+		err := b.Complete(ctx, key, 3, effect)
+		if !errors.As(err, &late) || late.Status != "TRIED" {
+			b.t.Fatal(err)
+		}
+		b.expect(b.debit("try"), `200 {"ok": 2}`)
+		b.expectEffects("completed try")
+	})
+}

@@ -1,0 +1,233 @@
+package trypact
+
+import (
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math"
+	"net/http"
+	"time"
+)
+
+const (
+	// Above the largest call, whose payload has at most 256 KiB.
+	bodyBytesMax  = 1 << 20
+	reportTimeout = 5 * time.Second
+)
+
+// Participant is the [http.Handler] for the calls of the coordinator. Add its actions with [TCC],
+// [Saga] and [Message], and set its fields, before it serves requests.
+type Participant struct {
+	Logger *slog.Logger // receives the cause of each failed call
+	Client *Client      // reports completed operations
+
+	fence    fence
+	key      []byte
+	handlers map[route]TryHandler[json.RawMessage]
+}
+
+// NewParticipant returns a participant whose handlers run in transactions of db, which must have
+// the routines of `trypact fence sql`. It fails if the signing secret is empty or invalid.
+func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant, error) {
+	key, err := keyOf(secret)
+	if err != nil {
+		return nil, err
+	}
+	handlers := map[route]TryHandler[json.RawMessage]{}
+	return &Participant{slog.Default(), NewClient(), fence{db, dialect}, key, handlers}, nil
+}
+
+// ServeHTTP verifies a call, runs its handler unless the fence has the answer, and responds.
+func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	reject := func(status int, err error) {
+		p.Logger.Warn("trypact: a request is rejected", "peer", r.RemoteAddr, "error", err)
+		http.Error(w, err.Error(), status)
+	}
+	if r.Method != http.MethodPost {
+		w.Header().Set("Allow", http.MethodPost)
+		http.Error(w, "a call is a POST request", http.StatusMethodNotAllowed)
+		return
+	}
+	var envelope struct {
+		rawCall
+		Payload json.RawMessage
+	}
+	body, err := io.ReadAll(io.LimitReader(r.Body, bodyBytesMax+1))
+	if err != nil {
+		reject(http.StatusBadRequest, err)
+	} else if len(body) > bodyBytesMax {
+		reject(http.StatusRequestEntityTooLarge, errors.New("the body is larger than 1 MiB"))
+	} else if err := verify(p.key, r.Header, body, time.Now()); err != nil {
+		reject(http.StatusUnauthorized, err)
+	} else if json.Unmarshal(body, &envelope) != nil || envelope.Payload == nil {
+		reject(http.StatusBadRequest, errors.New("the body is not a call"))
+	} else {
+		call := envelope.rawCall
+		call.Payload, call.TraceParent = envelope.Payload, r.Header.Get("traceparent")
+		answer, err := p.answer(r.Context(), call, string(body))
+		p.respond(w, call, answer, err)
+	}
+}
+
+var errNoHandler = errors.New("no handler serves this action, kind and operation")
+
+func (p *Participant) answer(request context.Context, call rawCall, body string) (string, error) {
+	handler := p.handlers[route{call.Action, call.Kind, call.Operation}]
+	if handler == nil {
+		return "", errNoHandler
+	}
+	// A disconnect ends the wait for a connection or a lock, but not the handler. Otherwise a
+	// handler that is slower than the coordinator's timeout could never succeed.
+	ctx, cancel := context.WithCancel(context.WithoutCancel(request))
+	defer cancel()
+	detach := context.AfterFunc(request, cancel)
+	defer detach()
+	var answer string
+	err := p.fence.transact(ctx, func(tx *sql.Tx) (err error) {
+		if answer, err = p.fence.call(ctx, tx, "trypact_enter", body); answer != "" || err != nil {
+			return err
+		}
+		if !detach() {
+			return request.Err()
+		}
+		call.tryResult = func() (string, error) {
+			return p.fence.call(ctx, tx, "trypact_try_result", body)
+		}
+		result, err := handler(ctx, tx, call)
+		answer, err = p.store(ctx, tx, body, result, err)
+		return err
+	})
+	if refusal := (*Refusal)(nil); errors.As(err, &refusal) {
+		routine := "trypact_refuse"
+		if refusal.Failed {
+			routine = "trypact_fail"
+		}
+		err = p.fence.transact(ctx, func(tx *sql.Tx) (err error) {
+			answer, err = p.fence.call(ctx, tx, routine, body, refusal.Reason)
+			return err
+		})
+	}
+	return answer, err
+}
+
+// store writes what a handler has returned to the fence, and returns the answer.
+func (p *Participant) store(
+	ctx context.Context, tx *sql.Tx, body string, result any, err error,
+) (string, error) {
+	if misplaced, isError := result.(error); isError && err == nil {
+		err = misplaced // `return Refuse(...), nil` compiles, and must not become a success
+	}
+	if errors.Is(err, ErrPending) {
+		return p.fence.call(ctx, tx, "trypact_pending", body)
+	} else if err != nil {
+		return "", err
+	}
+	result, expiresAt := splitExpiry(result)
+	encoded, err := json.Marshal(result)
+	if err != nil {
+		return "", err
+	} else if expiresAt != "" {
+		return p.fence.call(ctx, tx, "trypact_ok_until", body, string(encoded), expiresAt)
+	}
+	return p.fence.call(ctx, tx, "trypact_ok", body, string(encoded))
+}
+
+func splitExpiry(result any) (any, string) {
+	if pointer, _ := result.(*Expiring); pointer != nil {
+		result = *pointer
+	}
+	if expiring, expires := result.(Expiring); expires {
+		return expiring.Result, expiring.At.UTC().Format("2006-01-02T15:04:05.000000Z")
+	}
+	return result, ""
+}
+
+func (p *Participant) respond(w http.ResponseWriter, call rawCall, answer string, err error) {
+	if later := RetryLater(0); errors.As(err, &later) {
+		seconds := max(0, int(math.Ceil(time.Duration(later).Seconds())))
+		w.Header().Set("Retry-After", fmt.Sprint(seconds))
+		w.WriteHeader(http.StatusServiceUnavailable)
+		return
+	} else if err != nil {
+		code := "handler_failed"
+		if errors.Is(err, errNoHandler) {
+			code = "no_handler"
+		} else if errors.Is(err, errDatabase) {
+			code = "database_unavailable"
+		}
+		p.Logger.Error("trypact: a call has failed", "xid", call.Xid, "branch", call.BranchID,
+			"action", call.Action, "operation", call.Operation, "error", err)
+		answer = fmt.Sprintf(`{"error": %q}`, code)
+	}
+	var keys struct{ Pending, Error any }
+	_ = json.Unmarshal([]byte(answer), &keys)
+	w.Header().Set("Content-Type", "application/json")
+	if keys.Error != nil {
+		w.WriteHeader(http.StatusInternalServerError)
+	} else if keys.Pending != nil {
+		w.WriteHeader(http.StatusAccepted)
+	}
+	_, _ = io.WriteString(w, answer)
+}
+
+// NotPendingError means that an operation was completed or cancelled before. Nothing was written.
+type NotPendingError struct {
+	Status string // of the branch, such as TRIED or CANCELLED
+}
+
+func (e *NotPendingError) Error() string { return "trypact: not pending, but " + e.Status }
+
+// Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is
+// nil, in the same local transaction. It fails with a [NotPendingError] if the operation is not
+// pending. A failed report is only logged, because the coordinator's next call gets the answer too.
+func (p *Participant) Complete(
+	ctx context.Context, key Key, result any, effect func(*sql.Tx) error,
+) error {
+	result, expiresAt := splitExpiry(result)
+	answer := map[string]any{"ok": result}
+	if expiresAt != "" {
+		answer["expires_at"] = expiresAt
+	} else if err, isError := result.(error); isError {
+		var refusal *Refusal
+		if !errors.As(err, &refusal) {
+			return fmt.Errorf("trypact: the result is an error, but not a Refusal: %w", err)
+		}
+		answer = map[string]any{"refused": refusal.Reason, "failed": refusal.Failed}
+	}
+	encoded, err := json.Marshal(answer)
+	if err != nil {
+		return err
+	}
+	err = p.fence.transact(ctx, func(tx *sql.Tx) error {
+		status, err := p.fence.call(
+			ctx, tx, "trypact_complete", key.Xid, key.BranchID, key.Operation, string(encoded))
+		if status != "" {
+			return &NotPendingError{status}
+		} else if err != nil || effect == nil {
+			return err
+		}
+		// The release fails if the transaction has ended within the effect, as after a deadlock.
+		if _, err := tx.ExecContext(ctx, "SAVEPOINT trypact"); err != nil {
+			return err
+		} else if err := effect(tx); err != nil {
+			return err
+		}
+		_, err = tx.ExecContext(ctx, "RELEASE SAVEPOINT trypact")
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
+	defer cancel()
+	answer["operation"] = key.Operation
+	path := branchPath(key.BranchID) + "/report"
+	if _, err := p.Client.send(ctx, "POST", key.Xid, path, answer, "accepted"); err != nil {
+		p.Logger.Warn("trypact: a report has failed", "xid", key.Xid, "error", err)
+	}
+	return nil
+}
