@@ -7,7 +7,7 @@ RUN python -m venv /opt/trypact \
     && /opt/trypact/bin/pip install --no-cache-dir --require-hashes --only-binary :all: \
         -r requirements/shop.txt
 COPY pyproject.toml README.md LICENSE ./
-COPY sdk sdk
+COPY sdk/trypact sdk/trypact
 COPY coordinator coordinator
 COPY participants participants
 RUN /opt/trypact/bin/pip install --no-cache-dir --no-deps --no-build-isolation . ./participants

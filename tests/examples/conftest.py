@@ -101,8 +101,8 @@ def terminal(
 ) -> Iterator[Terminal]:
     """A terminal in a copy of the examples."""
     folder = tmp_path / "examples"
-    generated = shutil.ignore_patterns("*.db*", "__pycache__", "node_modules", "target")
-    shutil.copytree(EXAMPLES, folder, ignore=generated)
+    ignored = shutil.ignore_patterns("*.db*", "__pycache__", "go", "java", "typescript")
+    shutil.copytree(EXAMPLES, folder, ignore=ignored)
     mariadb_url = mariadb_server.create_database()
     servers = {
         REDIS_SHOWN: redis_server.url,

@@ -1,0 +1,54 @@
+// The service `seats` books the seats of shows, in PostgreSQL.
+
+import express from "express";
+import pg from "pg";
+import { Participant, Refuse } from "trypact";
+
+const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
+// Without a listener, an idle connection that is lost ends the process.
+pool.on("error", (error) => console.error(error.message));
+await pool.query(`
+  CREATE TABLE IF NOT EXISTS shows (name text PRIMARY KEY, free int NOT NULL, held int NOT NULL);
+  INSERT INTO shows VALUES ('hamlet', 500, 0) ON CONFLICT DO NOTHING`);
+const app = express();
+
+const seats = new Participant(pool);
+seats.tcc("seats.book", {
+  parse({ show, count }): { show: string; count: number } {
+    if (typeof show === "string" && Number.isInteger(count) && count > 0) return { show, count };
+    throw new Error("expected a show, and a count above 0");
+  },
+  async try(db, { payload }) {
+    const { rows } = await db.query(
+      `UPDATE shows SET free = free - $1, held = held + $1
+       WHERE name = $2 AND free >= $1::bigint RETURNING free`,
+      [payload.count, payload.show],
+    );
+    if (rows.length === 0) throw new Refuse("SOLD_OUT");
+    return rows[0];
+  },
+  async confirm(db, { payload }) {
+    const sql = "UPDATE shows SET held = held - $1 WHERE name = $2";
+    await db.query(sql, [payload.count, payload.show]);
+  },
+  async cancel(db, { payload }) {
+    const sql = "UPDATE shows SET free = free + $1, held = held - $1 WHERE name = $2";
+    await db.query(sql, [payload.count, payload.show]);
+  },
+});
+// Before express.json(), because the signature covers the bytes of the body.
+app.post("/trypact", seats.listener);
+
+app.use(express.json());
+app.get("/shows/:name", async (request, response) => {
+  const sql = "SELECT free, held FROM shows WHERE name = $1";
+  const { rows } = await pool.query(sql, [request.params.name]);
+  if (rows.length === 0) response.sendStatus(404);
+  else response.json(rows[0]);
+});
+
+const port = Number(process.env.PORT ?? 8084);
+app.listen(port, "127.0.0.1", (error) => {
+  if (error) throw error;
+  console.log(`seats is listening on 127.0.0.1:${port}`);
+});

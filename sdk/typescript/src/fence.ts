@@ -1,0 +1,139 @@
+// Runs local transactions in the user's pool, and calls the routines of `trypact fence sql`.
+
+/** A `Pool` of node-postgres, whose connections have the type C. */
+export interface PostgresPool<C> {
+  readonly totalCount: number;
+  connect(): Promise<C>;
+  // TypeScript infers C only if the overloads correspond to those of the driver.
+  connect(callback: never): void;
+}
+
+/** A pool of `mysql2/promise`, whose connections have the type C. */
+export interface MySqlPool<C> {
+  getConnection(): Promise<C>;
+}
+
+/** The database has not responded, or has rejected the commit. */
+export class DatabaseUnavailable extends Error {
+  constructor(cause: unknown) {
+    super("the database is unavailable, or has rejected the commit", { cause });
+  }
+}
+
+/** A connection of either driver. */
+export interface Session<C> {
+  connection: C;
+  begin(): Promise<unknown>;
+  commit(): Promise<unknown>;
+  run(sql: string): Promise<unknown>;
+  /** Returns the text that a routine returns. */
+  call(routine: string, ...values: string[]): Promise<string | null>;
+  release(isBroken: boolean): Promise<void>;
+}
+
+interface PostgresConnection {
+  query(sql: string, values?: string[]): Promise<{ command: string; rows: [object] }>;
+  on(event: "error", listener: () => void): void;
+  off(event: "error", listener: () => void): void;
+  release(destroy: boolean): void;
+}
+
+interface MySqlConnection {
+  query(sql: string): Promise<unknown>;
+  execute(sql: string, values: string[]): Promise<[[[object]]]>;
+  release(): void;
+  destroy(): void;
+}
+
+export class Fence<C> {
+  readonly #open: () => Promise<Session<C>>;
+
+  constructor(pool: PostgresPool<C> | MySqlPool<C>) {
+    if ("getConnection" in pool && !("promise" in pool)) {
+      this.#open = async () => mysqlSession((await pool.getConnection()) as C & MySqlConnection);
+    } else if ("totalCount" in pool) {
+      this.#open = async () => postgresSession((await pool.connect()) as C & PostgresConnection);
+    } else {
+      throw new TypeError("trypact: pass a Pool of pg, or a pool of mysql2/promise");
+    }
+  }
+
+  /** Runs `work` in a local transaction, and commits unless it throws. */
+  async transact<T>(work: (session: Session<C>) => Promise<T>): Promise<T> {
+    const session = await this.#open().catch(unavailable);
+    let isBroken = true;
+    try {
+      await session.begin().catch(unavailable);
+      const result = await work(session).catch(async (error: unknown) => {
+        await session.run("ROLLBACK").catch((failure) => unavailable([error, failure]));
+        isBroken = false;
+        throw error;
+      });
+      await session.commit().catch(unavailable);
+      isBroken = false;
+      return result;
+    } finally {
+      await session.release(isBroken);
+    }
+  }
+}
+
+function unavailable(cause: unknown): never {
+  throw new DatabaseUnavailable(cause);
+}
+
+function onlyColumn(row: object): string | null {
+  const [value] = Object.values(row) as unknown[];
+  return value === null ? null : String(value);
+}
+
+function postgresSession<C>(connection: C & PostgresConnection): Session<C> {
+  // Without a listener, a connection that is lost outside of the pool ends the process. The next
+  // statement fails anyway.
+  const ignore = () => {};
+  connection.on("error", ignore);
+  return {
+    connection,
+    begin: () => connection.query("BEGIN"),
+    run: (sql) => connection.query(sql),
+    async commit() {
+      // After a failed statement, COMMIT rolls back without an error.
+      const { command } = await connection.query("COMMIT");
+      if (command !== "COMMIT") throw new Error("a statement of the transaction has failed");
+    },
+    async call(routine, ...values) {
+      const marks = values.map((_, index) => `$${index + 1}`);
+      return onlyColumn((await connection.query(`SELECT ${routine}(${marks})`, values)).rows[0]);
+    },
+    async release(isBroken) {
+      connection.release(isBroken);
+      connection.off("error", ignore);
+    },
+  };
+}
+
+function mysqlSession<C>(connection: C & MySqlConnection): Session<C> {
+  return {
+    connection,
+    // A deadlock ends the transaction. If a handler ignores that error, autocommit would make its
+    // next statements permanent without the fence row.
+    async begin() {
+      await connection.query("SET @trypact_autocommit = @@autocommit, autocommit = 0");
+      await connection.query("BEGIN");
+    },
+    run: (sql) => connection.query(sql),
+    commit: () => connection.query("COMMIT"),
+    async call(routine, ...values) {
+      // Not query(), whose escaping is wrong in the SQL mode NO_BACKSLASH_ESCAPES.
+      const sql = `CALL ${routine}(${values.map(() => "?")})`;
+      return onlyColumn((await connection.execute(sql, values))[0][0][0]);
+    },
+    async release(isBroken) {
+      if (isBroken) return connection.destroy();
+      await connection.query("SET autocommit = IF(@trypact_autocommit, 1, 0)").then(
+        () => connection.release(),
+        () => connection.destroy(),
+      );
+    },
+  };
+}

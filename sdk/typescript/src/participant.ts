@@ -1,0 +1,272 @@
+import type { IncomingMessage, ServerResponse } from "node:http";
+
+import { Client } from "./client.js";
+import { DatabaseUnavailable, Fence } from "./fence.js";
+import type { MySqlPool, PostgresPool, Session } from "./fence.js";
+import { parse, stringify } from "./json.js";
+import { type Header, keyOf, signatureFault } from "./signature.js";
+
+// Above the largest call, whose payload has at most 256 KiB.
+const BODY_BYTES_MAX = 1 << 20;
+const REPORT_TIMEOUT_MS = 5000;
+
+/** Identifies an operation. Store it to complete a pending operation. */
+export interface Key {
+  xid: string;
+  branch_id: string;
+  operation: "try" | "confirm" | "cancel" | "deliver";
+}
+
+/** A call of the coordinator, with a payload of type P. */
+export interface Call<P> extends Key {
+  action: string;
+  kind: "tcc" | "saga" | "message" | "notice";
+  /** 1 for the first call of this operation. */
+  attempt: number;
+  /** For a Deliver, the decision of the transaction. */
+  decision: "confirm" | "cancel" | null;
+  /** The name of the token that started the transaction. */
+  initiator: string;
+  metadata: Record<string, string>;
+  traceparent: string | undefined;
+  payload: P;
+  /** In a Confirm or Cancel, returns the result of the branch's Try. */
+  tryResult(): Promise<unknown>;
+}
+
+/**
+ * Writes the effect of an operation with `db`, and must neither commit, roll back nor release it.
+ * If it throws, its writes are rolled back and the call is repeated. The result of a Try is any
+ * JSON value of at most 64 KiB.
+ */
+export type Handler<C, P> = (db: C, call: Call<P>) => Promise<unknown>;
+
+/** The handlers of an action. If `parse` throws, the call is refused as failed. */
+export type Action<C, P, Operation extends string> = Record<Operation, Handler<C, P>> & {
+  parse?: (payload: any) => P | Promise<P>;
+};
+
+/** Thrown to refuse a call. Refusing a Try cancels the transaction. */
+export class Refuse extends Error {
+  /** @param failed the reason is a technical one */
+  constructor(
+    readonly reason: string,
+    readonly failed = false,
+  ) {
+    super(reason);
+  }
+}
+
+/** Thrown to be called again after some seconds. */
+export class RetryLater extends Error {
+  constructor(readonly seconds = 1) {
+    super(`retry after ${seconds} s`);
+  }
+}
+
+/** Returned to commit the handler's writes, and leave the operation to `complete`. */
+export const PENDING = Symbol("PENDING");
+
+/** The result of a tcc Try whose reservation expires. The coordinator decides before `at`. */
+export class Expiring {
+  constructor(
+    readonly result: unknown,
+    readonly at: Date,
+  ) {}
+}
+
+/** The operation was completed or cancelled before. Nothing was written. */
+export class NotPending extends Error {
+  /** @param status of the branch, such as TRIED or CANCELLED */
+  constructor(readonly status: string) {
+    super(`trypact: not pending, but ${status}`);
+  }
+}
+
+export interface ParticipantOptions {
+  /** The signing secret; by default TRYPACT_SIGNING_SECRET. */
+  secret?: string;
+  /** Reports completed operations. */
+  client?: Client;
+  /** Receives the cause of each failed call; by default `console.error`. */
+  log?: (message: string, cause: unknown) => void;
+}
+
+type Reply = [status: number, headers: Record<string, string>, body: string];
+type Chunks = AsyncIterable<Uint8Array> | Uint8Array[];
+
+/** Serves the calls of the coordinator. C is the type of the pool's connections. */
+export class Participant<C> {
+  readonly #fence: Fence<C>;
+  readonly #key: Buffer;
+  readonly #client: Client;
+  readonly #log: (message: string, cause: unknown) => void;
+  readonly #handlers = new Map<string, Handler<C, unknown>>();
+
+  /** The database must have the routines of `trypact fence sql`. Throws without a valid secret. */
+  constructor(pool: PostgresPool<C> | MySqlPool<C>, options: ParticipantOptions = {}) {
+    this.#fence = new Fence(pool);
+    this.#key = keyOf(options.secret ?? process.env.TRYPACT_SIGNING_SECRET);
+    this.#client = options.client ?? new Client();
+    this.#log = options.log ?? ((message, cause) => console.error("%s:", message, cause));
+  }
+
+  /** Serves an action such as "seats.book": `try` reserves, `confirm` uses, `cancel` releases. */
+  tcc<P>(name: string, action: Action<C, P, "try" | "confirm" | "cancel">): void {
+    this.#serve(name, "tcc", action, ["try", "confirm", "cancel"]);
+  }
+
+  /** Serves an action whose `try` has its effect at once, and whose `cancel` compensates it. */
+  saga<P>(name: string, action: Action<C, P, "try" | "cancel">): void {
+    this.#serve(name, "saga", action, ["try", "cancel"]);
+  }
+
+  /** Serves an action that receives messages or notices after the decision. */
+  message<P>(name: string, action: Action<C, P, "deliver">): void {
+    for (const kind of ["message", "notice"]) this.#serve(name, kind, action, ["deliver"]);
+  }
+
+  /** The request listener for node:http and Express. Add it before any body parser. */
+  readonly listener = async (
+    request: IncomingMessage & { body?: unknown; rawBody?: unknown },
+    response: ServerResponse,
+  ): Promise<void> => {
+    const kept = [request.rawBody, request.body].find(Buffer.isBuffer);
+    const unread = request.readableEnded ? null : request.iterator({ destroyOnReturn: false });
+    const header = (name: string) => request.headers[name]?.toString();
+    const chunks = kept ? [kept] : unread;
+    const [status, headers, body] = await this.#reply(request.method, header, chunks);
+    if (response.headersSent) return;
+    response.writeHead(status, request.complete ? headers : { ...headers, connection: "close" });
+    response.end(body);
+  };
+
+  /** The same for frameworks that use the Fetch API. */
+  readonly fetch = async (request: Request): Promise<Response> => {
+    const chunks = request.bodyUsed ? null : ((request.body as Chunks | null) ?? []);
+    const header = (name: string) => request.headers.get(name);
+    const [status, headers, body] = await this.#reply(request.method, header, chunks);
+    return new Response(body, { status, headers });
+  };
+
+  /**
+   * Ends a pending operation with a result or a Refuse, and runs `effect` in the same local
+   * transaction. Throws NotPending. A failed report is only logged, because the coordinator's next
+   * call gets the answer too.
+   */
+  async complete(key: Key, result: unknown, effect?: (db: C) => Promise<unknown>): Promise<void> {
+    const { xid, branch_id, operation } = key;
+    let answer: object = { ok: result ?? null };
+    if (result instanceof Refuse) answer = { refused: result.reason, failed: result.failed };
+    else if (result instanceof Error) throw result;
+    else if (result instanceof Expiring) {
+      answer = { ok: result.result ?? null, expires_at: result.at.toISOString() };
+    }
+    await this.#fence.transact(async ({ call, run, connection }) => {
+      const status = await call("trypact_complete", xid, branch_id, operation, stringify(answer));
+      if (status !== null) throw new NotPending(status);
+      // The release fails if the transaction has ended within the effect, as after a deadlock.
+      await run("SAVEPOINT trypact");
+      await effect?.(connection);
+      await run("RELEASE SAVEPOINT trypact");
+    });
+    await this.#client
+      .report(key, answer, { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS) })
+      .catch((error) => this.#log(`trypact: a report for ${xid} has failed`, error));
+  }
+
+  #serve<P, O extends string>(name: string, kind: string, action: Action<C, P, O>, all: O[]): void {
+    for (const operation of all) {
+      const route = `${name} ${kind} ${operation}`;
+      if (this.#handlers.has(route) || typeof action[operation] !== "function") {
+        throw new TypeError(`trypact: ${route} needs exactly one handler`);
+      }
+      this.#handlers.set(route, async (db, call) => {
+        let payload = call.payload as P;
+        try {
+          if (action.parse) payload = await action.parse(payload);
+        } catch (error) {
+          if (error instanceof Refuse) throw error;
+          // A repetition would have the same payload, so this is a refusal.
+          throw new Refuse(`invalid payload: ${(error as Error)?.message ?? error}`, true);
+        }
+        return action[operation](db, { ...call, payload });
+      });
+    }
+  }
+
+  async #reply(method: string | undefined, header: Header, chunks: Chunks | null): Promise<Reply> {
+    const reject = (status: number, why: string): Reply => {
+      this.#log("trypact: a request is rejected", why);
+      return [status, { "content-type": "text/plain" }, why];
+    };
+    if (method !== "POST") return [405, { allow: "POST" }, "a call is a POST request"];
+    if (!chunks) return reject(500, "the body was read before; add the route before body parsers");
+    const bytes = await read(chunks).catch(() => null);
+    if (!bytes) return reject(400, "the body is incomplete");
+    if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 1 MiB");
+    const fault = signatureFault(this.#key, header, bytes);
+    if (fault) return reject(401, fault);
+    const body = bytes.toString();
+    let call: Call<unknown>;
+    try {
+      call = { ...(parse(body) as Call<unknown>), traceparent: header("traceparent") ?? undefined };
+    } catch {
+      return reject(400, "the body is not a call");
+    }
+    const route = `${call.action} ${call.kind} ${call.operation}`;
+    const handler = this.#handlers.get(route);
+    try {
+      if (!handler) throw new Error("no handler serves this action, kind and operation");
+      return replyWith(await this.#answer(handler, call, body));
+    } catch (error) {
+      if (error instanceof RetryLater) {
+        return [503, { "retry-after": String(Math.max(0, Math.ceil(error.seconds))) }, ""];
+      }
+      this.#log(`trypact: ${route} has failed in ${call.xid}, branch ${call.branch_id}`, error);
+      const code = error instanceof DatabaseUnavailable ? "database_unavailable" : "handler_failed";
+      return replyWith(stringify({ error: handler ? code : "no_handler" }));
+    }
+  }
+
+  async #answer(handler: Handler<C, unknown>, call: Call<unknown>, body: string) {
+    const run = async (session: Session<C>) => {
+      const tryResult = async () => parse(`${await session.call("trypact_try_result", body)}`);
+      const result = await handler(session.connection, { ...call, tryResult });
+      // A Refuse that is returned instead of thrown must not become a success.
+      if (result instanceof Error) throw result;
+      if (result === PENDING) return session.call("trypact_pending", body);
+      if (result instanceof Expiring) {
+        const at = result.at.toISOString();
+        return session.call("trypact_ok_until", body, stringify(result.result), at);
+      }
+      return session.call("trypact_ok", body, stringify(call.operation === "try" ? result : null));
+    };
+    try {
+      return await this.#fence.transact(
+        async (session) => (await session.call("trypact_enter", body)) ?? run(session),
+      );
+    } catch (error) {
+      if (!(error instanceof Refuse)) throw error;
+      const routine = error.failed ? "trypact_fail" : "trypact_refuse";
+      return this.#fence.transact((session) => session.call(routine, body, error.reason));
+    }
+  }
+}
+
+/** Reads a body, but stops after the limit. */
+async function read(chunks: Chunks): Promise<Buffer> {
+  const parts: Uint8Array[] = [];
+  let size = 0;
+  for await (const chunk of chunks) {
+    parts.push(chunk);
+    if ((size += chunk.length) > BODY_BYTES_MAX) break;
+  }
+  return Buffer.concat(parts);
+}
+
+function replyWith(answer: string | null): Reply {
+  const keys = JSON.parse(`${answer}`) as object;
+  const status = "error" in keys ? 500 : "pending" in keys ? 202 : 200;
+  return [status, { "content-type": "application/json" }, `${answer}`];
+}

@@ -1,0 +1,113 @@
+// These tests need the servers that tests/integration/languages/test_libraries.py provides.
+
+import assert from "node:assert/strict";
+import { createHmac, randomUUID } from "node:crypto";
+import { once } from "node:events";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
+import type { TestContext } from "node:test";
+
+import mysql from "mysql2/promise";
+import pg from "pg";
+
+import { type Call, Client, Participant } from "../src/index.js";
+
+export const DIALECTS = ["PostgreSQL", "MySQL"] as const;
+export type Db = { query(sql: string): Promise<unknown> };
+
+export function variable(name: string): string {
+  return process.env[name] ?? assert.fail(`${name} is not set`);
+}
+
+export function openPool(t: TestContext, dialect: (typeof DIALECTS)[number]) {
+  const pool =
+    dialect === "MySQL"
+      ? mysql.createPool({ uri: variable("MYSQL_URL"), connectionLimit: 1 })
+      : new pg.Pool({ connectionString: variable("POSTGRES_URL"), max: 1 });
+  t.after(() => pool.end());
+  return pool;
+}
+
+/** Serves a listener until the end of the test, and returns its URL. */
+export async function serve(t: TestContext, listener: http.RequestListener, port = 0) {
+  const server = http.createServer(listener).listen(port, "127.0.0.1");
+  await once(server, "listening");
+  t.after(() => once(server.close(), "close"));
+  t.after(() => server.closeAllConnections());
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+}
+
+export function signed(body: string, ageS = 0) {
+  const timestamp = String(Math.floor(Date.now() / 1000) - ageS);
+  const mac = createHmac("sha256", Buffer.from(variable("SECRET").slice(6), "base64"));
+  const signature = mac.update(`id.${timestamp}.${body}`).digest("base64");
+  const headers = {
+    "webhook-id": "id",
+    "webhook-timestamp": timestamp,
+    "webhook-signature": `v1,old v1,${signature}`,
+  };
+  return { method: "POST", headers, body };
+}
+
+/** A participant with a pool of one connection. Its handlers add rows to `effects`. */
+export class Bank {
+  xid = `ts/${randomUUID()}`;
+  readonly log: unknown[] = [];
+  readonly pool: Db;
+  readonly participant: Participant<Db>;
+  /** Runs at the end of the Try. */
+  finishTry = async (_: Db, call: Call<unknown>): Promise<unknown> => call.payload;
+
+  constructor(
+    readonly t: TestContext,
+    readonly dialect: (typeof DIALECTS)[number] = "PostgreSQL",
+    client = new Client(),
+  ) {
+    const pool = (this.pool = openPool(t, dialect));
+    const log = (_: string, cause: unknown) => this.log.push(cause);
+    this.participant = new Participant<Db>(pool, { secret: variable("SECRET"), log, client });
+    const finish = async (db: Db, call: Call<{ cents: unknown }>) =>
+      this.write(db, call.operation + ((await call.tryResult()) as { cents: unknown }).cents);
+    const action = {
+      parse: (payload: { cents: unknown }) => (payload.cents ? payload : assert.fail("no cents")),
+      try: async (db: Db, call: Call<unknown>) => {
+        await this.write(db, "try");
+        return this.finishTry(db, call);
+      },
+      confirm: finish,
+      cancel: finish,
+    };
+    this.participant.tcc("bank.debit", action);
+    this.participant.saga("bank.pay", action);
+    this.participant.message("bank.notify", { deliver: (db) => this.write(db, "deliver") });
+  }
+
+  write(db: Db, effect: string) {
+    return db.query(`INSERT INTO effects VALUES ('${this.xid}', '${effect}')`);
+  }
+
+  async column(sql: string): Promise<unknown[]> {
+    const result = (await this.pool.query(sql)) as { rows?: object[]; 0: object[] };
+    return (result.rows ?? result[0]).map((row) => Object.values(row)[0]);
+  }
+
+  effects() {
+    return this.column(`SELECT effect FROM effects WHERE xid = '${this.xid}' ORDER BY 1`);
+  }
+
+  /** By default, a number would round the amount. */
+  body(operation: string, action = "debit", kind = "tcc", payload = '{"cents":9007199254740993}') {
+    return `{"xid": "${this.xid}", "branch_id": "b", "action": "bank.${action}", "kind": "${kind}",
+      "operation": "${operation}", "attempt": 1, "not_after": null, "payload": ${payload}}`;
+  }
+
+  fetch(request: RequestInit) {
+    return this.participant.fetch(new Request("http://bank/", request));
+  }
+
+  /** Returns the status and the body of the response, without spaces. */
+  async call(...call: Parameters<Bank["body"]>) {
+    const response = await this.fetch(signed(this.body(...call)));
+    return `${response.status} ${(await response.text()).replaceAll(" ", "")}`;
+  }
+}

@@ -1,0 +1,204 @@
+import assert from "node:assert/strict";
+import { buffer } from "node:stream/consumers";
+import { test } from "node:test";
+
+import callbackMysql from "mysql2";
+import type mysql from "mysql2/promise";
+import pg from "pg";
+
+import { Client, ExactDecimal, Expiring, Participant, PENDING } from "../src/index.js";
+import { Refuse, RetryLater } from "../src/index.js";
+import { parse, stringify } from "../src/json.js";
+import { Bank, type Db, DIALECTS, openPool, serve, signed } from "./bank.js";
+
+const OK = '200 {"ok":{"cents":9007199254740993}}';
+const FAILED = '500 {"error":"handler_failed"}';
+const UNAVAILABLE = '500 {"error":"database_unavailable"}';
+const ignore = () => {};
+
+/** Causes an error that ends the transaction, and ignores it. */
+async function abort(bank: Bank, db: Db) {
+  if (bank.dialect === "PostgreSQL") return db.query("SELECT 1 / 0").catch(ignore);
+  // The victim of a deadlock is the transaction with fewer writes.
+  const other: Db = openPool(bank.t, "MySQL");
+  const lock = (on: Db, id: number) => on.query(`SELECT id FROM locks WHERE id = ${id} FOR UPDATE`);
+  await other.query("BEGIN");
+  await other.query(`INSERT INTO effects VALUES ${Array(100).fill("('', '')")}`);
+  await Promise.all([lock(other, 1), lock(db, 2)]);
+  await Promise.all([lock(other, 2), assert.rejects(lock(db, 1), { code: "ER_LOCK_DEADLOCK" })]);
+  return other.query("ROLLBACK");
+}
+
+const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]> = {
+  throws: [() => Promise.reject(new Error("secret")), FAILED],
+  "rolls back": [(_, db) => db.query("ROLLBACK"), FAILED],
+  "returns NaN": [async () => NaN, FAILED],
+  "ignores an error": [
+    (bank, db) => abort(bank, db).then(() => bank.write(db, "late").then(ignore, ignore)),
+    FAILED,
+  ],
+  "loses its connection": [
+    ({ dialect }, db) => {
+      const terminate = "SELECT pg_terminate_backend(pg_backend_pid())";
+      return db.query(dialect === "MySQL" ? "KILL CONNECTION_ID()" : terminate).catch(ignore);
+    },
+    UNAVAILABLE,
+  ],
+};
+
+class OfflineClient extends Client {
+  override report: Client["report"] = (key, answer) =>
+    new Client({ url: "http://127.0.0.1:1" }).report(key, answer, { signal: AbortSignal.abort() });
+}
+
+for (const dialect of DIALECTS) {
+  test(`participant runs each operation once on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    assert.deepEqual(await Promise.all([bank.call("try"), bank.call("try")]), [OK, OK]);
+    for (const _ of [1, 2]) assert.equal(await bank.call("confirm"), '200 {"ok":null}');
+    assert.deepEqual(await bank.effects(), ["confirm9007199254740993", "try"]);
+    bank.xid += "saga";
+    for (const operation of ["try", "cancel", "cancel"]) await bank.call(operation, "pay", "saga");
+    assert.deepEqual(await bank.effects(), ["cancel9007199254740993", "try"]);
+    bank.xid += "notice";
+    for (const _ of [1, 2]) await bank.call("deliver", "notify", "notice");
+    assert.deepEqual(await bank.effects(), ["deliver"]);
+  });
+
+  test(`refusal rolls back and is final on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    for (const refuse of [() => Promise.reject(new Refuse("NO")), async () => new Refuse("NO")]) {
+      bank.xid += "+";
+      for (bank.finishTry of [refuse, async () => 1]) {
+        assert.equal(await bank.call("try"), '200 {"refused":"NO"}');
+      }
+      assert.deepEqual(await bank.effects(), []);
+    }
+    bank.xid += "invalid";
+    assert.match(await bank.call("try", "debit", "tcc", "{}"), /^200 .*nocents.*"failed":true/);
+  });
+
+  for (const [name, [cause, response]] of Object.entries(FAULTS)) {
+    test(`handler that ${name} has no effect and can be repeated on ${dialect}`, async (t) => {
+      const bank = new Bank(t, dialect);
+      const healthy = bank.finishTry;
+      bank.finishTry = (db) => cause(bank, db);
+      assert.equal(await bank.call("try"), response);
+      assert.deepEqual([await bank.effects(), bank.log.length], [[], 1]);
+      bank.finishTry = healthy;
+      assert.equal(await bank.call("try"), OK);
+      assert.deepEqual(await bank.effects(), ["try"]);
+    });
+  }
+
+  test(`handler that commits is neither ok nor repeated on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    bank.finishTry = (db) => db.query("COMMIT").then(ignore);
+    for (const _ of [1, 2]) assert.match(await bank.call("try"), /^500/);
+    assert.ok((await bank.effects()).length <= 1);
+  });
+
+  test(`handler can retry later and expire on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    bank.finishTry = () => Promise.reject(new RetryLater(1.5));
+    const { status, headers } = await bank.fetch(signed(bank.body("try")));
+    assert.deepEqual([status, headers.get("retry-after"), await bank.effects()], [503, "2", []]);
+    bank.finishTry = async () => new Expiring(1, new Date("2100-01-01Z"));
+    assert.match(await bank.call("try"), /^200 {"ok":1,"expires_at":"2100-01-01T00:00:00/);
+  });
+
+  test(`pending operation is completed once on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect, new OfflineClient());
+    const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+    const effect = (db: Db) => bank.write(db, "completed");
+    bank.finishTry = async () => PENDING;
+    assert.equal(await bank.call("try"), '202 {"pending":true}');
+    const aborted = (db: Db) => abort(bank, db).then(() => effect(db).catch(ignore));
+    await assert.rejects(bank.participant.complete(key, 1, aborted));
+    await bank.participant.complete(key, 2, effect);
+    await assert.rejects(bank.participant.complete(key, 3, effect), { status: "TRIED" });
+    assert.equal(await bank.call("try"), '200 {"ok":2}');
+    assert.deepEqual(await bank.effects(), ["completed", "try"]);
+  });
+}
+
+test("participant needs a secret and a pool", () => {
+  for (const secret of ["", "whsec_", "whsec_abc!"]) {
+    assert.throws(() => new Participant(new pg.Pool(), { secret }), /signing secret/);
+  }
+  for (const other of [new pg.Client(), callbackMysql.createPool({})]) {
+    assert.throws(() => new Participant(other as never, { secret: "s" }), /pass a Pool/);
+  }
+});
+
+// The compiler checks that handlers get the connection type of the driver.
+void ((postgres: pg.Pool, other: mysql.Pool) => {
+  new Participant(postgres).message("a.b", { deliver: async (db) => db.escapeLiteral("") });
+  new Participant(other).message("a.b", { deliver: async (db) => db.threadId });
+});
+
+test("participant rejects bad requests before the fence", async (t) => {
+  const bank = new Bank(t);
+  const url = await serve(t, bank.participant.listener);
+  const body = bank.body("try");
+  const requests: [RequestInit, number][] = [
+    [{ ...signed(body), body: `${body} ` }, 401],
+    [signed(body, 360), 401],
+    [signed(body, -360), 401],
+    [signed(body.padEnd(2 ** 20 + 1)), 413],
+    [signed("{"), 400],
+    [{ method: "GET" }, 405],
+  ];
+  for (const [request, status] of requests) {
+    assert.equal((await bank.fetch(request)).status, status);
+    assert.equal((await fetch(url, request)).status, status);
+  }
+  assert.equal(await bank.call("cancel", "debit", "saga"), '500 {"error":"no_handler"}');
+  assert.equal(await bank.call("try"), OK);
+});
+
+test("listener needs the bytes of a body that a parser has read", async (t) => {
+  const bank = new Bank(t);
+  for (const [field, status] of Object.entries({ lost: 500, rawBody: 200, body: 200 })) {
+    const url = await serve(t, async (request, response) => {
+      Object.assign(request, { [field]: await buffer(request) });
+      await bank.participant.listener(request, response);
+    });
+    assert.equal((await fetch(url, signed(bank.body("try")))).status, status);
+  }
+  assert.match(String(bank.log), /before body parsers/);
+});
+
+test("failed commit is not ok", async (t) => {
+  const bank = new Bank(t);
+  const deferred = `CREATE TEMP TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
+    INSERT INTO once VALUES (1), (1)`;
+  // A statement that is not awaited, and fails between trypact_ok and the commit.
+  const stray = (db: Db) => void db.query("SELECT 1").then(() => abort(bank, db));
+  for (bank.finishTry of [
+    (db: Db) => db.query(deferred).then(ignore),
+    async (db: Db) => stray(db),
+  ]) {
+    assert.equal(await bank.call("try"), UNAVAILABLE);
+    assert.deepEqual(await bank.effects(), []);
+  }
+});
+
+test("connection returns with its autocommit", async (t) => {
+  const bank = new Bank(t, "MySQL");
+  for (const before of [1, 0]) {
+    await bank.pool.query(`SET autocommit = ${before}`);
+    assert.equal(await bank.call("try"), OK);
+    assert.deepEqual(await bank.column("SELECT @@autocommit"), [before]);
+  }
+});
+
+test("JSON keeps the digits of all numbers", () => {
+  const text = '[-9007199254740993,0.10000000000000000001,1e+400,"\\"9007199254740993",0.1,7]';
+  const [big, long, , , tenth] = parse(text) as unknown[];
+  assert.deepEqual([big, tenth], [-9007199254740993n, 0.1]);
+  assert.deepEqual(long, new ExactDecimal("0.10000000000000000001"));
+  assert.throws(() => Number(long), TypeError);
+  assert.equal(stringify(parse(text)), text);
+  assert.deepEqual(parse("[5.10, 1.0, 1E2, 0.0]"), [5.1, 1, 100, 0]);
+});
