@@ -56,7 +56,6 @@ MARKER_OF_FIXTURE = {
     "kafka_server": "kafka",
     "rocketmq_server": "rocketmq",
     "chromium": "chromium",
-    "node": "node",
 }
 # The values of parameters with which a fixture selects a server at run time.
 PARAMETERS_OF_MARKER = {
@@ -100,11 +99,6 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture(scope="session")
 def processes() -> None:
     """A fixture that starts Python processes requests this one, to mark its tests."""
-
-
-@pytest.fixture(scope="session")
-def node() -> None:
-    """A fixture that starts Node requests this one, to mark its tests."""
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the programs of tests/servers/programs.py, as root on Debian or Ubuntu, and the packages
-# of the Node participant. It starts no servers; the tests run temporary instances on free ports.
+# of the TypeScript library. It starts no servers; the tests run temporary instances on free ports.
 # Where micromamba exists, it installs MySQL for the current user, and with Maven also Kafka.
 # With --soak, it also installs the programs that only `make soak` needs.
 set -euo pipefail
@@ -56,10 +56,11 @@ if ! cmp -s "$pom" "$kafka/pom.xml" && command -v mvn >/dev/null; then
 fi
 
 # Install the packages again when the lock file is newer than npm's record of the installation.
-packages=tests/integration/node
-installed="$packages/node_modules/.package-lock.json"
-if command -v npm >/dev/null && ! [ "$installed" -nt "$packages/package-lock.json" ]; then
-    echo "==> installing the packages of $packages (npm ci)" >&2
-    npm ci --prefix "$packages" --silent --no-audit --no-fund
-    touch "$installed"
-fi
+for packages in sdk/typescript examples/typescript; do
+    installed="$packages/node_modules/.package-lock.json"
+    if command -v npm >/dev/null && ! [ "$installed" -nt "$packages/package-lock.json" ]; then
+        echo "==> installing the packages of $packages (npm ci)" >&2
+        npm ci --prefix "$packages" --silent --no-audit --no-fund
+        touch "$installed"
+    fi
+done

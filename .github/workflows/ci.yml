@@ -49,6 +49,11 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Debian's Go is too old for the library.
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: examples/go/go.mod
+          cache-dependency-path: "**/go.sum"
       # MySQL comes from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -190,18 +190,6 @@ def test_fragments_of_all_pages_are_run() -> None:
 # ---------------------------------------------------------------- initiators
 
 
-async def test_other_language_page_fragment_runs(
-    rows: SqlAlchemyFence,
-) -> None:
-    (execute,) = fragments("docs/how-to/another-language.md", "Call it from Python")
-
-    async with Environment([*taking("stalls.book", "purse.pay", rows=rows)]) as env:
-        await run(execute, {**NAMES, "client": env})
-        (tx,) = env.transactions()
-    assert [branch.spec.action for branch in tx.branches] == ["stalls.book", "purse.pay"]
-    assert tx.decision.name == "CONFIRM"
-
-
 async def test_branches_page_message_fragments_run(
     rows: SqlAlchemyFence,
 ) -> None:

@@ -8,7 +8,7 @@ import re
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -23,14 +23,11 @@ from trypact.testing.conformance_suite.cases import (
     try_and_confirm,
 )
 
-from tests.integration.cli.process import Result, run, run_process
-from tests.integration.node.conftest import Setup, setup, start_stalls
-from tests.servers.process import ServerProcess
+from tests.integration.cli.process import Result, run_process
+from tests.servers.process import ServerProcess, start_coordinator
 from tests.testing.conftest import Warehouse
 
 pytestmark = pytest.mark.processes
-
-__all__ = ["setup"]
 
 PIECE = '{"pieces": 1}'
 KIOSK = """
@@ -128,6 +125,13 @@ async def address(warehouse: Warehouse) -> AsyncIterator[str]:
         yield server.endpoint
 
 
+@pytest.fixture
+def coordinator(tmp_path: Path) -> Iterator[str]:
+    process, address = start_coordinator(f"sqlite:///{tmp_path}/journal.db")
+    yield address
+    process.kill()
+
+
 async def test_conformance_command_exits_0_when_every_case_passes(address: str) -> None:
     ran = await run_conformance(address, "warehouse.reserve", "--payload", PIECE)
 
@@ -186,8 +190,8 @@ async def test_conformance_command_exits_2_for_an_unserved_action_or_bad_json(
     assert not ran.out
 
 
-async def test_conformance_command_exits_2_for_a_coordinator_address(setup: Setup) -> None:
-    ran = await run_conformance(setup.address, "stalls.book", "--payload", PIECE)
+async def test_conformance_command_exits_2_for_a_coordinator_address(coordinator: str) -> None:
+    ran = await run_conformance(coordinator, "warehouse.reserve", "--payload", PIECE)
 
     assert ran.code == 2
     assert "Pass the address of a participant" in ran.err
@@ -280,28 +284,15 @@ async def test_conformance_finds_effects_outside_the_transaction_by_kill(
     assert "the participant was killed and restarted" in case_run.trace
 
 
-async def test_conformance_command_names_remedy_for_a_registered_participant(setup: Setup) -> None:
-    listed = json.loads((await run("participant", "list", "-o", "json", server=setup.address)).out)
-    (stalls,) = (one for one in listed if one["name"] == "stalls")
-
-    ran = await run_conformance(stalls["instances"][0]["endpoint"], "stalls.book")
+async def test_conformance_command_names_remedy_for_a_registered_participant(
+    warehouse: Warehouse, coordinator: str
+) -> None:
+    async with warehouse.participant.serve(coordinator=coordinator) as server:
+        await server.wait_registered()
+        ran = await run_conformance(server.endpoint, "warehouse.reserve", "--payload", PIECE)
 
     assert ran.code == 1
-    assert "Start it without a coordinator" in ran.out
-
-
-@pytest.mark.node
-async def test_conformance_passes_the_node_participant(tmp_path: Path) -> None:
-    stalls = start_stalls(tmp_path, coordinator="")
-    endpoint = (await asyncio.to_thread(stalls.wait_for, r"stalls is served at (\S+)"))[1]
-
-    ran = await run_conformance(
-        endpoint, "stalls.book", "--payload", '{"seats": 1}', "--refused-payload", '{"seats": 1000}'
-    )
-    stalls.kill()
-
-    assert ran.code == 0, ran.out + ran.err
-    assert "stalls.book: 17 passed" in ran.out
+    assert "start it without a coordinator" in ran.out
 
 
 def kill(pid: str) -> None:

@@ -1,0 +1,43 @@
+"""Builds the libraries and examples for Go and TypeScript."""
+
+from pathlib import Path
+
+from tests.integration.languages.services import SECRET, Service, build_once, run_tool
+from tests.repo_rules.repository import ROOT
+from tests.servers.programs import require
+
+GO_LIBRARY, GO_EXAMPLE = ROOT / "sdk" / "go", ROOT / "examples" / "go"
+TS_LIBRARY, TS_EXAMPLE = ROOT / "sdk" / "typescript", ROOT / "examples" / "typescript"
+
+
+def go(folder: Path, *arguments: str, **variables: str) -> str:
+    """Run `go`; return its output, or fail with it."""
+    return run_tool([require("go")[0], *arguments], folder, variables)
+
+
+def npm(folder: Path, *arguments: str, **variables: str) -> str:
+    """Run `npm`; return its output, or fail with it."""
+    return run_tool([require("node")[1], *arguments], folder, variables)
+
+
+def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:
+    """Build and start the example in Go. Needs the marker `go`."""
+    build_once("go", lambda: go(GO_EXAMPLE, "build"))
+    return Service([GO_EXAMPLE / "limits"], database_url, secret=secret, port=port)
+
+
+def build_typescript() -> None:
+    """Compile the library with its tests, and the example. Needs the marker `node`."""
+
+    def build() -> None:
+        for folder in (TS_LIBRARY, TS_EXAMPLE):
+            assert (folder / "node_modules").is_dir(), "packages are missing: run tools/servers.sh"
+            npm(folder, "run", "build")
+
+    build_once("typescript", build)
+
+
+def start_seats(database_url: str) -> Service:
+    """Build and start the example in TypeScript. Needs the marker `node`."""
+    build_typescript()
+    return Service([require("node")[0], TS_EXAMPLE / "dist" / "seats.js"], database_url)
