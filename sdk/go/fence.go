@@ -51,11 +51,12 @@ func (f fence) transact(ctx context.Context, work func(*sql.Tx) error) error {
 	if f.dialect == MySQL {
 		// A deadlock ends the transaction. If a handler ignores that error, autocommit would make
 		// its next statements permanent without the fence row.
-		defer restoreAutocommit(ctx, conn)
 		_, err = conn.ExecContext(ctx, "SET @trypact_autocommit = @@autocommit, autocommit = 0")
 		if err != nil {
+			discard(conn)
 			return fmt.Errorf("%w: %w", errDatabase, err)
 		}
+		defer restoreAutocommit(ctx, conn)
 	}
 	tx, err := conn.BeginTx(ctx, nil)
 	if err != nil {

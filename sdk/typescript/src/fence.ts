@@ -58,12 +58,18 @@ export class Fence<C> {
     }
   }
 
-  /** Runs `work` in a local transaction, and commits unless it throws. */
-  async transact<T>(work: (session: Session<C>) => Promise<T>): Promise<T> {
+  /**
+   * Runs `work` in a local transaction, and commits unless it throws. The signal ends only the wait
+   * for the begin, so that a connection that has died silently in the pool is replaced.
+   */
+  async transact<T>(work: (session: Session<C>) => Promise<T>, signal?: AbortSignal): Promise<T> {
     const session = await this.#open().catch(unavailable);
     let isBroken = true;
     try {
-      await session.begin().catch(unavailable);
+      await new Promise((resolve, reject) => {
+        signal?.addEventListener("abort", () => reject(signal.reason));
+        session.begin().then(resolve, reject);
+      }).catch(unavailable);
       const result = await work(session).catch(async (error: unknown) => {
         await session.run("ROLLBACK").catch((failure) => unavailable([error, failure]));
         isBroken = false;

@@ -135,7 +135,9 @@ export class Participant<C> {
     const unread = request.readableEnded ? null : request.iterator({ destroyOnReturn: false });
     const header = (name: string) => request.headers[name]?.toString();
     const chunks = kept ? [kept] : unread;
-    const [status, headers, body] = await this.#reply(request.method, header, chunks);
+    const closed = new AbortController();
+    response.once("close", () => closed.abort());
+    const [status, headers, body] = await this.#reply(request, header, chunks, closed.signal);
     if (response.headersSent) return;
     response.writeHead(status, request.complete ? headers : { ...headers, connection: "close" });
     response.end(body);
@@ -145,7 +147,7 @@ export class Participant<C> {
   readonly fetch = async (request: Request): Promise<Response> => {
     const chunks = request.bodyUsed ? null : ((request.body as Chunks | null) ?? []);
     const header = (name: string) => request.headers.get(name);
-    const [status, headers, body] = await this.#reply(request.method, header, chunks);
+    const [status, headers, body] = await this.#reply(request, header, chunks, request.signal);
     return new Response(body, { status, headers });
   };
 
@@ -195,7 +197,12 @@ export class Participant<C> {
     }
   }
 
-  async #reply(method: string | undefined, header: Header, chunks: Chunks | null): Promise<Reply> {
+  async #reply(
+    { method }: { method?: string },
+    header: Header,
+    chunks: Chunks | null,
+    closed: AbortSignal,
+  ): Promise<Reply> {
     const reject = (status: number, why: string): Reply => {
       this.#log("trypact: a request is rejected", why);
       return [status, { "content-type": "text/plain" }, why];
@@ -218,7 +225,7 @@ export class Participant<C> {
     const handler = this.#handlers.get(route);
     try {
       if (!handler) throw new Error("no handler serves this action, kind and operation");
-      return replyWith(await this.#answer(handler, call, body));
+      return replyWith(await this.#answer(handler, call, body, closed));
     } catch (error) {
       if (error instanceof RetryLater) {
         return [503, { "retry-after": String(Math.max(0, Math.ceil(error.seconds))) }, ""];
@@ -229,7 +236,12 @@ export class Participant<C> {
     }
   }
 
-  async #answer(handler: Handler<C, unknown>, call: Call<unknown>, body: string) {
+  async #answer(
+    handler: Handler<C, unknown>,
+    call: Call<unknown>,
+    body: string,
+    closed: AbortSignal,
+  ) {
     const run = async (session: Session<C>) => {
       const tryResult = async () => parse(`${await session.call("trypact_try_result", body)}`);
       const result = await handler(session.connection, { ...call, tryResult });
@@ -245,6 +257,7 @@ export class Participant<C> {
     try {
       return await this.#fence.transact(
         async (session) => (await session.call("trypact_enter", body)) ?? run(session),
+        closed,
       );
     } catch (error) {
       if (!(error instanceof Refuse)) throw error;

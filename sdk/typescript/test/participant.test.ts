@@ -184,6 +184,22 @@ test("failed commit is not ok", async (t) => {
   }
 });
 
+test("disconnect replaces a silent connection, but does not end a handler", async (t) => {
+  const bank = new Bank(t);
+  const pool = bank.pool as pg.Pool;
+  const send = async (caller: AbortController) =>
+    (await bank.fetch({ ...signed(bank.body("try")), signal: caller.signal })).status;
+  const [first, second] = [new AbortController(), new AbortController()];
+  await pool.query("SELECT 1");
+  pool.once("acquire", (client: pg.PoolClient) => {
+    client.connection.stream.pause();
+    setImmediate(() => first.abort());
+  });
+  assert.equal(await send(first), 500);
+  bank.finishTry = async () => second.abort();
+  assert.deepEqual([await send(second), await bank.effects()], [200, ["try"]]);
+});
+
 test("connection returns with its autocommit", async (t) => {
   const bank = new Bank(t, "MySQL");
   for (const before of [1, 0]) {
