@@ -62,6 +62,7 @@ class _Body(msgspec.Struct, gc=False):
     kind: str
     operation: str
     attempt: int
+    timeout_ms: int
     not_after: str | None
     decision: str | None
     initiator: str
@@ -76,6 +77,8 @@ class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     failed: bool = False
     pending: bool = False
     error: str | None = None
+    retry: str | None = None
+    after_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.RETRY_AFTER_MS_MAX)] | None = None
 
 
 _encode = msgspec.json.Encoder().encode
@@ -98,6 +101,7 @@ def body_of(call: Call) -> bytes:
             spec.kind.name.lower(),
             call.operation.name.lower(),
             call.attempt,
+            call.timeout_ms,
             _instant(call.not_after) if call.not_after else None,
             call.decision.name.lower() if call.operation is Operation.DELIVER else None,
             call.initiator,
@@ -137,12 +141,16 @@ def answer_of(
         body: its body, or more than ANSWER_BYTES_MAX bytes of it.
         now_s: the machine's time, in seconds since 1970.
     """
+    answer = _parse(content_type, body)
     if status in (429, 503) and (after_ms := _delay_ms(retry_after, now_s)) is not None:
-        return Retry(after_ms, f"HTTP {status}", Failure.OVERLOADED if status == 429 else None)
+        reason = f"HTTP {status}"
+        if isinstance(answer, _Answer) and answer.retry is not None:
+            reason = shorten(answer.retry, limits.REASON_BYTES_MAX)
+            after_ms = after_ms if answer.after_ms is None else answer.after_ms
+        return Retry(after_ms, reason, Failure.OVERLOADED if status == 429 else None)
     if status in _STATUS_FAILURES:
         failure, why = _STATUS_FAILURES[status]
         return Unknown(f"HTTP {status}: {why}", failure)
-    answer = _parse(content_type, body)
     if status == 500:
         code = answer.error if isinstance(answer, _Answer) else None
         if code in _ERRORS:
@@ -170,7 +178,8 @@ def _parse(content_type: str, body: bytes) -> _Answer | str:
 
 def _convert(status: int, answer: _Answer) -> Answer:
     result = bytes(answer.ok)
-    match status, bool(result), answer.refused, answer.pending, answer.error:
+    other = answer.retry if answer.error is None else answer.error
+    match status, bool(result), answer.refused, answer.pending, other:
         case 200, True, None, False, None if not answer.failed:
             if len(result) > limits.RESULT_BYTES_MAX:
                 most = limits.RESULT_BYTES_MAX

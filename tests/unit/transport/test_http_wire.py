@@ -76,6 +76,7 @@ def test_specified_response_is_an_answer(status: int, body: bytes, expected: Ans
         (200, JSON, b'{"ok": false, "error": "secret"}'),
         (200, JSON, b'{"ok": true, "secret": 1}'),
         (200, JSON, b'{"ok": null, "refused": "secret"}'),
+        (200, JSON, b'{"ok": null, "retry": "secret"}'),
         (200, JSON, b'{"ok": "\xff"}'),
         (200, JSON, b'{"ok": "' + b"x" * 65_535 + b'"}'),
         (200, JSON, b'{"ok": ' + b"[" * 60_000),
@@ -108,6 +109,11 @@ def test_other_response_decides_nothing_and_is_not_quoted(
 )
 def test_retry_after_delays_the_next_call(header: str, after_ms: int) -> None:
     assert answer_of(503, "", header, b"", NEW_YEAR_S) == Retry(after_ms, "HTTP 503")
+
+
+def test_body_of_a_retry_gives_its_reason_and_an_exact_delay() -> None:
+    assert answer_of(503, JSON, "1", b'{"retry": "NO", "after_ms": 250}', 0) == Retry(250, "NO")
+    assert answer_of(503, JSON, "1", b'{"message": "secret"}', 0) == Retry(1_000, "HTTP 503")
 
 
 @given(st.sampled_from([200, 202, 409, 429, 500, 503]), st.text(), st.binary())
