@@ -83,6 +83,16 @@ class DjangoDatabase(SqlDatabase):
 
     @contextmanager
     def _current_connection(self) -> Iterator[Any]:
+        """Provide the thread's connection, and release it as Django does after a request."""
+        try:
+            with self._working_connection() as connection:
+                yield connection
+        finally:
+            # An idle thread would otherwise keep a connection of the pool that views need too.
+            _close_expired()
+
+    @contextmanager
+    def _working_connection(self) -> Iterator[Any]:
         """Provide the thread's connection, and reopen it if a failover has made it obsolete."""
         if self._monitor is None:
             file = self._file_of(connections[self._using].settings_dict["NAME"])
@@ -124,10 +134,7 @@ class DjangoDatabase(SqlDatabase):
         connection = connections[self._using]
         if connection.in_atomic_block:
             raise ParticipantError("the fence was called inside an open transaction.atomic() block")
-        # The participant's threads live long; Django closes expired connections only per request.
-        for each in connections.all(initialized_only=True):
-            if not each.in_atomic_block and (each.errors_occurred or not _in_users_thread.get()):
-                each.close_if_unusable_or_obsolete()
+        _close_expired()
         # Also opens the connection.
         if not connection.get_autocommit():
             raise ParticipantError(
@@ -237,6 +244,13 @@ class DjangoTransaction(SqlTransaction):
         if atomic is not None:
             self.handle.needs_rollback = True
             atomic.__exit__(None, None, None)
+
+
+def _close_expired() -> None:
+    """Close the thread's broken and expired connections, which Django does only for requests."""
+    for each in connections.all(initialized_only=True):
+        if not each.in_atomic_block and (each.errors_occurred or not _in_users_thread.get()):
+            each.close_if_unusable_or_obsolete()
 
 
 def _has_lost(connection: Any, driver: Any, error: Exception) -> bool:

@@ -1,0 +1,29 @@
+"""Handlers and the views of their process share the connection pool of Django."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from django.db import connections
+from sqlalchemy import make_url
+from trypact.call import FenceRequest
+from trypact.enums import Kind, Operation
+from trypact.fence import DjangoFence
+
+from tests.conformance.fence.django_stock import add_database
+
+
+def test_idle_handler_thread_keeps_no_connection_of_the_pool(postgres_url: str) -> None:
+    alias = add_database(make_url(postgres_url))
+    connections.databases[alias]["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 20}
+    fence, view_connection = DjangoFence(alias), connections[alias]
+    call = FenceRequest("x", "b", "fees.charge", Kind.TCC, Operation.TRY)
+    try:
+        fence.create_tables()
+        view_connection.close()
+        with ThreadPoolExecutor(1) as handlers:
+            handlers.submit(fence.run, call, lambda *_: b"").result()
+
+            view_connection.ensure_connection()
+    finally:
+        view_connection.close()
+        view_connection.close_pool()
+        del connections.databases[alias]
