@@ -68,6 +68,8 @@ LIMIT_DESCRIPTIONS = {
     "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload of the SDK, or of a request over HTTP",
     "JOINED_CALLS_MAX": "Calls between services that join one transaction",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
+    "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",
+    "CALL_BODY_MS_MAX": "The time in which that body must arrive at an ASGI application",
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",
     "REASON_BYTES_MAX": "The reason of a refusal, a rollback or an operator's command",
     "ACTOR_BYTES_MAX": "The name of an operator",

@@ -10,7 +10,7 @@ from trypact._local_transactions.results import require_finished
 from trypact.call import Reserved
 from trypact.clock import now_us
 from trypact.errors import ParticipantError, ResultTooLarge
-from trypact.payload import encode
+from trypact.payload import JSON_SYNTAX, encode
 from trypact.protocol.limits import RESULT_BYTES_MAX
 
 # Not the beginning of any JSON. A result in bytes that begins like this is framed too.
@@ -52,14 +52,20 @@ def encode_value(result: Any, source: str, *, allow_reserved: bool) -> EncodedRe
 
 
 def encode_checked(
-    result: Any, source: str, *, allow_reserved: bool, coordinator_ahead_us: int | None = None
+    result: Any,
+    source: str,
+    *,
+    allow_reserved: bool,
+    coordinator_ahead_us: int | None = None,
+    needs_json: bool = False,
 ) -> bytes:
     """Encode a result for the fence.
 
     Another instance, with another clock, may return the stored result. So the expiry is converted
     to the coordinator's clock, if the difference to this machine's is known.
 
-    Raises the errors of `encode_value`, and ResultTooLarge.
+    Raises the errors of `encode_value`, ResultTooLarge, and with `needs_json` the error of
+    `require_json`.
     """
     require_finished(result, source)
     data, expires_at_us, _ = encode_value(result, source, allow_reserved=allow_reserved)
@@ -67,9 +73,22 @@ def encode_checked(
         raise ResultTooLarge(
             f"the result of {source} has {len(data)} bytes; allowed: at most {RESULT_BYTES_MAX}"
         )
+    if needs_json:
+        require_json(data, source)
     if not expires_at_us or coordinator_ahead_us is None:
         return encode_result(data, expires_at_us)
     return encode_result(data, expires_at_us + coordinator_ahead_us, is_coordinator_time=True)
+
+
+def require_json(result: bytes, source: str) -> None:
+    """Raise ParticipantError unless a result is empty, or one JSON value in UTF-8."""
+    try:
+        JSON_SYNTAX.decode(result.decode() or "null")
+    except (ValueError, RecursionError):
+        raise ParticipantError(
+            f"the result of {source} is not JSON in UTF-8, which an answer over HTTP needs; "
+            "allowed: other bytes as text, for example in base64"
+        ) from None
 
 
 def encode_result(

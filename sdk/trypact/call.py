@@ -94,6 +94,8 @@ class IncomingCall(NamedTuple):
     # How far the coordinator's clock is ahead of this machine's.
     coordinator_ahead_us: int = 0
     initiator: str = ""
+    # Whether the result must be JSON, because the call has arrived over HTTP.
+    needs_json: bool = False
 
 
 class PendingType(Enum):

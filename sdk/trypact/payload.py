@@ -140,6 +140,8 @@ def _no_constant(name: str) -> Any:
 
 # `json.loads` with an argument would create a decoder for each payload.
 _DECODER = json.JSONDecoder(parse_constant=_no_constant)
+# Checks the syntax only. It leaves numbers as text, because Python limits the digits of integers.
+JSON_SYNTAX = json.JSONDecoder(parse_constant=_no_constant, parse_int=str, parse_float=str)
 
 
 # ---------------------------------------------------------------- readers, one for each type

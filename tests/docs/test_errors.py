@@ -13,7 +13,7 @@ from trypact.call import FenceRequest, IncomingCall, Refused
 from trypact.enums import Kind, Operation
 from trypact.fence.rules import Row, Status, resolve
 from trypact.joining import status_of
-from trypact.participant.server import _error
+from trypact.participant._answers import _error
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.cli.error_help.catalog import entries
 from trypact_coordinator.cli.error_help.coordinator_errors import COORDINATOR_ERRORS

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 from trypact.enums import Operation, from_wire
+from trypact.participant._answers import error_answer
 from trypact.protocol.send_buffer import SendBuffer
-from trypact.protocol.text import shorten
 from trypact.v1 import participant_pb2, transaction_pb2
 
 # Maximum number of unanswered calls of a stream; reading pauses above it.
@@ -19,14 +19,6 @@ CALLS_MAX = 1024
 # interval, so a slow call delays them by two intervals at most.
 ANSWER_INTERVAL_S = 0.01
 ANSWER_INTERVALS_MAX = 10
-
-
-def error_answer(
-    failure: transaction_pb2.Failure.ValueType, message: str
-) -> transaction_pb2.Answer:
-    """Return the answer to a failed call, whose outcome is unknown to the coordinator."""
-    error = transaction_pb2.Answer.Error(failure=failure, message=shorten(message))
-    return transaction_pb2.Answer(error=error)
 
 
 _Answer = participant_pb2.CallStreamResponse.Item

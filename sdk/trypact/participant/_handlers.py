@@ -32,6 +32,7 @@ from trypact.errors import (
     RetryLater,
 )
 from trypact.fence.protocols import AsyncHandler, BatchCall, HandlerResult, StatementCall
+from trypact.fence.rules import WITH_RESULT
 from trypact.instrumentation import (
     HandlerObserver,
     LockWaitObserver,
@@ -256,7 +257,7 @@ class BoundHandler:
             statement.sql,
             statement.values(call),
             statement.returns,
-            lambda result: self._encode(call, statement.result(call, result), 0),
+            lambda result: self._encode(call, statement.result(call, result), incoming),
             shorten(statement.refusal(call)),
         )
 
@@ -272,7 +273,7 @@ class BoundHandler:
                 result = await self._handler(call, connection)
             else:
                 result = await connection.run_sync(partial(self.statement, call))
-            return self._encode(call, result, incoming.coordinator_ahead_us)
+            return self._encode(call, result, incoming)
 
     def _run_one(
         self, incoming: IncomingCall, connection: Any, try_result: bytes
@@ -284,9 +285,7 @@ class BoundHandler:
             return result
         call = self._decode(incoming, try_result)
         with self._running.context((call,), incoming.fenced.timeout_ms):
-            return self._encode(
-                call, self._handler(call, connection), incoming.coordinator_ahead_us
-            )
+            return self._encode(call, self._handler(call, connection), incoming)
 
     def _run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
         return self._run_many([(one.request, one.try_result) for one in calls], connection)
@@ -299,10 +298,9 @@ class BoundHandler:
         valid = [one for one in decoded if isinstance(one, Call)]
         timeout_ms = max(incoming.fenced.timeout_ms for incoming, _ in calls)
         results = iter(self._call_batch_handler(valid, connection, timeout_ms))
-        ahead_us = calls[0][0].coordinator_ahead_us
         return [
-            one if isinstance(one, Refuse) else self._encode_item(one, next(results), ahead_us)
-            for one in decoded
+            one if isinstance(one, Refuse) else self._encode_item(one, next(results), incoming)
+            for one, (incoming, _) in zip(decoded, calls, strict=True)
         ]
 
     def _call_batch_handler(
@@ -354,21 +352,21 @@ class BoundHandler:
             encoded_try_result=try_result and decode_result(try_result).result,
         )
 
-    def _encode_item(self, call: Call[Any], result: Any, ahead_us: int) -> HandlerResult:
+    def _encode_item(self, call: Call[Any], result: Any, incoming: IncomingCall) -> HandlerResult:
         """Return one item of a batch handler's result for the fence."""
         if isinstance(result, Refuse | RetryLater):
             answer: HandlerResult = result
             return answer
-        return self._encode(call, result, ahead_us)
+        return self._encode(call, result, incoming)
 
-    def _encode(self, call: Call[Any], result: Any, ahead_us: int) -> bytes | PendingType:
-        encoded = _encode(call, result, ahead_us)
+    def _encode(self, call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:
+        encoded = _encode(call, result, incoming)
         if self._checks is not None and isinstance(encoded, bytes):
             self._checks.check_result(call, encoded)
         return encoded
 
 
-def _encode(call: Call[Any], result: Any, coordinator_ahead_us: int) -> bytes | PendingType:
+def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:
     """Return a handler's result for the fence. Raises a returned Refuse or RetryLater."""
     if isinstance(result, PendingType):
         return result
@@ -381,7 +379,8 @@ def _encode(call: Call[Any], result: Any, coordinator_ahead_us: int) -> bytes | 
             result,
             subject,
             allow_reserved=reserves,
-            coordinator_ahead_us=coordinator_ahead_us,
+            coordinator_ahead_us=incoming.coordinator_ahead_us,
+            needs_json=incoming.needs_json and call.operation in WITH_RESULT,
         )
     except PayloadError as error:
         raise ParticipantError(

@@ -10,7 +10,6 @@ import logging
 import os
 import signal
 import socket
-import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -22,9 +21,8 @@ import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from trypact._database.outage_log import OutageLog
-from trypact._result_encoding import decode_result
 from trypact._validation import require_target
-from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
+from trypact.call import Answer, FenceRequest, IncomingCall
 from trypact.client._routes import split_endpoint
 from trypact.enums import Decision, Kind, Operation, from_wire
 from trypact.errors import (
@@ -32,21 +30,18 @@ from trypact.errors import (
     FenceUnavailable,
     InvalidRequest,
     ParticipantError,
-    RetryLater,
-    TryTooLate,
 )
 from trypact.fence.protocols import CleanableFence
+from trypact.participant._answers import error_answer, to_wire
 from trypact.participant._call_key import CallKey
-from trypact.participant._call_stream import CallStreamHandler, Reply, error_answer
+from trypact.participant._call_stream import CallStreamHandler, Reply
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._executor import CallHandler, HandlerExecutor, Overloaded
+from trypact.participant._executor import CallHandler, HandlerExecutor
 from trypact.participant._fence_cleanup import FenceCleanupTask
-from trypact.participant._handlers import HandlerNotFound
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
 from trypact.protocol.metadata import PING, TLS_PREFIX
-from trypact.protocol.text import shorten
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
 __all__ = ["ParticipantServer"]
@@ -455,9 +450,7 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
             self._executor.submit(incoming, lambda result: reply(self._reply(result, incoming)))
 
     def _reply(self, result: Answer | BaseException, call: IncomingCall) -> transaction_pb2.Answer:
-        if isinstance(result, FenceUnavailable):
-            self._outage_log.warn(_describe(call.fenced), str(result))
-        return _to_wire(result, call, self._clock)
+        return to_wire(result, call, self._clock, self._outage_log)
 
 
 def _from_wire(
@@ -490,70 +483,3 @@ def _from_wire(
         coordinator_ahead_us=clock.ahead_us,
         initiator=call.initiator,
     )
-
-
-def _to_wire(
-    result: Answer | BaseException, call: IncomingCall, clock: CoordinatorClock
-) -> transaction_pb2.Answer:
-    """Return the reply for a call's result."""
-    match result:
-        case Ok(encoded):
-            data, expires_at_us, is_coordinator_time = decode_result(encoded)
-            if not is_coordinator_time:
-                expires_at_us = clock.from_local(expires_at_us)
-            ok = transaction_pb2.Answer.Ok(result=data, expires_at_us=expires_at_us)
-            return transaction_pb2.Answer(ok=ok)
-        case Refused(reason, failed):
-            if failed:
-                logger.error("%s failed: %s", _describe(call.fenced), reason)
-            refused = transaction_pb2.Answer.Refused(reason=shorten(reason), failed=failed)
-            return transaction_pb2.Answer(refused=refused)
-        case RetryLater():
-            return _retry(result)
-        case BaseException():
-            return _error(result, call)
-    return transaction_pb2.Answer(pending=transaction_pb2.Answer.Pending())
-
-
-def _retry(later: RetryLater) -> transaction_pb2.Answer:
-    retry = transaction_pb2.Answer.Retry(
-        after_ms=round(later.after * 1000),
-        reason=later.reason,
-        overloaded=isinstance(later, Overloaded),
-    )
-    return transaction_pb2.Answer(retry=retry)
-
-
-def _describe(call: FenceRequest) -> str:
-    return f"{call.action} {call.operation} of {call.xid}"
-
-
-def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answer:
-    """Log the error of a call, and return the answer with its cause."""
-    call = incoming.fenced
-    subject = f"{call.action} {call.operation}"
-    match error:
-        case HandlerNotFound():
-            return error_answer(transaction_pb2.FAILURE_NO_HANDLER, str(error))
-        case TryTooLate():
-            return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")
-        case FenceUnavailable():
-            return error_answer(transaction_pb2.FAILURE_DATABASE_UNAVAILABLE, f"{subject}: {error}")
-        case asyncio.CancelledError():
-            stopped = f"{subject}: the participant has stopped"
-            return error_answer(transaction_pb2.FAILURE_UNREACHABLE, stopped)
-        case ParticipantError():
-            logger.error("%s: %s", _describe(call), error)
-            return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, str(error))
-    # The exception's message may contain business data, so only its type is sent.
-    name = type(error).__name__
-    if incoming.attempt <= 1:
-        logger.error("%s failed", _describe(call), exc_info=error)
-    else:
-        # The log has the traceback of the first attempt.
-        where = traceback.extract_tb(error.__traceback__)[-1:]
-        place = "".join(f" at {frame.filename}:{frame.lineno}" for frame in where)
-        again = "%s failed again in attempt %d: %s%s: %s"
-        logger.error(again, _describe(call), incoming.attempt, name, place, error)
-    message = f"{subject}: the handler raised {name}; see the participant's log"
-    return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, message)

@@ -18,6 +18,9 @@ PAYLOAD_BYTES_MAX = 256 * 1024
 PAYLOAD_DEPTH_MAX = 64
 # All payloads of one transaction together. gRPC's limit for a message is 4 MiB.
 TRANSACTION_BYTES_MAX = 2 * 1024 * 1024
+# The body of a call over HTTP, and the time in which it must arrive; checked by the SDK only.
+CALL_BYTES_MAX = PAYLOAD_BYTES_MAX + 32 * 1024
+CALL_BODY_MS_MAX = 30 * 1000
 RESULT_BYTES_MAX = 64 * 1024
 REASON_BYTES_MAX = 1024
 ACTOR_BYTES_MAX = 128

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from trypact.enums import Operation
 from trypact.participant import _call_stream
-from trypact.participant._call_stream import CallStreamHandler, Reply, error_answer
+from trypact.participant._answers import error_answer
+from trypact.participant._call_stream import CallStreamHandler, Reply
 from trypact.v1 import participant_pb2, transaction_pb2
 
 from tests.unit.sdk.conftest import StoppedClock

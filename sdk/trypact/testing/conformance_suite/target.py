@@ -14,7 +14,7 @@ from trypact_coordinator.transport import wire
 
 from trypact.enums import Decision, Operation
 from trypact.errors import TrypactError
-from trypact.participant._call_stream import error_answer
+from trypact.participant._answers import error_answer
 from trypact.participant.participant import Participant
 from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2

@@ -1,0 +1,80 @@
+"""A participant inside a FastAPI application: the coordinator calls it at POST /trypact.
+
+It charges a fee of 2 %. PORT and DATABASE_URL (SQLite or PostgreSQL) override the defaults.
+
+    $ env TRYPACT_SIGNING_SECRET=whsec_ZXhhbXBsZQ== uvicorn fastapi_participant:app --port 8000 &
+    $ curl -s localhost:8000/fees
+    {"pending":0,"earned":0}
+"""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import trypact
+import uvicorn
+from fastapi import FastAPI
+from sqlalchemy import Connection, text
+from trypact import Call
+from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
+
+COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
+DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite:///fees.db")
+
+engine = (sqlite_engine if DATABASE_URL.startswith("sqlite") else postgresql_engine)(DATABASE_URL)
+fence = SqlAlchemyFence(engine)
+fees = trypact.Participant("fees", fence=fence)
+
+
+@dataclass
+class Amount:
+    cents: int
+
+
+@fees.tcc("charge")
+class Charge:
+    def try_(self, call: Call[Amount], connection: Connection) -> Amount:
+        if call.request.cents <= 0:
+            raise trypact.Refuse("invalid_amount")
+        fee = Amount(call.request.cents * 2 // 100)
+        book(connection, pending=fee.cents)
+        return fee
+
+    def confirm(self, call: Call[Amount], connection: Connection) -> None:
+        fee = call.try_result(Amount)
+        book(connection, pending=-fee.cents, earned=fee.cents)
+
+    def cancel(self, call: Call[Amount], connection: Connection) -> None:
+        book(connection, pending=-call.try_result(Amount).cents)
+
+
+def book(connection: Connection, pending: int, earned: int = 0) -> None:
+    update = text("UPDATE fees SET pending = pending + :pending, earned = earned + :earned")
+    connection.execute(update, {"pending": pending, "earned": earned})
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    # Not at the import, because a server may fork its workers after that.
+    fence.create_tables()
+    with engine.begin() as connection:
+        columns = "id INTEGER PRIMARY KEY, pending BIGINT, earned BIGINT"
+        connection.execute(text(f"CREATE TABLE IF NOT EXISTS fees ({columns})"))
+        connection.execute(text("INSERT INTO fees VALUES (1, 0, 0) ON CONFLICT DO NOTHING"))
+    yield
+
+
+app = FastAPI(lifespan=lifespan)
+# Verifies calls with TRYPACT_SIGNING_SECRET. Only fence cleanup uses the coordinator's address.
+app.add_route("/trypact", fees.asgi(coordinator=COORDINATOR))
+
+
+@app.get("/fees")
+def totals() -> dict[str, int]:
+    with engine.connect() as connection:
+        return dict(connection.execute(text("SELECT pending, earned FROM fees")).one()._asdict())
+
+
+if __name__ == "__main__":
+    uvicorn.run(app, port=int(os.environ.get("PORT", "8083")))

@@ -1,0 +1,97 @@
+"""Converts the result of a call to the answer of the protocol, for gRPC and for HTTP."""
+
+import asyncio
+import logging
+import traceback
+
+from trypact._database.outage_log import OutageLog
+from trypact._result_encoding import decode_result
+from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
+from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
+from trypact.participant._coordinator_clock import CoordinatorClock
+from trypact.participant._executor import Overloaded
+from trypact.participant._handlers import HandlerNotFound
+from trypact.protocol.text import shorten
+from trypact.v1 import transaction_pb2
+
+logger = logging.getLogger("trypact.participant")
+
+
+def error_answer(
+    failure: transaction_pb2.Failure.ValueType, message: str
+) -> transaction_pb2.Answer:
+    """Return the answer to a failed call, whose outcome is unknown to the coordinator."""
+    error = transaction_pb2.Answer.Error(failure=failure, message=shorten(message))
+    return transaction_pb2.Answer(error=error)
+
+
+def to_wire(
+    result: Answer | BaseException,
+    call: IncomingCall,
+    clock: CoordinatorClock,
+    outage_log: OutageLog,
+) -> transaction_pb2.Answer:
+    """Return the answer for a call's result, and log its error."""
+    if isinstance(result, FenceUnavailable):
+        outage_log.warn(_describe(call.fenced), str(result))
+    match result:
+        case Ok(encoded):
+            data, expires_at_us, is_coordinator_time = decode_result(encoded)
+            if not is_coordinator_time:
+                expires_at_us = clock.from_local(expires_at_us)
+            ok = transaction_pb2.Answer.Ok(result=data, expires_at_us=expires_at_us)
+            return transaction_pb2.Answer(ok=ok)
+        case Refused(reason, failed):
+            if failed:
+                logger.error("%s failed: %s", _describe(call.fenced), reason)
+            refused = transaction_pb2.Answer.Refused(reason=shorten(reason), failed=failed)
+            return transaction_pb2.Answer(refused=refused)
+        case RetryLater():
+            return _retry(result)
+        case BaseException():
+            return _error(result, call)
+    return transaction_pb2.Answer(pending=transaction_pb2.Answer.Pending())
+
+
+def _retry(later: RetryLater) -> transaction_pb2.Answer:
+    retry = transaction_pb2.Answer.Retry(
+        after_ms=round(later.after * 1000),
+        reason=later.reason,
+        overloaded=isinstance(later, Overloaded),
+    )
+    return transaction_pb2.Answer(retry=retry)
+
+
+def _describe(call: FenceRequest) -> str:
+    return f"{call.action} {call.operation} of {call.xid}"
+
+
+def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answer:
+    """Log the error of a call, and return the answer with its cause."""
+    call = incoming.fenced
+    subject = f"{call.action} {call.operation}"
+    match error:
+        case HandlerNotFound():
+            return error_answer(transaction_pb2.FAILURE_NO_HANDLER, str(error))
+        case TryTooLate():
+            return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")
+        case FenceUnavailable():
+            return error_answer(transaction_pb2.FAILURE_DATABASE_UNAVAILABLE, f"{subject}: {error}")
+        case asyncio.CancelledError():
+            stopped = f"{subject}: the participant has stopped"
+            return error_answer(transaction_pb2.FAILURE_UNREACHABLE, stopped)
+        case ParticipantError():
+            logger.error("%s: %s", _describe(call), error)
+            return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, str(error))
+    # The exception's message may contain business data, so only its type is sent.
+    name = type(error).__name__
+    if incoming.attempt <= 1:
+        logger.error("%s failed", _describe(call), exc_info=error)
+    else:
+        # The log has the traceback of the first attempt.
+        where = traceback.extract_tb(error.__traceback__)[-1:]
+        place = "".join(f" at {frame.filename}:{frame.lineno}" for frame in where)
+        again = "%s failed again in attempt %d: %s%s: %s"
+        logger.error(again, _describe(call), incoming.attempt, name, place, error)
+    message = f"{subject}: the handler raised {name}; see the participant's log"
+    return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, message)

@@ -1,0 +1,176 @@
+"""Converts HTTP requests to calls, and answers to HTTP responses; see docs/reference/http.md.
+
+The functions perform no I/O, so that all web frameworks share them. Names of headers are in lower
+case.
+"""
+
+import json
+import math
+import re
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple, TypeVar
+
+from trypact.call import FenceRequest, IncomingCall
+from trypact.enums import Decision, Kind, Operation
+from trypact.payload import JSON_SYNTAX
+from trypact.protocol.limits import CALL_BYTES_MAX
+from trypact.protocol.signatures import InvalidSignature, verify
+from trypact.v1 import transaction_pb2
+
+ValueT = TypeVar("ValueT")
+
+_JSON = "application/json"
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
+# The punctuation of a JSON object, with the white space around it.
+_PUNCTUATION = re.compile(r"[ \t\n\r]*([{:,}]?)[ \t\n\r]*")
+_ERROR_CODES = {
+    transaction_pb2.FAILURE_DATABASE_UNAVAILABLE: "database_unavailable",
+    transaction_pb2.FAILURE_NO_HANDLER: "no_handler",
+    transaction_pb2.FAILURE_TRY_TOO_LATE: "try_too_late",
+}
+
+
+class Response(NamedTuple):
+    """An HTTP response."""
+
+    status: int
+    body: bytes
+    headers: Mapping[str, str] = {"content-type": _JSON}
+
+
+class NotACall(Exception):
+    """A request is rejected before it reaches the fence."""
+
+    def __init__(self, status: int, detail: str, **headers: str) -> None:
+        super().__init__(detail)
+        self.response = _response(status, {"detail": detail}, headers)
+
+
+def check_head(method: str, headers: Mapping[str, str]) -> None:
+    """Raise NotACall for a request whose body need not be read."""
+    if method != "POST":
+        raise NotACall(405, "this URL accepts only signed calls of trypact, by POST", allow="POST")
+    if headers.get("content-type", "").partition(";")[0].strip().lower() != _JSON:
+        raise NotACall(415, f"the content type is not {_JSON}")
+    # `int` would fail on thousands of digits.
+    if (length := headers.get("content-length", "")).isdecimal():
+        check_size(float(length))
+
+
+def check_size(body_bytes: float) -> None:
+    """Raise NotACall if a body, or the part that has arrived, is too large."""
+    if body_bytes > CALL_BYTES_MAX:
+        raise NotACall(413, f"the body has more than {CALL_BYTES_MAX} bytes")
+
+
+def call_of(
+    headers: Mapping[str, str], body: bytes, keys: Iterable[bytes], now_s: float
+) -> IncomingCall:
+    """Return the call in a request. Raises NotACall unless it is signed, recent and complete."""
+    check_size(len(body))
+    try:
+        verify(keys, headers, body, now_s)
+    except InvalidSignature as error:
+        raise NotACall(401, str(error)) from None
+    try:
+        return _call(_members(body.decode()), headers.get("traceparent", ""))
+    except (ValueError, RecursionError) as error:
+        raise NotACall(400, f"the body is not a call: {error}") from None
+
+
+def _members(text: str) -> dict[str, str]:
+    """Return the values of a JSON object as text, so that the payload keeps its exact bytes."""
+    members: dict[str, str] = {}
+    mark, position = _punctuation(text, 0, "{")
+    while mark != "}":
+        name, position = JSON_SYNTAX.raw_decode(text, position)
+        _, start = _punctuation(text, position, ":")
+        _, end = JSON_SYNTAX.raw_decode(text, start)
+        members[str(name)] = text[start:end]
+        mark, position = _punctuation(text, end, ",", "}")
+    if position < len(text):
+        raise json.JSONDecodeError("Extra data", text, position)
+    return members
+
+
+def _punctuation(text: str, position: int, *expected: str) -> tuple[str, int]:
+    """Return the expected mark at a position, and the position of the text after it."""
+    found = _PUNCTUATION.match(text, position)
+    if found is None or found[1] not in expected:
+        raise json.JSONDecodeError(f"Expecting {' or '.join(expected)}", text, position)
+    return found[1], found.end()
+
+
+def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
+    def field(name: str, wanted: type[ValueT], default: ValueT | None = None) -> ValueT:
+        value = json.loads(members.get(name, "null"))
+        value = default if value in (None, "") else value
+        if not isinstance(value, wanted):
+            raise ValueError(f"{name} is missing or has another type")
+        return value
+
+    payload, not_after = members.get("payload", "null"), field("not_after", str, "")
+    return IncomingCall(
+        fenced=FenceRequest(
+            field("xid", str),
+            field("branch_id", str),
+            field("action", str),
+            Kind(field("kind", str)),
+            Operation(field("operation", str)),
+            _microseconds(not_after) if not_after else 0,
+            max(0, field("timeout_ms", int, 0)),
+        ),
+        payload=b"" if payload == "null" else payload.encode(),
+        attempt=field("attempt", int, 1),
+        decision=Decision(field("decision", str, Decision.UNDECIDED)),
+        trace_parent=trace_parent,
+        metadata=field("metadata", dict, {}),
+        initiator=field("initiator", str, ""),
+        needs_json=True,
+    )
+
+
+def _microseconds(instant: str) -> int:
+    parsed = datetime.fromisoformat(instant)
+    if parsed.tzinfo is None:
+        raise ValueError("not_after has no time zone")
+    # Zero would mean that the Try is never too late.
+    return max(1, (parsed - _EPOCH) // _MICROSECOND)
+
+
+def response_of(answer: transaction_pb2.Answer) -> Response:
+    """Return the response for an answer whose result is JSON."""
+    match answer.WhichOneof("kind"):
+        case "ok":
+            body = b'{"ok":' + (answer.ok.result or b"null")
+            if answer.ok.expires_at_us:
+                body += f',"expires_at":"{_instant(answer.ok.expires_at_us)}"'.encode()
+            return Response(200, body + b"}")
+        case "refused":
+            failed = {"failed": True} if answer.refused.failed else {}
+            return _response(200, {"refused": answer.refused.reason, **failed})
+        case "pending":
+            return _response(202, {"pending": True})
+        case "retry":
+            retry = answer.retry
+            return _response(
+                429 if retry.overloaded else 503,
+                {"retry": retry.reason, "after_ms": retry.after_ms},
+                {"retry-after": str(math.ceil(retry.after_ms / 1000))},
+            )
+    return _response(500, {"error": _ERROR_CODES.get(answer.error.failure, "handler_failed")})
+
+
+def _instant(instant_us: int) -> str:
+    # A reservation may outlast the year 9999.
+    since = min(instant_us, (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND)
+    return (_EPOCH + since * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def _response(
+    status: int, fields: Mapping[str, Any], headers: Mapping[str, str] | None = None
+) -> Response:
+    body = json.dumps(fields, separators=(",", ":")).encode()
+    return Response(status, body, {"content-type": _JSON, **(headers or {})})

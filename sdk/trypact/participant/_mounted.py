@@ -1,0 +1,322 @@
+"""Serves a participant inside a web application: as an ASGI application, or as a view of Django.
+
+A web server gives a route no event for its start or its end, and may fork after the import. So the
+first call on each event loop starts an executor, which ends with that loop. A WSGI server has no
+event loop, and gets one on a thread.
+
+The executor runs in an empty context and not in the task of a request. Handlers therefore see no
+context variables of any request, and a cancelled request interrupts no handler.
+"""
+
+import asyncio
+import logging
+import os
+import sys
+import threading
+from asyncio import AbstractEventLoop
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextvars import Context
+from typing import Any, Protocol
+
+from trypact._database.outage_log import OutageLog
+from trypact._result_encoding import decode_result, require_json
+from trypact.call import Answer, IncomingCall, Ok
+from trypact.client._routes import split_endpoint
+from trypact.clock import now_us
+from trypact.errors import InvalidRequest, ParticipantError, TryTooLate
+from trypact.fence.protocols import CleanableFence
+from trypact.participant._answers import to_wire
+from trypact.participant._call_stream import CALLS_MAX
+from trypact.participant._coordinator_clock import CoordinatorClock
+from trypact.participant._executor import CallHandler, HandlerExecutor, Overloaded
+from trypact.participant._fence_cleanup import FenceCleanupTask
+from trypact.participant._handlers import HandlerNotFound
+from trypact.participant._http_calls import (
+    NotACall,
+    Response,
+    call_of,
+    check_head,
+    check_size,
+    response_of,
+)
+from trypact.protocol.limits import CALL_BODY_MS_MAX
+from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, key_of
+
+logger = logging.getLogger("trypact.participant")
+
+Receive = Callable[[], Awaitable[Mapping[str, Any]]]
+Send = Callable[[dict[str, Any]], Awaitable[None]]
+
+
+class Mountable(CallHandler, Protocol):
+    """The part of a `Participant` that this module uses."""
+
+    name: str
+    # Of any type; only a `CleanableFence` is cleaned up.
+    fence: Any
+    fence_retention: float | None
+
+    def add_command(self, url: str) -> str:
+        """Return the shell command that registers the actions at a URL."""
+        ...
+
+
+class MountedParticipant:
+    """Answers HTTP requests, from any thread. For the arguments, see `Participant.asgi`."""
+
+    def __init__(
+        self, participant: Mountable, secret: str | Sequence[str] | None, coordinator: str | None
+    ) -> None:
+        self.participant = participant
+        self._keys = _keys(participant, secret)
+        if coordinator is not None:
+            split_endpoint(coordinator, "coordinator")
+        elif _needs_cleanup(participant):
+            logger.warning(
+                "%s: the fence's table grows with each branch, because fence cleanup has no "
+                "coordinator. Pass coordinator=ADDRESS, or run the cleanup elsewhere and create "
+                "the participant with fence_retention=None",
+                participant.name,
+            )
+        self._coordinator = coordinator
+        # Nothing measures the coordinator's clock, so the clocks count as equal.
+        self._clock = CoordinatorClock()
+        self._outage_log = OutageLog(logger)
+        # Separate, because any sender can fill it.
+        self._rejection_log = OutageLog(logger)
+        # Each with the task that closes it.
+        self._executors: dict[AbstractEventLoop, tuple[HandlerExecutor, asyncio.Task[None]]] = {}
+        self._unanswered: set[Future[Response]] = set()
+
+    def submit(
+        self, loop: AbstractEventLoop, headers: Mapping[str, str], body: bytes
+    ) -> Future[Response]:
+        """Run the call in a request with the executor of a loop. Raises NotACall."""
+        call = call_of(headers, body, self._keys, now_us() / 1e6)
+        response: Future[Response] = Future()
+        # A running future cannot be cancelled.
+        response.set_running_or_notify_cancel()
+        loop.call_soon_threadsafe(self._start, loop, call, response, context=Context())
+        return response
+
+    def reject(self, headers: Mapping[str, str], error: NotACall) -> Response:
+        """Log why a request is not a call, and return its response."""
+        # Pings of the coordinator have no signature.
+        if SIGNATURE in headers:
+            self._rejection_log.warn(f"{self.participant.name} has rejected a request", str(error))
+        return error.response
+
+    def _start(
+        self, loop: AbstractEventLoop, call: IncomingCall, response: Future[Response]
+    ) -> None:
+        def respond(result: Answer | BaseException) -> None:
+            self._unanswered.discard(response)
+            try:
+                response.set_result(self._response(result, call))
+            except Exception as error:  # otherwise the request would wait for ever
+                response.set_exception(error)
+
+        if len(self._unanswered) >= CALLS_MAX:
+            respond(Overloaded())
+            return
+        if loop not in self._executors:
+            executor = HandlerExecutor(self.participant, self.participant.name, loop)
+            self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
+        self._unanswered.add(response)
+        self._executors[loop][0].submit(call, respond)
+
+    async def _close_with_loop(self, executor: HandlerExecutor) -> None:
+        """Run fence cleanup, and close the executor when the ending loop cancels its tasks."""
+        loop, cleanup = asyncio.get_running_loop(), self._start_cleanup()
+        try:
+            await loop.create_future()
+        except asyncio.CancelledError:
+            await executor.close()
+            if cleanup is not None:
+                await cleanup.stop()
+            del self._executors[loop]
+            raise
+
+    def _start_cleanup(self) -> FenceCleanupTask | None:
+        participant = self.participant
+        if self._coordinator is None or not (older_than := _needs_cleanup(participant)):
+            return None
+        cleanup = FenceCleanupTask(
+            participant.name,
+            participant.fence,
+            self._coordinator,
+            older_than,
+            # Only the heartbeats of a gRPC participant report the lag.
+            lambda since, orphaned: None,
+            self._clock,
+        )
+        cleanup.start()
+        return cleanup
+
+    def _response(self, result: Answer | BaseException, call: IncomingCall) -> Response:
+        subject = f"{call.fenced.action} {call.fenced.operation}"
+        if isinstance(result, HandlerNotFound | TryTooLate):
+            # Over HTTP, the coordinator receives only the code of an error.
+            self._outage_log.warn(subject, str(result))
+        elif isinstance(result, Ok):
+            # A completer or a call over gRPC may have stored the result.
+            try:
+                require_json(decode_result(result.result).result, f"{subject} in the fence")
+            except ParticipantError as error:
+                result = error
+        return response_of(to_wire(result, call, self._clock, self._outage_log))
+
+
+def _needs_cleanup(participant: Mountable) -> float | None:
+    """Return the retention of the fence's rows; None if cleanup does not apply."""
+    return participant.fence_retention if isinstance(participant.fence, CleanableFence) else None
+
+
+def _keys(participant: Mountable, secret: str | Sequence[str] | None) -> list[bytes]:
+    """Return the keys in the argument or in the environment. Raises InvalidRequest."""
+    source = SECRET_VARIABLE if secret is None else "secret"
+    given = os.environ.get(SECRET_VARIABLE, "") if secret is None else secret
+    try:
+        keys = [key_of(each) for each in (given.split() if isinstance(given, str) else given)]
+    except ValueError as error:
+        raise InvalidRequest(f"{source}: {error}") from None
+    if not keys or not all(keys):
+        raise InvalidRequest(
+            f"{source}: {participant.name} has no signing secret, so it cannot verify calls; "
+            f"allowed: the secret that this command prints: {participant.add_command('URL')}"
+        )
+    return keys
+
+
+# ---------------------------------------------------------------- ASGI
+
+
+class AsgiApplication:
+    """The result of `Participant.asgi`.
+
+    It is an object, because Starlette would call a function with a request instead of a scope.
+    """
+
+    def __init__(self, mounted: MountedParticipant) -> None:
+        self._mounted = mounted
+
+    async def __call__(self, scope: Mapping[str, Any], receive: Receive, send: Send) -> None:
+        """Answer one request."""
+        if scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        # Servers continue without lifespan events if the application returns.
+        if scope["type"] != "http":
+            return
+        headers = {
+            name.decode("latin-1").lower(): value.decode("latin-1")
+            for name, value in scope["headers"]
+        }
+        try:
+            check_head(scope["method"], headers)
+            body = await _read_body(receive)
+            running = self._mounted.submit(asyncio.get_running_loop(), headers, body)
+            response = await asyncio.wrap_future(running)
+        except NotACall as error:
+            response = self._mounted.reject(headers, error)
+        fields = {**response.headers, "content-length": str(len(response.body))}
+        # Otherwise the server would read the rest of an endless body.
+        if response.status in (408, 413) and scope["http_version"] == "1.1":
+            fields["connection"] = "close"
+        encoded = [(name.encode(), value.encode()) for name, value in fields.items()]
+        await send({"type": "http.response.start", "status": response.status, "headers": encoded})
+        await send({"type": "http.response.body", "body": response.body})
+
+
+async def _read_body(receive: Receive) -> bytes:
+    """Return the body of a request. Raises NotACall if it is too large, too slow or incomplete."""
+    body = bytearray()
+    try:
+        async with asyncio.timeout(CALL_BODY_MS_MAX / 1000):
+            while (message := await receive())["type"] == "http.request":
+                body += message.get("body", b"")
+                check_size(len(body))
+                if not message.get("more_body"):
+                    return bytes(body)
+    except TimeoutError:
+        raise NotACall(408, f"the body has not arrived within {CALL_BODY_MS_MAX} ms") from None
+    raise NotACall(400, "the sender has disconnected before the end of the body")
+
+
+# ---------------------------------------------------------------- Django
+
+
+def django_view(mounted: MountedParticipant) -> Callable[..., Any]:
+    """Return the result of `Participant.django_view`."""
+    from django.contrib.auth.decorators import login_not_required
+    from django.core.handlers.asgi import ASGIRequest
+    from django.db import connections, transaction
+    from django.http import HttpResponse
+    from django.views.decorators.csrf import csrf_exempt
+
+    _reject_gevent()
+    own_loop = _LoopThread(f"{mounted.participant.name}-loop")
+
+    def submit(request: Any, loop: AbstractEventLoop) -> Future[Response]:
+        try:
+            check_head(request.method, request.headers)
+            return mounted.submit(loop, request.headers, request.body)
+        except NotACall as error:
+            rejected: Future[Response] = Future()
+            rejected.set_result(mounted.reject(request.headers, error))
+            return rejected
+
+    def convert(response: Response) -> Any:
+        converted = HttpResponse(response.body, status=response.status, headers=response.headers)
+        # Django would mail each retry to the ADMINS. The participant logs its errors itself.
+        converted._has_been_logged = True  # noqa: SLF001
+        return converted
+
+    def sync_view(request: Any, **_: Any) -> Any:
+        return convert(submit(request, own_loop.get()).result())
+
+    async def async_view(request: Any, **_: Any) -> Any:
+        # Under WSGI each request has a new loop, but an async engine works on one loop only.
+        loop = asyncio.get_running_loop() if isinstance(request, ASGIRequest) else own_loop.get()
+        return convert(await asyncio.wrap_future(submit(request, loop)))
+
+    view: Callable[..., Any] = async_view if mounted.participant.is_async else sync_view
+    view = login_not_required(csrf_exempt(view))
+    # On SQLite, the request's transaction could hold the lock for which the handler waits.
+    for alias in connections:
+        view = transaction.non_atomic_requests(using=alias)(view)
+    return view
+
+
+class _LoopThread:
+    """An event loop on a thread, which starts at its first use in each process."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lock = threading.Lock()
+        self._running: tuple[AbstractEventLoop, threading.Thread] | None = None
+
+    def get(self) -> AbstractEventLoop:
+        """Return the loop."""
+        with self._lock:
+            # A thread does not survive a fork.
+            if self._running is None or not self._running[1].is_alive():
+                _reject_gevent()
+                loop = asyncio.new_event_loop()
+                thread = threading.Thread(target=loop.run_forever, name=self._name, daemon=True)
+                thread.start()
+                self._running = loop, thread
+            return self._running[0]
+
+
+def _reject_gevent() -> None:
+    """Raise InvalidRequest if threads are greenlets.
+
+    All greenlets would then see the event loop, and Django would reject the queries of every view.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        raise InvalidRequest(
+            "django_view: gevent has patched this process, but the view needs threads; allowed: "
+            "other workers, such as gunicorn's sync or gthread, or `run` in a separate process"
+        )

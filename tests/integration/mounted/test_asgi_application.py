@@ -1,0 +1,147 @@
+"""The start and the end of a participant's ASGI application, called without a server."""
+
+import asyncio
+import json
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import trypact
+from sqlalchemy import text
+from trypact.clock import now_us
+from trypact.errors import InvalidRequest
+from trypact.fence import SqlAlchemyFence, sqlite_engine
+from trypact.participant import _fence_cleanup
+from trypact.protocol.limits import CALL_BODY_MS_MAX
+from trypact.testing.virtual_loop import VirtualLoop
+
+from tests.integration.mounted.calls import SECRET, body_of, new_xid, signed
+from tests.integration.sdk.conftest import World
+
+NOTE = {"action": "fees.note", "kind": "message"}
+DAYS_US = 2 * 24 * 3600 * 1_000_000
+
+
+@pytest.fixture
+def fees(tmp_path: Path) -> Iterator[trypact.Participant]:
+    engine = sqlite_engine(tmp_path / "fees.db")
+    fence = SqlAlchemyFence(engine)
+    fence.create_tables()
+    yield trypact.Participant("fees", fence=fence)
+    engine.dispose()
+
+
+async def post(application: Any, body: bytes, *, is_complete: bool = True) -> tuple[int, Any]:
+    received: asyncio.Queue[Any] = asyncio.Queue()
+    sent: asyncio.Queue[Any] = asyncio.Queue()
+    received.put_nowait({"type": "http.request", "body": body, "more_body": not is_complete})
+    headers = [(name.encode(), value.encode()) for name, value in signed(body).items()]
+    scope = {"type": "http", "http_version": "1.1", "method": "POST", "headers": headers}
+    await application(scope, received.get, sent.put)
+    return sent.get_nowait()["status"], json.loads(sent.get_nowait()["body"])
+
+
+@pytest.mark.parametrize("secret", [None, "", [], "whsec_", [SECRET, ""]])
+def test_application_without_a_secret_names_the_command_that_prints_one(
+    fees: trypact.Participant, secret: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("TRYPACT_SIGNING_SECRET", raising=False)
+    fees.subscribe("order.paid", verb="note", call_timeout=1.5)(lambda call, connection: None)
+    fees.notice("note")(lambda call, connection: None)
+
+    with pytest.raises(InvalidRequest) as raised:
+        fees.asgi(secret=secret)
+
+    assert str(raised.value).endswith(
+        "trypact participant add fees --url URL --action note:message,notice "
+        "--topic note:order.paid --call-timeout note:1500ms"
+    )
+
+
+def test_application_warns_if_nothing_cleans_its_fence(
+    fees: trypact.Participant, caplog: pytest.LogCaptureFixture
+) -> None:
+    fees.message("note")(lambda call, connection: None)
+    fees.asgi(secret=SECRET, coordinator="127.0.0.1:7000")
+    assert caplog.text == ""
+
+    fees.asgi(secret=SECRET)
+
+    assert "the fence's table grows" in caplog.text
+
+
+async def test_application_runs_fence_cleanup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.02)
+    world = World(tmp_path)
+    await world.start()
+    application = world.bank.participant.asgi(secret=SECRET, coordinator=world.endpoint)
+
+    def age_rows() -> int:
+        with world.bank.engine.begin() as connection:
+            update = text("UPDATE trypact_fence SET updated_at = :old")
+            return connection.execute(update, {"old": now_us() - DAYS_US}).rowcount
+
+    async with asyncio.timeout(30), trypact.Client(world.endpoint) as client:
+        await client.decision("x", cancel_if_unknown=True)
+        cancel = body_of("x", "cancel", action="bank.freeze")
+        assert await post(application, cancel) == (200, {"ok": None})
+        while await asyncio.to_thread(age_rows):
+            pass
+    await world.stop()
+    world.bank.engine.dispose()
+
+
+def test_application_rejects_a_body_that_does_not_arrive(fees: trypact.Participant) -> None:
+    fees.message("note")(lambda call, connection: None)
+
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(0))) as runner:
+        started_at = runner.get_loop().time()
+        status, _ = runner.run(post(fees.asgi(secret=SECRET), b"{", is_complete=False))
+        waited_s = runner.get_loop().time() - started_at
+
+    assert (status, waited_s) == (408, pytest.approx(CALL_BODY_MS_MAX / 1000))
+
+
+async def test_concurrent_requests_share_a_batch(fees: trypact.Participant) -> None:
+    @fees.message("note")
+    @trypact.batch_handler
+    def note(calls: Sequence[trypact.Call[Any]], connection: Any) -> list[int]:
+        return [len(calls)] * len(calls)
+
+    application = fees.asgi(secret=SECRET)
+    bodies = [body_of(new_xid(), "deliver", **NOTE) for _ in range(3)]
+
+    answers = await asyncio.gather(*(post(application, body) for body in bodies))
+
+    assert answers == [(200, {"ok": 3})] * 3
+
+
+def test_handler_outlasts_its_request_and_the_end_of_the_loop(fees: trypact.Participant) -> None:
+    released, runs = threading.Event(), []
+
+    async def cancel_request() -> None:
+        loop, request = asyncio.get_running_loop(), asyncio.current_task()
+        runs.append(lambda: loop.call_soon_threadsafe(request.cancel))  # type: ignore[union-attr]
+        with suppress(asyncio.CancelledError):
+            await post(application, body)
+        released.set()
+
+    @fees.message("note")
+    def note(call: trypact.Call[Any], connection: Any) -> str:
+        runs.pop()()
+        assert released.wait(30)
+        return threading.current_thread().name
+
+    application, body = fees.asgi(secret=SECRET), body_of("x", "deliver", **NOTE)
+    before = set(threading.enumerate())
+    asyncio.run(cancel_request())
+
+    assert set(threading.enumerate()) <= before
+    # Test clients run each request on a new loop.
+    assert asyncio.run(post(application, body)) == (200, {"ok": "fees-handler_0"})
