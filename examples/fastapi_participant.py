@@ -1,6 +1,11 @@
 """A participant inside a FastAPI application: the coordinator calls it at POST /trypact.
 
-It charges a fee of 2 %. PORT and DATABASE_URL (SQLite or PostgreSQL) override the defaults.
+It charges a fee of 2 %. PORT and DATABASE_URL (SQLite or PostgreSQL) override the defaults. This
+command registers it with `trypact dev`, and prints the value for TRYPACT_SIGNING_SECRET:
+
+    trypact participant add fees --url http://127.0.0.1:8083/trypact --action charge:tcc
+
+Then `python fastapi_participant.py` serves that URL. With any secret, it shows its totals:
 
     $ env TRYPACT_SIGNING_SECRET=whsec_ZXhhbXBsZQ== uvicorn fastapi_participant:app --port 8000 &
     $ curl -s localhost:8000/fees

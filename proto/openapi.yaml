@@ -335,7 +335,9 @@ components:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
     NotRun:
-      description: Not run. The coordinator retries at the time of Retry-After.
+      description: >-
+        Not run. The coordinator retries at the time of Retry-After. The optional body
+        `{"retry": "REASON", "after_ms": 250}` gives operators a reason, and replaces that delay.
       headers:
         Retry-After:
           required: true
@@ -473,8 +475,8 @@ components:
     Call:
       type: object
       description: Ignore further fields.
-      required: [xid, branch_id, action, kind, operation, attempt, not_after, decision, initiator,
-                 metadata, payload]
+      required: [xid, branch_id, action, kind, operation, attempt, timeout_ms, not_after, decision,
+                 initiator, metadata, payload]
       properties:
         xid: {type: string}
         branch_id: {type: string}
@@ -482,6 +484,9 @@ components:
         kind: {$ref: "#/components/schemas/Kind"}
         operation: {$ref: "#/components/schemas/Operation"}
         attempt: {type: integer, minimum: 1}
+        timeout_ms:
+          type: integer
+          description: How long the coordinator waits for the answer before it repeats the call.
         not_after:
           type: [string, "null"]
           format: date-time

@@ -34,7 +34,7 @@ from trypact.call import FenceRequest, Ok
 from trypact.fence import SqlAlchemyFence
 from trypact.testing import Environment
 
-from tests.conformance.fence.django_stock import add_database
+from tests.conformance.fence.django_stock import add_database, configure
 from tests.docs import inventory as generated
 from tests.docs.conftest import SHOWN, Sandbox
 from tests.docs.pages import Block, files, sections
@@ -260,6 +260,23 @@ async def test_frameworks_page_django_fragment_adds_message(tmp_path: Path) -> N
         return rows
 
     assert await asyncio.to_thread(add) == [("order.paid",)]
+
+
+async def test_frameworks_page_fragment_adds_routes(
+    rows: SqlAlchemyFence, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from django.urls import path
+    from fastapi import FastAPI
+
+    (mounting,) = fragments("docs/how-to/frameworks.md", "Inside the web application")
+    monkeypatch.setenv("TRYPACT_SIGNING_SECRET", "whsec_c2VjcmV0")
+    configure()
+    names = {"app": FastAPI(), "path": path, "fees": next(taking("fees.charge", rows=rows))}
+
+    await run(mounting, names)
+
+    assert names["app"].routes[-1].path == "/trypact"
+    assert names["urlpatterns"][0].resolve("trypact")
 
 
 async def test_frameworks_page_log_format_includes_transaction(

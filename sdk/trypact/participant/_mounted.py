@@ -41,7 +41,7 @@ from trypact.participant._http_calls import (
     response_of,
 )
 from trypact.protocol.limits import CALL_BODY_MS_MAX
-from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, key_of
+from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, TOLERANCE_S, key_of
 
 logger = logging.getLogger("trypact.participant")
 
@@ -70,9 +70,15 @@ class MountedParticipant:
     ) -> None:
         self.participant = participant
         self._keys = _keys(participant, secret)
+        retention = _retention_of(participant)
+        if retention is not None and retention < TOLERANCE_S:
+            raise ValueError(
+                f"fence_retention: {retention} s; allowed over HTTP: at least {TOLERANCE_S} s, "
+                "since a signed call can be replayed that long"
+            )
         if coordinator is not None:
             split_endpoint(coordinator, "coordinator")
-        elif _needs_cleanup(participant):
+        elif retention is not None:
             logger.warning(
                 "%s: the fence's table grows with each branch, because fence cleanup has no "
                 "coordinator. Pass coordinator=ADDRESS, or run the cleanup elsewhere and create "
@@ -140,7 +146,7 @@ class MountedParticipant:
 
     def _start_cleanup(self) -> FenceCleanupTask | None:
         participant = self.participant
-        if self._coordinator is None or not (older_than := _needs_cleanup(participant)):
+        if self._coordinator is None or not (older_than := _retention_of(participant)):
             return None
         cleanup = FenceCleanupTask(
             participant.name,
@@ -168,7 +174,7 @@ class MountedParticipant:
         return response_of(to_wire(result, call, self._clock, self._outage_log))
 
 
-def _needs_cleanup(participant: Mountable) -> float | None:
+def _retention_of(participant: Mountable) -> float | None:
     """Return the retention of the fence's rows; None if cleanup does not apply."""
     return participant.fence_retention if isinstance(participant.fence, CleanableFence) else None
 

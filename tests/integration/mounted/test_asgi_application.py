@@ -74,6 +74,16 @@ def test_application_warns_if_nothing_cleans_its_fence(
     assert "the fence's table grows" in caplog.text
 
 
+def test_application_keeps_fence_rows_while_calls_can_be_replayed(
+    fees: trypact.Participant,
+) -> None:
+    fees.message("note")(lambda call, connection: None)
+    fees.fence_retention = 299
+
+    with pytest.raises(ValueError, match="at least 300 s"):
+        fees.asgi(secret=SECRET)
+
+
 async def test_application_runs_fence_cleanup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
