@@ -14,6 +14,7 @@ from typing import Any
 
 import structlog
 import trypact
+from msgspec.structs import replace
 from sqlalchemy import text
 from trypact.fence import sqlite_engine
 from trypact.participant import _fence_cleanup
@@ -26,12 +27,13 @@ from trypact_coordinator.cli.connection import connected
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.server.monitoring import alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
-from trypact_coordinator.settings import Settings
+from trypact_coordinator.settings import Settings, http_instance
 from trypact_shop.runtime.rpc import channel_to
 
 from tests.connections.cell import last_for
 from tests.connections.table import Connection, Fault, Row
 from tests.integration.console.conftest import execute_until_stuck
+from tests.integration.http_participants.service import SECRET, Service, secret_of
 from tests.integration.sdk.conftest import Bank
 from tests.integration.server.harness import run_harness
 from tests.servers.names import Endpoint, point
@@ -271,6 +273,23 @@ async def participant(scene: Scene, *, has_stream: bool) -> Work:
     return partial(client.execute, "order", branches, wait_until="decided")
 
 
+async def http_participant(scene: Scene) -> Work:
+    service = await scene.stack.enter_async_context(
+        Service(certificates=scene.server_files if scene.has_tls else None)
+    )
+    scene.on_new_server_files = service.load_certificates
+    foreign = await scene.stack.enter_async_context(Service(secret_of("foreign")))
+    own = await scene.coordinator(participants_ca=str(scene.client_files / "ca.pem"), insecure=True)
+    address = await scene.serve(f":{service.port}", f":{foreign.port}")
+    url = f"http{'s' * scene.has_tls}://{address}/trypact"
+    instance = replace(http_instance("limits", url, ["use:tcc"], (), ()), call_keys=(SECRET,))
+    await own.coordinator.registry.register_url(instance)
+    scene.concurrency = 4
+    client = await scene.stack.enter_async_context(trypact.Client(own.address))
+    branches = [trypact.tcc("limits.use", {}, attempts=1)]
+    return partial(client.execute, "order", branches, wait_until="decided")
+
+
 async def other_coordinator(scene: Scene) -> Work:
     database = await asyncio.to_thread(PostgresServer)
     scene.stack.callback(database.remove)
@@ -365,6 +384,7 @@ def row(
 
 
 _ALERT = "alert not sent.*"
+_URL = "(?=.*calls to a URL fail).*why=."
 ROWS = [
     row("Client", async_client, sample=[Fault.CERTIFICATES]),
     row("SyncClient", sync_client, sample=[Fault.OTHER_INSTALLATION]),
@@ -377,6 +397,17 @@ ROWS = [
     ),
     row("CallStream", partial(participant, has_stream=True)),
     row("unary calls to a participant", partial(participant, has_stream=False)),
+    row(
+        "HTTP calls to a participant",
+        http_participant,
+        {
+            Fault.HANG: f"{_URL}no answer within",
+            Fault.NEW_ADDRESS: f"{_URL}.*Connection refused",
+            Fault.LONG_OUTAGE: f"{_URL}its host name cannot be resolved",
+            Fault.CERTIFICATES: f"{_URL}its certificate is signed by an unknown authority",
+            Fault.OTHER_INSTALLATION: f"{_URL}HTTP 401",
+        },
+    ),
     row("coordinator to coordinator", other_coordinator, programs=["postgres"]),
     row("console", console),
     row("tx watch", watching_command),

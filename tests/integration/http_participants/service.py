@@ -70,10 +70,13 @@ class Service:
         self.url = f"{'https' if certificates else 'http'}://localhost:{self.port}/trypact"
         self.calls: list[Received] = []
         self.script: dict[tuple[str, str], list[Respond]] = {}
-        self._tls = None
-        if certificates:
-            self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            self._tls.load_cert_chain(certificates / "server.pem", certificates / "server.key")
+        self._certificates = certificates
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if certificates else None
+        self.load_certificates()
+
+    def load_certificates(self) -> None:
+        if self._tls and (folder := self._certificates):
+            self._tls.load_cert_chain(folder / "server.pem", folder / "server.key")
 
     async def __aenter__(self) -> Self:
         await self.start()
