@@ -30,7 +30,7 @@ from trypact_coordinator.durations import in_words
 from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.journal.wall_clock import wall_clock_us
-from trypact_coordinator.ports import Installation, Instance, Journal
+from trypact_coordinator.ports import SETTINGS_FILE, Installation, Instance, Journal
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
@@ -41,7 +41,7 @@ from trypact_coordinator.server.listen_address import split_address
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.supervisor import ConsoleProcess
-from trypact_coordinator.settings import OFF, SETTINGS_FILE, Settings
+from trypact_coordinator.settings import OFF, Settings
 from trypact_coordinator.text import one_line
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 

@@ -249,6 +249,8 @@ class Credential(msgspec.Struct, frozen=True, gc=False):
 URL_PREFIXES = ("https://", "http://")
 # The name of the instance with a URL. A participant has at most one.
 HTTP_INSTANCE = "http"
+# The name of the credential of a URL in the settings file. No token can have it.
+SETTINGS_FILE = "settings file"
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False):

@@ -23,7 +23,7 @@ from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.journal import url as urls
-from trypact_coordinator.ports import HTTP_INSTANCE, Credential, Instance
+from trypact_coordinator.ports import HTTP_INSTANCE, SETTINGS_FILE, Credential, Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.transport.permitted_endpoints import DEFAULT_ENDPOINTS, PermittedEndpoints
 
@@ -35,8 +35,6 @@ DEV_CONSOLE_LISTEN = "127.0.0.1:7090"
 # The value of `http-listen` and `console-listen` that disables them.
 OFF = "off"
 _PARTICIPANTS = "participants"
-# The owner of the participants that the file declares. No token can have this name.
-SETTINGS_FILE = "settings file"
 LOG_LEVELS = ("debug", "info", "warning", "error")
 
 

@@ -160,6 +160,12 @@ def rotate(
         error_message = f"the token of {name} was not rotated"
         response = remote.call(access_stub(remote).RotateToken, request, error_message)
     _print_secret(response.secret, secret_file)
+    for participant in response.ending_participants:
+        click.echo(
+            f"warning: the URL of {participant} ends with the old token; repeat `trypact "
+            f"participant add {participant} ...` with the new one",
+            err=True,
+        )
     if response.token.HasField("expires_at"):
         end = response.token.expires_at.ToDatetime().isoformat(" ", "seconds")
         click.echo(f"The new token expires at {end} UTC; --lifetime sets another time.", err=True)

@@ -52,6 +52,7 @@ from trypact_coordinator.core.validation import (
 )
 from trypact_coordinator.ports import (
     HTTP_INSTANCE,
+    SETTINGS_FILE,
     Clock,
     Cluster,
     Credential,
@@ -380,6 +381,9 @@ class Registry:
                     raise UnknownParticipant(
                         f"no participant {name!r} is registered with a URL and a valid token"
                     )
+                if valid.credential.name == SETTINGS_FILE:
+                    why = f"the next start would restore the secret of {name!r}"
+                    raise InvalidArgument("participant", why, "a new secret in the settings file")
                 row = self._with_secret(valid, secret or generated, valid, overlap_ms)
                 if await self._objects.compare_and_set(valid, row, audit):
                     self._put(row, registers=False)

@@ -85,7 +85,15 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
                 entry,
                 request.lifetime_ms,
             )
-        return access_pb2.RotateTokenResponse(token=_token(token), secret=secret)
+        ending = [
+            row.participant
+            for view in self._registry.overview()
+            for row in view.instances
+            if row.is_http and row.credential.token_id and row.credential.name == token.name
+        ]
+        return access_pb2.RotateTokenResponse(
+            token=_token(token), secret=secret, ending_participants=ending
+        )
 
     async def RevokeToken(
         self, request: access_pb2.RevokeTokenRequest, context: object

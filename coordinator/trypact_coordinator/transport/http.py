@@ -31,6 +31,7 @@ from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
 from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
 from trypact_coordinator.transport import http_wire, wire
+from trypact_coordinator.transport.http_connector import LimitedConnector
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
     ParsedEndpoint,
@@ -49,6 +50,8 @@ IDLE_S = 4.0
 LATE_ANSWERS_S = 60.0
 # A registration waits so long for the addresses of a host name. Each connection checks them again.
 _CHECK_TIMEOUT_S = 1.0
+# A failure of a URL is logged again if it has not occurred for this time.
+_LOG_AGAIN_S = 120.0
 _HEADERS = {"user-agent": "trypact", "accept": http_wire.JSON, "accept-encoding": "identity"}
 _TIMED_OUT = Unknown("no answer within the call's timeout", Failure.TIMED_OUT)
 _CLOSED = Unknown("the coordinator has closed the connection")
@@ -93,8 +96,8 @@ class HttpTransport:
         self._open: dict[_Pool, asyncio.Task[None]] = {}
         # The number of calls that have timed out and still have a connection, by URL.
         self._late: Counter[str] = Counter()
-        # The failure that was logged last, for each URL that has not responded since.
-        self._logged: dict[str, Failure] = {}
+        # When each recent failure of a URL has last occurred, on the event loop's clock.
+        self._failed_at: dict[tuple[str, Failure], float] = {}
         self._closed = False
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
@@ -130,7 +133,6 @@ class HttpTransport:
 
     def disconnect(self, endpoint: Endpoint) -> None:
         """End the calls to an endpoint; those in flight are soon answered Unknown."""
-        self._logged.pop(endpoint.address, None)
         for pool in self._open:
             if pool.endpoint == endpoint:
                 pool.abort()
@@ -207,19 +209,23 @@ class HttpTransport:
             pending.done(pending.call, LateAnswer(answer))
 
     def _answer(self, pool: "_Pool", pending: "_PendingCall", answer: Answer) -> None:
-        url = pool.endpoint.address
         if type(answer) is Unknown and not answer.responded:
             pool.on_failure()
-            if answer is not _CLOSED and self._logged.get(url) is not answer.failure:
-                self._logged[url] = answer.failure
-                remedy = _remedy(answer.failure)
-                log.warning("calls to a URL fail", url=url, why=answer.error, remedy=remedy)
+            if answer is not _CLOSED:
+                self._log_once(pool.endpoint.address, answer)
         elif type(answer) is Retry and answer.failure is None:
             # The status 503: a load balancer may have a server that does not stop.
             pool.on_failure()
-        elif self._logged and pool.is_old_enough:
-            self._logged.pop(url, None)
         pending.done(pending.call, answer)
+
+    def _log_once(self, url: str, answer: Unknown) -> None:
+        key, now = (url, answer.failure), self._loop.time()
+        since = now - _LOG_AGAIN_S
+        if self._failed_at.get(key, since) <= since:
+            self._failed_at = {each: at for each, at in self._failed_at.items() if at > since}
+            remedy = _remedy(answer.failure)
+            log.warning("calls to a URL fail", url=url, why=answer.error, remedy=remedy)
+        self._failed_at[key] = now
 
 
 class _PendingCall:
@@ -249,11 +255,6 @@ class _Pool:
         self._has_failed = False
         self._keys = [key_of(secret) for secret in endpoint.call_keys]
         self._session: aiohttp.ClientSession | None = None
-
-    @property
-    def is_old_enough(self) -> bool:
-        """Whether it has worked for the minimum age."""
-        return not self._has_failed and self._loop.time() >= self._old_enough_at
 
     def on_failure(self) -> None:
         """End the pool when it has its minimum age, which limits the rate of new connections."""
@@ -322,7 +323,7 @@ class _Host(AbstractResolver):
 
     def session(self) -> aiohttp.ClientSession:
         """Return a session without connections, cookies, timeouts and proxies."""
-        connector = aiohttp.TCPConnector(
+        connector = LimitedConnector(
             resolver=self,
             ssl=self._tls() if self._url.scheme == "https" else False,
             keepalive_timeout=IDLE_S,

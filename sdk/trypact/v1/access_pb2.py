@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17trypact/v1/access.proto\x12\ntrypact.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"W\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06scopes\x18\x02 \x03(\t\x12\x13\n\x0blifetime_ms\x18\x03 \x01(\x03\x12\x0e\n\x06secret\x18\x04 \x01(\t\"Y\n\x13\x43reateTokenResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.trypact.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x10\n\x08required\x18\x03 \x01(\x08\"\x13\n\x11ListTokensRequest\"r\n\x12ListTokensResponse\x12!\n\x06tokens\x18\x01 \x03(\x0b\x32\x11.trypact.v1.Token\x12\x10\n\x08required\x18\x02 \x01(\x08\x12\'\n\x03now\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"M\n\x12UpdateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nadd_scopes\x18\x02 \x03(\t\x12\x15\n\rremove_scopes\x18\x03 \x03(\t\"7\n\x13UpdateTokenResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.trypact.v1.Token\"[\n\x12RotateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\noverlap_ms\x18\x02 \x01(\x03\x12\x0e\n\x06secret\x18\x03 \x01(\t\x12\x13\n\x0blifetime_ms\x18\x04 \x01(\x03\"G\n\x13RotateTokenResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.trypact.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\"\"\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x15\n\x13RevokeTokenResponse\"+\n\x14RotateCallKeyRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\"\x17\n\x15RotateCallKeyResponse\"\x87\x02\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06scopes\x18\x03 \x03(\t\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\ncreated_by\x18\x05 \x01(\t\x12.\n\nexpires_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nrevoked_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0clast_used_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x0f\n\rSignInRequest\".\n\x0eSignInResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06scopes\x18\x02 \x03(\t\"\xbf\x01\n\x10ListAuditRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x04 \x01(\t\x12\x0e\n\x06target\x18\x05 \x01(\t\x12)\n\x05since\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12)\n\x05until\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"y\n\x11ListAuditResponse\x12\"\n\x04rows\x18\x01 \x03(\x0b\x32\x14.trypact.v1.AuditRow\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\'\n\x03now\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x9b\x02\n\x08\x41uditRow\x12\r\n\x05\x63hain\x18\x01 \x01(\x03\x12\x0e\n\x06number\x18\x02 \x01(\x03\x12&\n\x02\x61t\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x05 \x01(\t\x12\x0e\n\x06target\x18\x06 \x01(\t\x12\x11\n\tbranch_id\x18\x07 \x01(\t\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x0e\n\x06result\x18\t \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\n \x01(\t\x12\x10\n\x08token_id\x18\x0b \x01(\t\x12\x0e\n\x06\x63lient\x18\x0c \x01(\t\x12\x0c\n\x04peer\x18\r \x01(\t\x12\x17\n\x0fprevious_hashes\x18\x0e \x01(\t\x12\x0c\n\x04hash\x18\x0f \x01(\t\"#\n\x12VerifyAuditRequest\x12\r\n\x05heads\x18\x01 \x03(\t\"\xa1\x01\n\x13VerifyAuditResponse\x12\x0c\n\x04rows\x18\x01 \x01(\x03\x12\"\n\x04last\x18\x02 \x01(\x0b\x32\x14.trypact.v1.AuditRow\x12*\n\x08problems\x18\x03 \x03(\x0b\x32\x18.trypact.v1.AuditProblem\x12\x16\n\x0eproblems_total\x18\x04 \x01(\x03\x12\x14\n\x0cpruned_heads\x18\x05 \x03(\t\":\n\x0c\x41uditProblem\x12\r\n\x05\x63hain\x18\x01 \x01(\x03\x12\x0e\n\x06number\x18\x02 \x01(\x03\x12\x0b\n\x03why\x18\x03 \x01(\t2\xcd\x05\n\rAccessService\x12N\n\x0b\x43reateToken\x12\x1e.trypact.v1.CreateTokenRequest\x1a\x1f.trypact.v1.CreateTokenResponse\x12K\n\nListTokens\x12\x1d.trypact.v1.ListTokensRequest\x1a\x1e.trypact.v1.ListTokensResponse\x12N\n\x0bUpdateToken\x12\x1e.trypact.v1.UpdateTokenRequest\x1a\x1f.trypact.v1.UpdateTokenResponse\x12N\n\x0bRotateToken\x12\x1e.trypact.v1.RotateTokenRequest\x1a\x1f.trypact.v1.RotateTokenResponse\x12N\n\x0bRevokeToken\x12\x1e.trypact.v1.RevokeTokenRequest\x1a\x1f.trypact.v1.RevokeTokenResponse\x12T\n\rRotateCallKey\x12 .trypact.v1.RotateCallKeyRequest\x1a!.trypact.v1.RotateCallKeyResponse\x12?\n\x06SignIn\x12\x19.trypact.v1.SignInRequest\x1a\x1a.trypact.v1.SignInResponse\x12H\n\tListAudit\x12\x1c.trypact.v1.ListAuditRequest\x1a\x1d.trypact.v1.ListAuditResponse\x12N\n\x0bVerifyAudit\x12\x1e.trypact.v1.VerifyAuditRequest\x1a\x1f.trypact.v1.VerifyAuditResponseBG\n\ntrypact.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z*trypact.example/proto/trypact/v1;trypactv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17trypact/v1/access.proto\x12\ntrypact.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"W\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06scopes\x18\x02 \x03(\t\x12\x13\n\x0blifetime_ms\x18\x03 \x01(\x03\x12\x0e\n\x06secret\x18\x04 \x01(\t\"Y\n\x13\x43reateTokenResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.trypact.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x10\n\x08required\x18\x03 \x01(\x08\"\x13\n\x11ListTokensRequest\"r\n\x12ListTokensResponse\x12!\n\x06tokens\x18\x01 \x03(\x0b\x32\x11.trypact.v1.Token\x12\x10\n\x08required\x18\x02 \x01(\x08\x12\'\n\x03now\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"M\n\x12UpdateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nadd_scopes\x18\x02 \x03(\t\x12\x15\n\rremove_scopes\x18\x03 \x03(\t\"7\n\x13UpdateTokenResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.trypact.v1.Token\"[\n\x12RotateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\noverlap_ms\x18\x02 \x01(\x03\x12\x0e\n\x06secret\x18\x03 \x01(\t\x12\x13\n\x0blifetime_ms\x18\x04 \x01(\x03\"d\n\x13RotateTokenResponse\x12 \n\x05token\x18\x01 \x01(\x0b\x32\x11.trypact.v1.Token\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x1b\n\x13\x65nding_participants\x18\x03 \x03(\t\"\"\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x15\n\x13RevokeTokenResponse\"+\n\x14RotateCallKeyRequest\x12\x13\n\x0bparticipant\x18\x01 \x01(\t\"\x17\n\x15RotateCallKeyResponse\"\x87\x02\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06scopes\x18\x03 \x03(\t\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\ncreated_by\x18\x05 \x01(\t\x12.\n\nexpires_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nrevoked_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0clast_used_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x0f\n\rSignInRequest\".\n\x0eSignInResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06scopes\x18\x02 \x03(\t\"\xbf\x01\n\x10ListAuditRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x04 \x01(\t\x12\x0e\n\x06target\x18\x05 \x01(\t\x12)\n\x05since\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12)\n\x05until\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"y\n\x11ListAuditResponse\x12\"\n\x04rows\x18\x01 \x03(\x0b\x32\x14.trypact.v1.AuditRow\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\'\n\x03now\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x9b\x02\n\x08\x41uditRow\x12\r\n\x05\x63hain\x18\x01 \x01(\x03\x12\x0e\n\x06number\x18\x02 \x01(\x03\x12&\n\x02\x61t\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x05 \x01(\t\x12\x0e\n\x06target\x18\x06 \x01(\t\x12\x11\n\tbranch_id\x18\x07 \x01(\t\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x0e\n\x06result\x18\t \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\n \x01(\t\x12\x10\n\x08token_id\x18\x0b \x01(\t\x12\x0e\n\x06\x63lient\x18\x0c \x01(\t\x12\x0c\n\x04peer\x18\r \x01(\t\x12\x17\n\x0fprevious_hashes\x18\x0e \x01(\t\x12\x0c\n\x04hash\x18\x0f \x01(\t\"#\n\x12VerifyAuditRequest\x12\r\n\x05heads\x18\x01 \x03(\t\"\xa1\x01\n\x13VerifyAuditResponse\x12\x0c\n\x04rows\x18\x01 \x01(\x03\x12\"\n\x04last\x18\x02 \x01(\x0b\x32\x14.trypact.v1.AuditRow\x12*\n\x08problems\x18\x03 \x03(\x0b\x32\x18.trypact.v1.AuditProblem\x12\x16\n\x0eproblems_total\x18\x04 \x01(\x03\x12\x14\n\x0cpruned_heads\x18\x05 \x03(\t\":\n\x0c\x41uditProblem\x12\r\n\x05\x63hain\x18\x01 \x01(\x03\x12\x0e\n\x06number\x18\x02 \x01(\x03\x12\x0b\n\x03why\x18\x03 \x01(\t2\xcd\x05\n\rAccessService\x12N\n\x0b\x43reateToken\x12\x1e.trypact.v1.CreateTokenRequest\x1a\x1f.trypact.v1.CreateTokenResponse\x12K\n\nListTokens\x12\x1d.trypact.v1.ListTokensRequest\x1a\x1e.trypact.v1.ListTokensResponse\x12N\n\x0bUpdateToken\x12\x1e.trypact.v1.UpdateTokenRequest\x1a\x1f.trypact.v1.UpdateTokenResponse\x12N\n\x0bRotateToken\x12\x1e.trypact.v1.RotateTokenRequest\x1a\x1f.trypact.v1.RotateTokenResponse\x12N\n\x0bRevokeToken\x12\x1e.trypact.v1.RevokeTokenRequest\x1a\x1f.trypact.v1.RevokeTokenResponse\x12T\n\rRotateCallKey\x12 .trypact.v1.RotateCallKeyRequest\x1a!.trypact.v1.RotateCallKeyResponse\x12?\n\x06SignIn\x12\x19.trypact.v1.SignInRequest\x1a\x1a.trypact.v1.SignInResponse\x12H\n\tListAudit\x12\x1c.trypact.v1.ListAuditRequest\x1a\x1d.trypact.v1.ListAuditResponse\x12N\n\x0bVerifyAudit\x12\x1e.trypact.v1.VerifyAuditRequest\x1a\x1f.trypact.v1.VerifyAuditResponseBG\n\ntrypact.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z*trypact.example/proto/trypact/v1;trypactv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,33 +48,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ROTATETOKENREQUEST']._serialized_start=525
   _globals['_ROTATETOKENREQUEST']._serialized_end=616
   _globals['_ROTATETOKENRESPONSE']._serialized_start=618
-  _globals['_ROTATETOKENRESPONSE']._serialized_end=689
-  _globals['_REVOKETOKENREQUEST']._serialized_start=691
-  _globals['_REVOKETOKENREQUEST']._serialized_end=725
-  _globals['_REVOKETOKENRESPONSE']._serialized_start=727
-  _globals['_REVOKETOKENRESPONSE']._serialized_end=748
-  _globals['_ROTATECALLKEYREQUEST']._serialized_start=750
-  _globals['_ROTATECALLKEYREQUEST']._serialized_end=793
-  _globals['_ROTATECALLKEYRESPONSE']._serialized_start=795
-  _globals['_ROTATECALLKEYRESPONSE']._serialized_end=818
-  _globals['_TOKEN']._serialized_start=821
-  _globals['_TOKEN']._serialized_end=1084
-  _globals['_SIGNINREQUEST']._serialized_start=1086
-  _globals['_SIGNINREQUEST']._serialized_end=1101
-  _globals['_SIGNINRESPONSE']._serialized_start=1103
-  _globals['_SIGNINRESPONSE']._serialized_end=1149
-  _globals['_LISTAUDITREQUEST']._serialized_start=1152
-  _globals['_LISTAUDITREQUEST']._serialized_end=1343
-  _globals['_LISTAUDITRESPONSE']._serialized_start=1345
-  _globals['_LISTAUDITRESPONSE']._serialized_end=1466
-  _globals['_AUDITROW']._serialized_start=1469
-  _globals['_AUDITROW']._serialized_end=1752
-  _globals['_VERIFYAUDITREQUEST']._serialized_start=1754
-  _globals['_VERIFYAUDITREQUEST']._serialized_end=1789
-  _globals['_VERIFYAUDITRESPONSE']._serialized_start=1792
-  _globals['_VERIFYAUDITRESPONSE']._serialized_end=1953
-  _globals['_AUDITPROBLEM']._serialized_start=1955
-  _globals['_AUDITPROBLEM']._serialized_end=2013
-  _globals['_ACCESSSERVICE']._serialized_start=2016
-  _globals['_ACCESSSERVICE']._serialized_end=2733
+  _globals['_ROTATETOKENRESPONSE']._serialized_end=718
+  _globals['_REVOKETOKENREQUEST']._serialized_start=720
+  _globals['_REVOKETOKENREQUEST']._serialized_end=754
+  _globals['_REVOKETOKENRESPONSE']._serialized_start=756
+  _globals['_REVOKETOKENRESPONSE']._serialized_end=777
+  _globals['_ROTATECALLKEYREQUEST']._serialized_start=779
+  _globals['_ROTATECALLKEYREQUEST']._serialized_end=822
+  _globals['_ROTATECALLKEYRESPONSE']._serialized_start=824
+  _globals['_ROTATECALLKEYRESPONSE']._serialized_end=847
+  _globals['_TOKEN']._serialized_start=850
+  _globals['_TOKEN']._serialized_end=1113
+  _globals['_SIGNINREQUEST']._serialized_start=1115
+  _globals['_SIGNINREQUEST']._serialized_end=1130
+  _globals['_SIGNINRESPONSE']._serialized_start=1132
+  _globals['_SIGNINRESPONSE']._serialized_end=1178
+  _globals['_LISTAUDITREQUEST']._serialized_start=1181
+  _globals['_LISTAUDITREQUEST']._serialized_end=1372
+  _globals['_LISTAUDITRESPONSE']._serialized_start=1374
+  _globals['_LISTAUDITRESPONSE']._serialized_end=1495
+  _globals['_AUDITROW']._serialized_start=1498
+  _globals['_AUDITROW']._serialized_end=1781
+  _globals['_VERIFYAUDITREQUEST']._serialized_start=1783
+  _globals['_VERIFYAUDITREQUEST']._serialized_end=1818
+  _globals['_VERIFYAUDITRESPONSE']._serialized_start=1821
+  _globals['_VERIFYAUDITRESPONSE']._serialized_end=1982
+  _globals['_AUDITPROBLEM']._serialized_start=1984
+  _globals['_AUDITPROBLEM']._serialized_end=2042
+  _globals['_ACCESSSERVICE']._serialized_start=2045
+  _globals['_ACCESSSERVICE']._serialized_end=2762
 # @@protoc_insertion_point(module_scope)

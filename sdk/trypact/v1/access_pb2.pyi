@@ -214,18 +214,26 @@ class RotateTokenResponse(_message.Message):
 
     TOKEN_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    ENDING_PARTICIPANTS_FIELD_NUMBER: _builtins.int
     secret: _builtins.str
     @_builtins.property
     def token(self) -> Global___Token: ...
+    @_builtins.property
+    def ending_participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The participants whose URL an old token has registered. Each needs an AddParticipant with the
+        new token.
+        """
+
     def __init__(
         self,
         *,
         token: Global___Token | None = ...,
         secret: _builtins.str = ...,
+        ending_participants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ending_participants", b"ending_participants", "secret", b"secret", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

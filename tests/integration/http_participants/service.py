@@ -92,7 +92,8 @@ class Service:
             application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1
         )
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", self.port, ssl_context=self._tls).start()
+        site = web.TCPSite(self._runner, "127.0.0.1", self.port, ssl_context=self._tls, backlog=512)
+        await site.start()
 
     async def stop(self) -> None:
         await self._runner.cleanup()

@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import shutil
 import socket
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,19 @@ from structlog.testing import capture_logs
 from trypact.protocol import limits
 from trypact.v1 import registry_pb2
 from trypact_coordinator.cli.certificates import write_certificates
-from trypact_coordinator.core.transaction import AnswerKind, Decision, Failure
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import (
+    AnswerKind,
+    BranchSpec,
+    Decision,
+    Failure,
+    Kind,
+    Operation,
+)
+from trypact_coordinator.journal.wall_clock import wall_clock_us
+from trypact_coordinator.ports import Endpoint, LateAnswer
+from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.connections.cell import last_for
 from tests.integration.http_participants.service import (
@@ -100,6 +113,7 @@ NO_ANSWERS = {
     "compressed": (response(200, gzip.compress(REFUSAL), content_encoding="gzip"), INVALID),
     "endless-body": (raw(HEAD + b"\r\n" + REFUSAL, repeated=b" " * 8_000), INVALID),
     "endless-headers": (raw(HEAD, repeated=b"x-private: 1\r\n" * 500), INVALID),
+    "endless-hints": (raw(b"", repeated=b"HTTP/1.1 103 private\r\n\r\n" * 500), INVALID),
     "truncated": (raw(HEAD + b"content-length: 99\r\n\r\n" + REFUSAL), UNREACHABLE),
     "bad-chunk": (raw(HEAD + b"transfer-encoding: chunked\r\n\r\nprivate\r\n"), INVALID),
     "other-protocol": (raw(b"SSH-2.0-private\r\n\r\n"), INVALID),
@@ -159,6 +173,49 @@ async def test_connection_is_reused_without_cookies_or_proxy_and_its_closing_fai
     assert [entry for entry in tx.timeline if entry.failure] == []
     assert len({call.port for call in service.calls}) < len(service.calls)
     assert not any("cookie" in call.headers for call in service.calls)
+
+
+async def test_surplus_response_is_not_the_answer_to_the_next_call(
+    deployment: Deployment, service: Service
+) -> None:
+    await deployment.add(service.url, "--action tell:message")
+    connections = []
+
+    async def remember(request: web.Request) -> web.StreamResponse:
+        connections.append(request.transport)
+        return web.json_response({"ok": None})
+
+    service.script["first", "deliver"] = [remember]
+    await deployment.client.execute("pay", [trypact.message("limits.tell", {})], xid="first")
+    await until(lambda: connections and not len(deployment.server.coordinator))
+    assert connections[0] is not None
+    connections[0].write(HEAD + b"content-length: %d\r\n\r\n%s" % (len(REFUSAL), REFUSAL))
+
+    assert (await deployment.client.execute("pay", USE)).result("use") == {"cents": 500}
+
+
+async def test_connections_that_wait_for_late_answers_are_limited(service: Service) -> None:
+    most, answers = limits.LATE_HTTP_CALLS_MAX, list[object]()
+    release = asyncio.Event()
+
+    async def hang(_: web.Request) -> web.StreamResponse:
+        await release.wait()
+        return web.json_response({"ok": None})
+
+    service.script["x", "confirm"] = [hang] * (most + 1)
+    spec = BranchSpec("use", Kind.TCC, "limits.use")
+    call = Call("x", spec, Operation.CONFIRM, 1, Decision.CONFIRM, timeout_ms=100, not_after=0)
+    transport = TransportByScheme(wall_clock_us)
+    try:
+        for _ in range(most + 1):
+            transport.send(call, Endpoint(service.url, (SECRET,)), lambda _, a: answers.append(a))
+        await until(lambda: len(answers) > most)
+        release.set()
+        await until(lambda: len(answers) > 2 * most)
+    finally:
+        await transport.close()
+
+    assert Counter(map(type, answers)) == {Unknown: most + 1, LateAnswer: most}
 
 
 async def test_connection_to_a_server_that_only_fails_is_replaced(

@@ -1,6 +1,7 @@
 """The registration of a URL: its secret, its owner, its durability and the settings file."""
 
 import asyncio
+import base64
 import json
 from pathlib import Path
 
@@ -119,6 +120,14 @@ async def test_invalid_registration_is_rejected_without_showing_its_secrets(tmp_
         await trusting.command(f"{ADD} http://192.0.2.1/")
 
 
+async def test_signing_key_has_24_to_64_bytes(deployment: Deployment) -> None:
+    for size, code in {23: 2, 24: 0, 64: 0, 65: 2}.items():
+        file = deployment.secret_file(f"whsec_{base64.b64encode(bytes(size)).decode()}")
+        await deployment.command(
+            f"participant rotate-secret limits --secret-file {file}", code=code
+        )
+
+
 async def test_participant_is_removed_only_without_open_transactions(
     deployment: Deployment, service: Service
 ) -> None:
@@ -160,7 +169,9 @@ async def test_url_belongs_to_its_token_unless_an_administrator_has_registered_i
             assert "registered by 'own'" in (await command(line, other, code=3)).err
 
         # Its successor keeps the secret during an overlap. Without one, a thief may have it.
-        second = (await command("token rotate own", admin)).out.strip()
+        rotated = await command("token rotate own", admin)
+        assert "the URL of limits ends with the old token" in rotated.err
+        second = rotated.out.strip()
         assert (await command(f"{ADD} {service.url}", second)).out == ""
         third = (await command("token rotate own --overlap 0s", admin)).out.strip()
         assert await owners() == []
@@ -220,6 +231,8 @@ async def test_settings_file_registers_once_and_rotates_a_changed_secret(
     changed = f'secret-file = "{deployment.secret_file(secret_of("second"))}"'
     async with deployed(tmp_path, config(tmp_path, service.url, changed), journal=journal) as later:
         assert await signatures(later, service) == 2
+        rejected = await later.command("participant rotate-secret limits", code=2)
+        assert "settings file" in rejected.err
 
 
 @pytest.mark.parametrize(

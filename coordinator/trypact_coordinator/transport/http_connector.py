@@ -1,0 +1,68 @@
+"""Connections of aiohttp on which a server can send only one response of limited size.
+
+aiohttp reads any number of interim responses (1xx), and also reads from an idle connection. A flood
+of either would keep the event loop busy, and a surplus response would answer the next call.
+"""
+
+import asyncio
+from typing import Any
+
+import aiohttp
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.connector import Connection
+from aiohttp.http import HttpProcessingError
+
+from trypact_coordinator.transport.http_wire import ANSWER_BYTES_MAX
+
+# The largest answer, with room for headers and for the sizes of chunks.
+_RESPONSE_BYTES_MAX = 3 * ANSWER_BYTES_MAX
+
+
+class LimitedConnector(aiohttp.TCPConnector):
+    """Limits the bytes that a connection receives for each request."""
+
+    async def connect(self, *arguments: Any, **options: Any) -> Connection:
+        """Return a connection without unread data, for one request."""
+        while True:
+            connection = await super().connect(*arguments, **options)
+            handler, transport = connection.protocol, connection.transport
+            if handler is None or transport is None:
+                raise aiohttp.ServerDisconnectedError
+            limit = transport.get_protocol()
+            if not isinstance(limit, _Limit):
+                transport.set_protocol(_Limit(handler, transport))
+                return connection
+            if not handler.should_close:
+                limit.bytes_left = _RESPONSE_BYTES_MAX
+                return connection
+            connection.close()
+
+
+class _Limit(asyncio.Protocol):
+    """Passes the events of a connection on to aiohttp, until too many bytes have arrived."""
+
+    def __init__(self, handler: ResponseHandler, transport: asyncio.Transport) -> None:
+        self.bytes_left = _RESPONSE_BYTES_MAX
+        self._handler = handler
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        if self.bytes_left > 0:
+            self._handler.data_received(data[: self.bytes_left])
+        self.bytes_left -= len(data)
+        if self.bytes_left < 0 and not self._transport.is_closing():
+            # Closing would replace the error of an oversized answer with that of a lost connection.
+            self._transport.pause_reading()
+            self._handler.set_exception(HttpProcessingError())
+
+    def eof_received(self) -> None:
+        self._handler.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._handler.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._handler.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._handler.resume_writing()
