@@ -17,15 +17,22 @@ from tests.integration.languages.services import (
 from tests.servers.process import BIN, free_address, free_port, start_coordinator
 
 
+def _jdbc_url(driver: str, database_url: str) -> str:
+    url = urlsplit(database_url)
+    account = f"user={url.username}&password={url.password or ''}"
+    return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
+
+
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
 def test_java_library_passes_its_own_tests(
-    postgres_url: str, mysql_url: str, tmp_path: Path
+    postgres_url: str, mysql_url: str, mariadb_url: str, tmp_path: Path
 ) -> None:
     wallet.build()
-    install_fence(postgres_url)
-    install_fence(mysql_url)
-    postgres, http, port = urlsplit(postgres_url), free_address(), free_port()
+    databases = {"mysql": mysql_url, "postgresql": postgres_url, "mariadb": mariadb_url}
+    for database_url in databases.values():
+        install_fence(database_url)
+    http, port = free_address(), free_port()
     (tmp_path / "secret").write_text(SECRET)
     coordinator, server = start_coordinator(
         f"sqlite:///{tmp_path}/journal.db", arguments=("--http-listen", http)
@@ -37,8 +44,7 @@ def test_java_library_passes_its_own_tests(
         output = wallet.maven(
             wallet.LIBRARY,
             "test",
-            TRYPACT_TEST_DATABASES=f"jdbc:{mysql_url} jdbc:postgresql://{postgres.hostname}:"
-            f"{postgres.port}{postgres.path}?user={postgres.username}",
+            TRYPACT_TEST_DATABASES=" ".join(_jdbc_url(*one) for one in databases.items()),
             TRYPACT_URL=f"http://{http}",
             TRYPACT_SIGNING_SECRET=SECRET,
             PORT=str(port),
