@@ -14,6 +14,7 @@ REFERENCE_RATIO_MIN = 0.8
 INSTANCES_RATIO_MIN = 0.7
 # Statement handlers share commits, and two instances halve the calls of each commit.
 STATEMENT_INSTANCES_RATIO_MIN = 0.5
+HTTP_CPU_RATIO_MAX = 5.0
 ORDER_MS_MAX = 12.0
 RECORDS_MAX = 3.0
 P99_GROWTH_MAX = 4.0
@@ -72,6 +73,7 @@ def _tcc(results: BenchmarkResults, system: str, clients: int) -> Load | None:
 
 def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
     rates = {one.load: one.rate for one in results.transfers}
+    cpu_ms = {one.load: one.cpu_ms["coordinator"] for one in results.transfers}
     for load, rate in rates.items():
         handler = HANDLERS[load.handler]
         if load.reference:
@@ -84,6 +86,10 @@ def _transfers(results: BenchmarkResults) -> Iterator[Budget]:
             is_statement = load.handler == "statement"
             limit = STATEMENT_INSTANCES_RATIO_MIN if is_statement else INSTANCES_RATIO_MIN
             yield at_least(name, ratio, limit, "{:.0%}")
+        if load.http:
+            name = f"coordinator's CPU per transfer, {handler}, {describe(load)} / gRPC"
+            ratio = cpu_ms[load] / cpu_ms[replace(load, http=False)]
+            yield at_most(name, ratio, HTTP_CPU_RATIO_MAX, "{:.1f} x")
 
 
 def _order_cpu(results: BenchmarkResults) -> Iterator[Budget]:

@@ -23,6 +23,8 @@ class TransferLoad(msgspec.Struct, frozen=True):
     distant: bool = False
     # Whether the banks are those without the SDK.
     reference: bool = False
+    # Whether the client and the banks use HTTP instead of gRPC.
+    http: bool = False
 
 
 class Transfer(msgspec.Struct, frozen=True):

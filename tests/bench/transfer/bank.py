@@ -1,6 +1,8 @@
 """A bank on the SDK, with all defaults.
 
-python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR
+python -m tests.bench.transfer.bank HANDLER BANK PARTICIPANT DATABASE_URL COORDINATOR [PORT]
+
+With a port, it is called over HTTP.
 """
 
 import logging
@@ -8,6 +10,7 @@ import sys
 from typing import Any
 
 import trypact
+import uvicorn
 from sqlalchemy import Connection, text
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, postgresql_engine
@@ -57,7 +60,7 @@ def async_move(sql: dict[str, str]) -> type:
 MOVES = {"statement": statement_move, "plain": plain_move, "batch": plain_move, "async": async_move}
 
 
-def main(handler: str, bank: str, name: str, url: str, coordinator: str) -> None:
+def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: str = "") -> None:
     # The benchmark waits for the log record of the registration.
     logging.basicConfig(level=logging.INFO)
     if handler == "async":
@@ -67,7 +70,10 @@ def main(handler: str, bank: str, name: str, url: str, coordinator: str) -> None
     else:
         participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
     participant.tcc("move", batch=handler == "batch")(MOVES[handler](SQL[bank]))
-    participant.run("127.0.0.1:0", coordinator=coordinator)
+    if port:
+        uvicorn.run(participant.asgi(), port=int(port), lifespan="off", access_log=False)
+    else:
+        participant.run("127.0.0.1:0", coordinator=coordinator)
 
 
 if __name__ == "__main__":

@@ -9,13 +9,18 @@ import contextlib
 import functools
 import os
 import random
+import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from statistics import median
 
+import aiohttp
 import trypact
+from trypact.ids import new_xid
+from trypact.protocol.signatures import SECRET_VARIABLE
 
 from tests.bench.closed_loop_client import quantile, register
 from tests.bench.host_info import cpu_ms
@@ -25,7 +30,7 @@ from tests.bench.results import BenchmarkResults, Transfer, TransferLoad
 from tests.bench.transfer import accounts
 from tests.bench.transfer.loads import HANDLERS, loads_of
 from tests.repo_rules.repository import ROOT
-from tests.servers.process import ServerProcess
+from tests.servers.process import BIN, ServerProcess, free_address, free_port
 
 ROUNDS = 3
 AMOUNT = 5
@@ -73,7 +78,8 @@ def _median(turns: list[Transfer]) -> Transfer:
 
 def _group(load: TransferLoad) -> str:
     """Return the suffix of the names of the participants that serve a load."""
-    return f"{load.instances}{'_distant' * load.distant}{'_reference' * load.reference}"
+    flags = {"_distant": load.distant, "_reference": load.reference, "_http": load.http}
+    return f"{load.instances}{''.join(name for name, is_set in flags.items() if is_set)}"
 
 
 class _System:
@@ -85,13 +91,17 @@ class _System:
         self._urls = dict(zip(accounts.SQL, urls, strict=True))
         for url in urls:
             accounts.create_tables(url)
-        self._coordinator, self._address = stack.enter_context(processes.coordinator(journal))
+        self._http_address = free_address()
+        coordinator = processes.coordinator(journal, ("--http-listen", self._http_address))
+        self._coordinator, self._address = stack.enter_context(coordinator)
         self._banks: dict[str, list[ServerProcess]] = {}
         # Bank -> account -> the sum of its confirmed transfers.
         self._moved: dict[str, Counter[int]] = {bank: Counter() for bank in self._urls}
         self._runner = stack.enter_context(asyncio.Runner())
         self._client = trypact.Client(self._address)
         stack.callback(lambda: self._runner.run(self._client.close()))
+        self._session = self._runner.run(_http_session())
+        stack.callback(lambda: self._runner.run(self._session.close()))
 
     def start_banks(self, load: TransferLoad) -> None:
         """Start the banks of a load, and wait until they are registered."""
@@ -104,14 +114,26 @@ class _System:
             if load.reference:
                 started.append(self._start("reference_bank", self._handler, bank, url))
                 register(self._address, _address_of(started[-1]), [name], verb="move")
+            elif load.http:
+                port = str(free_port())
+                arguments = (self._handler, bank, name, url, self._address, port)
+                started.append(self._start("bank", *arguments, secret=self._add(name, port)))
             else:
                 started.append(self._start("bank", self._handler, bank, name, url, self._address))
         for process in started:
-            process.wait_for("listening on" if load.reference else "is registered with")
+            process.wait_for("listening on|running on|is registered with")
 
-    def _start(self, module: str, *arguments: str) -> ServerProcess:
+    def _add(self, name: str, port: str) -> str:
+        """Register a bank that is called over HTTP; return its signing secret."""
+        command: list[str | Path] = [
+            *(BIN / "trypact", "participant", "add", name, "--server", self._address),
+            *("--url", f"http://127.0.0.1:{port}/", "--action", "move:tcc"),
+        ]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+    def _start(self, module: str, *arguments: str, secret: str = "") -> ServerProcess:
         command = [sys.executable, "-m", f"tests.bench.transfer.{module}", *arguments]
-        process = ServerProcess(command, folder=ROOT)
+        process = ServerProcess(command, {SECRET_VARIABLE: secret}, ROOT)
         self._stack.callback(process.kill)
         return process
 
@@ -155,13 +177,25 @@ class _System:
 
     async def _transfer(self, load: TransferLoad) -> None:
         sender, receiver = random.randint(1, accounts.ACCOUNTS), random.randint(1, load.receivers)
-        branches = [
-            trypact.tcc(f"{bank}_{_group(load)}.move", {"id": account, "n": AMOUNT})
+        moves = {
+            f"{bank}_{_group(load)}.move": {"id": account, "n": AMOUNT}
             for bank, account in (("debit", sender), ("credit", receiver))
-        ]
-        await self._client.execute("transfer", branches)
+        }
+        if load.http:
+            url = f"http://{self._http_address}/v1/transactions/{new_xid()}"
+            branches = [{"action": action, "payload": move} for action, move in moves.items()]
+            body = {"name": "transfer", "branches": branches}
+            async with self._session.put(url, json=body) as response:
+                text = await response.text()
+            assert response.status == 200, text
+        else:
+            await self._client.execute("transfer", [trypact.tcc(*move) for move in moves.items()])
         self._moved["debit"][sender] -= AMOUNT
         self._moved["credit"][receiver] += AMOUNT
+
+
+async def _http_session() -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
 
 
 def _address_of(process: ServerProcess) -> str:

@@ -24,6 +24,7 @@ def loads_of(handler: str) -> list[TransferLoad]:
     sides = (False, True) if handler in WITH_REFERENCE else (False,)
     return [
         *(replace(usual, clients=n, reference=side) for n in CLIENTS for side in sides),
+        replace(usual, http=True),
         *(replace(usual, receivers=FEW_ACCOUNTS, instances=n) for n in (1, 2)),
         *(replace(usual, clients=n, distant=True) for n in (CLIENTS[0], CLIENTS[-1])),
     ]
@@ -38,4 +39,6 @@ def describe(load: TransferLoad) -> str:
         parts.append(f"{load.instances} instances")
     if load.distant:
         parts.append("database 1 ms away")
+    if load.http:
+        parts.append("HTTP")
     return ", ".join(parts)
