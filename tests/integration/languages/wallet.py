@@ -9,7 +9,7 @@ from tests.servers.programs import require
 LIBRARY = ROOT / "sdk" / "java"
 EXAMPLE = ROOT / "examples" / "java"
 # The JVMs of the tests end before the optimizing compiler would pay off.
-_QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 # The crash cases start the example 13 times. A JVM starts faster with an archive of the loaded
 # classes (class data sharing), which requires unpacked jars.
 _JAR = EXAMPLE / "target" / "unpacked" / "wallet.jar"
@@ -19,7 +19,7 @@ _ARCHIVE = _JAR.with_suffix(".jsa")
 def maven(folder: Path, *arguments: str, **variables: str) -> str:
     """Run Maven; return its output, or fail with it."""
     command = [require("maven")[0], "--batch-mode", "--no-transfer-progress", *arguments]
-    return run_tool(command, folder, {"MAVEN_OPTS": " ".join(_QUICK_JVM), **variables})
+    return run_tool(command, folder, {"MAVEN_OPTS": " ".join(QUICK_JVM), **variables})
 
 
 def build() -> None:
@@ -36,7 +36,7 @@ def start_wallet(database_url: str, secret: str, port: int = 0) -> Service:
 
 
 def _java() -> list[str | Path]:
-    return [require("maven")[1].resolve().with_name("java"), *_QUICK_JVM]
+    return [require("maven")[1].resolve().with_name("java"), *QUICK_JVM]
 
 
 def _build() -> None:

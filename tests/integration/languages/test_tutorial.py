@@ -1,0 +1,89 @@
+"""The commands of the tutorial in three languages run in order, and print what it shows."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.docs.pages import sections
+from tests.integration.languages import builds, wallet
+from tests.repo_rules.repository import ROOT
+from tests.servers.process import BIN, MINIMAL_ENVIRONMENT, free_address, free_port
+from tests.servers.programs import require
+
+PAGE = sections("docs/tutorial/three-languages.md")
+BLOCKS = [block for heading, blocks in PAGE.items() if heading != "Build" for block in blocks]
+COMMANDS = [block.text for block in BLOCKS if block.language == "sh"]
+
+
+def run_in_bash(script: str, variables: dict[str, str], folder: Path) -> str:
+    """Return the output of a script that must succeed, and kill the processes that it leaves."""
+    shell = subprocess.Popen(
+        ["bash", "-ec", script],
+        cwd=folder,
+        env=MINIMAL_ENVIRONMENT | variables,
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
+    try:
+        output, _ = shell.communicate()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+    assert shell.returncode == 0, [output, *(log.read_text() for log in folder.glob("*.log"))]
+    return output
+
+
+@pytest.mark.go
+@pytest.mark.mariadb  # for the client `mysql`
+@pytest.mark.maven
+@pytest.mark.curl
+@pytest.mark.timeout(900)
+def test_tutorial_commands_print_shown_output(
+    postgres_url: str, mysql_url: str, tmp_path: Path, processes: None
+) -> None:
+    wallet.build()
+    builds.build_go()
+    ports = {shown: free_port() for shown in ("7080", "8081", "8082", "8083")}
+    ports |= {"5432": urlsplit(postgres_url).port or 0, "3306": urlsplit(mysql_url).port or 0}
+    script = "".join(f"echo; echo '== {n}'\n{text}" for n, text in enumerate(COMMANDS))
+    script = re.sub(rf"\b({'|'.join(ports)})\b", lambda shown: str(ports[shown[0]]), script)
+    password = urlsplit(mysql_url).password or ""
+    script = script.replace("//root@", f"//root:{password}@")
+    server = free_address()
+    folders = (BIN, require("postgres")[0].parent, os.environ["PATH"])
+    variables = {
+        "EXAMPLES": str(ROOT / "examples"),
+        "PATH": ":".join(map(str, folders)),
+        "MYSQL_PWD": password,
+        "JAVA_TOOL_OPTIONS": " ".join(wallet.QUICK_JVM),
+        "TRYPACT_SERVER": server,
+        "TRYPACT_LISTEN": server,
+        "TRYPACT_HTTP_LISTEN": f"127.0.0.1:{ports['7080']}",
+        "TRYPACT_CONSOLE_LISTEN": "off",
+    }
+
+    outputs = iter(re.split(r"== \d+\n", run_in_bash(script, variables, tmp_path))[1:])
+
+    for block in BLOCKS:
+        if block.language == "sh":
+            output = next(outputs)
+        elif block.language == "text":
+            assert output.split() == block.text.split()
+        elif block.language == "json":
+            assert json.loads(block.text).items() <= json.loads(output).items()
+
+
+@pytest.mark.reads_repository
+def test_tutorial_quotes_the_java_example() -> None:
+    (quoted,) = (block.text for block in BLOCKS if block.language == "java")
+    source = wallet.EXAMPLE / "src/main/java/wallet/WalletApplication.java"
+
+    assert " ".join(quoted.split()) in " ".join(source.read_text().split())
