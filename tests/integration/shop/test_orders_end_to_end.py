@@ -307,8 +307,9 @@ def test_participant_crash_after_commit_leaves_no_partial_order(buyer: Buyer, na
             child.wait_killed(TIMEOUT)
             child.start(cluster.environment())
             order = answer.result(TIMEOUT)
-        if operation == "try" and order.status == order_pb2.ORDER_STATUS_CANCELLED:
-            # The participant has started after the deadline of the transaction.
+        if operation == "try" and order.HasField("refusal"):
+            # The participant has started after the deadline of the transaction. The order's own
+            # Cancel may follow the answer.
             assert order.refusal.code == "failed"
             wait_for("the reservations are released", unlucky.holds_nothing, TIMEOUT)
             continue
