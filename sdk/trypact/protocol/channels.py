@@ -140,6 +140,8 @@ class _AddressState:
     has_worked: bool = False
     # The faults that were logged since its last response.
     logged: set[Fault] = field(default_factory=set)
+    # When its last outage has ended, in monotonic seconds.
+    recovered_at: float = 0.0
 
 
 class Connector:
@@ -226,8 +228,13 @@ class Connector:
         state.has_worked = True
         if state.logged:
             state.logged.clear()
+            state.recovered_at = time.monotonic()
             if self._log is not None:
                 self._log.info(f"{self.peer.name} at {address} responds again")
+
+    def has_recovered(self, address: str, since: float) -> bool:
+        """Return whether an outage of an address has ended after a monotonic time."""
+        return self._state(address).recovered_at > since
 
     def has_worked(self, address: str) -> bool:
         """Return whether an address has ever responded."""
@@ -254,6 +261,7 @@ class _Connection:
         self.channel = channel
         self.security = security
         self.calls_in_flight = 0
+        self.opened_at = time.monotonic()
         # Monotonic seconds; None before the first response.
         self.responded_at: float | None = None
         # Monotonic seconds; None unless a call has failed since the last response.
@@ -346,7 +354,11 @@ class _ReplacedChannel:
             connection.replace_at = time.monotonic() + REPLACE_AFTER_S
         # After the end of a working connection, the next call shows whether there is an outage.
         has_ended = fault is Fault.CONNECTION_LOST and connection.responded_at is not None
-        if connection is self._current and not (has_ended or self._is_closed):
+        # A connection from the last outage may still lead to the wrong server, although another
+        # channel of the component works again. Its replacement shows whether there is a new outage.
+        last_good_at = connection.responded_at or connection.opened_at
+        is_outdated = self._connector.has_recovered(self.address, since=last_good_at)
+        if connection is self._current and not (has_ended or is_outdated or self._is_closed):
             self._connector.on_fault(self.address, fault, failed.cause)
         return failed
 
