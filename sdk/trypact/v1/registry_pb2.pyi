@@ -375,7 +375,7 @@ class AddParticipantRequest(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     url: _builtins.str
-    """"https://HOST[:PORT][/PATH]", which `--participant-endpoints` must permit. "http://" needs a
+    """`https://HOST[:PORT][/PATH]`, which `--participant-endpoints` must permit. "http://" needs a
     loopback address or `--insecure`.
     """
     secret: _builtins.str
