@@ -20,9 +20,14 @@ def npm(folder: Path, *arguments: str, **variables: str) -> str:
     return run_tool([require("node")[1], *arguments], folder, variables)
 
 
+def build_go() -> None:
+    """Compile the example in Go. Needs the marker `go`."""
+    build_once("go", lambda: go(GO_EXAMPLE, "build"))
+
+
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:
     """Build and start the example in Go. Needs the marker `go`."""
-    build_once("go", lambda: go(GO_EXAMPLE, "build"))
+    build_go()
     return Service([GO_EXAMPLE / "limits"], database_url, secret=secret, port=port)
 
 
