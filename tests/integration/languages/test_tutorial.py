@@ -87,3 +87,11 @@ def test_tutorial_quotes_the_java_example() -> None:
     source = wallet.EXAMPLE / "src/main/java/wallet/WalletApplication.java"
 
     assert " ".join(quoted.split()) in " ".join(source.read_text().split())
+
+
+@pytest.mark.reads_repository
+def test_readme_quotes_a_request_of_the_tutorial() -> None:
+    (quoted,) = sections("README.md")["Any language"]
+    request = quoted.text.replace("http://127.0.0.1:7080/v1/transactions", "$TRANSACTIONS")
+
+    assert any(request in commands for commands in COMMANDS)
