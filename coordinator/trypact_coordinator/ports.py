@@ -13,7 +13,7 @@ import msgspec
 from trypact_coordinator.audit import AuditEntry, AuditQuery, AuditRow
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call, Record
-from trypact_coordinator.core.transaction import Decision, Kind, State, Transaction
+from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, State, Transaction
 
 # ---------------------------------------------------------------- time and identity
 
@@ -668,6 +668,42 @@ class LateAnswer(msgspec.Struct, frozen=True, gc=False):
 AnswerCallback = Callable[[Call, Answer | LateAnswer], None]
 
 
+class FenceQuery(msgspec.Struct, frozen=True, gc=False):
+    """Selects rows of a participant's fence: those of `branches`, or else the changed ones."""
+
+    participant: str
+    # (xid, branch id) of at most INSPECTED_BRANCHES_MAX branches.
+    branches: tuple[tuple[str, str], ...] = ()
+    # An instant on the participant's clock.
+    changed_since: int = 0
+    # The `next_cursor` of the previous page.
+    cursor: str = ""
+
+
+class FenceRow(msgspec.Struct, frozen=True, gc=False):
+    """The state of one branch at its participant."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: Kind
+    status: FenceStatus
+    # On the participant's clock.
+    changed_at: int
+
+
+class FencePage(msgspec.Struct, frozen=True, gc=False):
+    """The rows that a FenceQuery has found. Its instants are on the participant's clock."""
+
+    # A page of changed rows may be empty although another one follows.
+    rows: tuple[FenceRow, ...]
+    now: int
+    # Cleanup may have deleted the rows that last changed until then; 0 if it has deleted none.
+    cleaned_until: int = 0
+    # "" on the last page.
+    next_cursor: str = ""
+
+
 class Transport(Protocol):
     """Sends calls to participants."""
 
@@ -693,6 +729,16 @@ class Transport(Protocol):
 
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Check an address without calling a handler; return the error, or None if it serves."""
+        ...
+
+    async def inspect(
+        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
+    ) -> FencePage | Unknown:
+        """Read rows of a participant's fence, without calling a handler. Raises nothing.
+
+        The failure is NO_HANDLER if the participant does not support this. All rows of a page have
+        valid ids and an action of the query's participant, and were selected by the query.
+        """
         ...
 
     async def close(self) -> None:

@@ -109,6 +109,22 @@ class BranchState(IntEnum):
     SKIPPED = 13
 
 
+class FenceStatus(IntEnum):
+    """The state of a branch in its participant's fence. The wire has the same numbers."""
+
+    TRY_PENDING = 1
+    TRIED = 2
+    REFUSED = 3
+    CONFIRM_PENDING = 4
+    CONFIRMED = 5
+    CANCEL_PENDING = 6
+    CANCELLED = 7
+    DELIVER_PENDING = 8
+    DELIVERED = 9
+    # The fence has no row for the branch.
+    MISSING = 10
+
+
 class AnswerKind(IntEnum):
     """How a call ended. The wire and the journal use the same numbers."""
 

@@ -11,9 +11,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from trypact_coordinator.core.events import Answer, Ok, Refused, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
+from trypact_coordinator.ports import AnswerCallback, Endpoint, FencePage, FenceQuery, LateAnswer
 
 EndpointHandler = Callable[[Call], Awaitable[Answer]]
+Inspector = Callable[[FenceQuery], Awaitable[FencePage | Unknown]]
 
 
 class LoopbackTransport:
@@ -22,10 +23,16 @@ class LoopbackTransport:
     Args:
         endpoints: the function of each address; may change at any time. The answer is Unknown if
             the endpoint does not exist or its function raises.
+        inspectors: reads the fence of each address that supports it.
     """
 
-    def __init__(self, endpoints: Mapping[str, EndpointHandler]) -> None:
+    def __init__(
+        self,
+        endpoints: Mapping[str, EndpointHandler],
+        inspectors: Mapping[str, Inspector] | None = None,
+    ) -> None:
         self._endpoints = endpoints
+        self._inspectors = {} if inspectors is None else inspectors
         # In the order of their start, so that simulations are deterministic.
         self._pending: dict[_PendingCall, None] = {}
         # References to the coroutines, which may continue after their timeout.
@@ -58,6 +65,20 @@ class LoopbackTransport:
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Return an error unless the endpoint exists."""
         return None if address in self._endpoints else _nothing_serves(address)
+
+    async def inspect(
+        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
+    ) -> FencePage | Unknown:
+        """Read rows of an endpoint's fence."""
+        if endpoint.address not in self._endpoints:
+            return _nothing_serves(endpoint.address)
+        if endpoint.address not in self._inspectors:
+            return Unknown("the participant does not serve Inspect", Failure.NO_HANDLER)
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await self._inspectors[endpoint.address](query)
+        except TimeoutError:
+            return Unknown(f"no answer within {timeout_ms} ms", Failure.TIMED_OUT)
 
     async def close(self) -> None:
         """Answer all pending calls with Unknown."""
