@@ -7,7 +7,7 @@ import socket
 import click
 
 from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP, split_servers
-from trypact_coordinator.cli.tx_actions import user_name
+from trypact_coordinator.cli.tx.actions import user_name
 
 DEFAULT_LISTEN = "127.0.0.1:7090"
 _NICENESS = 10

@@ -21,7 +21,7 @@ from trypact_coordinator.cli.errors import (
 _COMMANDS = {
     "dev": ("serve", "dev", "Run a coordinator for development, on SQLite."),
     "serve": ("serve", "serve", "Run a coordinator."),
-    "tx": ("tx", "tx", "List, inspect and operate transactions."),
+    "tx": ("tx.group", "tx", "List, inspect and operate transactions."),
     "participant": ("participant", "participant", "Add, list, ping and remove participants."),
     "cluster": ("cluster", "cluster", "List the coordinators of a journal."),
     "console": ("console", "console", "Serve the web console of a coordinator."),

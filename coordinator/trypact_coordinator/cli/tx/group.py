@@ -1,4 +1,4 @@
-"""`trypact tx`: lists and shows transactions. `tx_actions` has the commands that change them."""
+"""`trypact tx`: lists and shows transactions. `actions` has the commands that change them."""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +24,7 @@ from trypact_coordinator.cli.output import (
     print_prose,
     print_rows,
 )
-from trypact_coordinator.cli.tx_actions import COMMANDS, raise_combined
+from trypact_coordinator.cli.tx.actions import COMMANDS, raise_combined
 from trypact_coordinator.durations import briefly
 
 _PAGE_SIZE = 500
@@ -248,7 +248,7 @@ def _urgency(row: Any) -> tuple[bool, int]:
 def show(xids: tuple[str, ...], results: bool, output: Format, server: str, timeout: int) -> None:
     """Show transactions with their branches, timeline and an explanation."""
     from trypact_coordinator.cli import json_output as views
-    from trypact_coordinator.cli.tx_show import print_transaction
+    from trypact_coordinator.cli.tx.show import print_transaction
 
     with connected(server, timeout) as remote:
         responses, raise_errors = _show_each(remote, xids, with_results=results)
@@ -321,7 +321,7 @@ def watch(xid: str, every: int, server: str, timeout: int) -> None:
 
     from trypact.v1 import admin_pb2
 
-    from trypact_coordinator.cli.tx_show import is_closed, print_new_entries
+    from trypact_coordinator.cli.tx.show import is_closed, print_new_entries
 
     request = admin_pb2.ShowTransactionRequest(xid=xid)
     never, printed = Event(), 0

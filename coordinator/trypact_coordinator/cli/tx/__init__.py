@@ -1,0 +1,1 @@
+"""`trypact tx`: lists, shows and changes transactions."""
