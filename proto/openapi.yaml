@@ -248,6 +248,29 @@ webhooks:
         "503": {$ref: "#/components/responses/NotRun"}
         default:
           description: The outcome is unknown, so the coordinator repeats the call.
+  inspect:
+    post:
+      operationId: inspectParticipant
+      summary: Reads rows of a participant's fence, without running a handler
+      description: Sent to the same URL as a call, and signed in the same way.
+      security: []
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Inspect"}
+      responses:
+        "200":
+          description: The committed rows of the primary.
+          content:
+            application/json:
+              schema: {$ref: "#/components/schemas/FencePage"}
+        "401":
+          description: The signature is invalid.
+        "500":
+          description: Failed, as for a call. With no_handler, the participant is not checked.
+        default:
+          description: The rows are unknown.
 
 components:
   securitySchemes:
@@ -497,6 +520,55 @@ components:
         initiator: {type: string}
         metadata: {$ref: "#/components/schemas/Texts"}
         payload: {$ref: "#/components/schemas/Value"}
+    Inspect:
+      type: object
+      description: Selects the rows of the branches, or without any a page of the changed rows.
+      required: [operation, participant, branches, changed_since_us, cursor, timeout_ms, payload]
+      properties:
+        operation: {const: inspect}
+        participant: {type: string}
+        branches:
+          type: array
+          maxItems: 200
+          items:
+            type: object
+            required: [xid, branch_id]
+            properties:
+              xid: {type: string}
+              branch_id: {type: string}
+        changed_since_us: {$ref: "#/components/schemas/Microseconds"}
+        cursor: {type: string}
+        timeout_ms: {type: integer}
+        payload: {type: "null"}
+    FencePage:
+      type: object
+      additionalProperties: false
+      required: [rows, now_us, cleaned_until_us, next_cursor]
+      properties:
+        rows:
+          type: array
+          maxItems: 2000
+          items:
+            type: object
+            additionalProperties: false
+            required: [xid, branch_id, action, kind, status, changed_at_us]
+            properties:
+              xid: {type: string}
+              branch_id: {$ref: "#/components/schemas/BranchId"}
+              action: {$ref: "#/components/schemas/Action"}
+              kind: {$ref: "#/components/schemas/Kind"}
+              status:
+                enum: [TRY_PENDING, TRIED, REFUSED, CONFIRM_PENDING, CONFIRMED, CANCEL_PENDING,
+                       CANCELLED, DELIVER_PENDING, DELIVERED]
+              changed_at_us: {$ref: "#/components/schemas/Microseconds"}
+        now_us: {$ref: "#/components/schemas/Microseconds"}
+        cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
+        next_cursor: {type: string, maxLength: 256}
+    Microseconds:
+      type: integer
+      format: int64
+      minimum: 0
+      description: Since 1970-01-01T00:00Z, on the participant's clock.
     Ok:
       type: object
       additionalProperties: false

@@ -123,6 +123,10 @@ LIMIT_DESCRIPTIONS = {
     "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "
     "participants of one token",
     "ORPHANED_XIDS_MAX": "Transactions with orphaned reservations that a participant reports",
+    "INSPECTED_BRANCHES_MAX": "Branches that one `Inspect` names",
+    "INSPECTED_ROWS_MAX": "Fence rows in one answer to `Inspect`",
+    "INSPECT_CURSOR_BYTES_MAX": "The cursor in an answer to `Inspect`",
+    "INSPECT_ANSWER_BYTES_MAX": "The body of an answer to `Inspect` over HTTP",
     "TOKENS_MAX": "Tokens that are neither revoked nor expired",
     "SCOPES_MAX": "Scopes of one token",
     "TOKEN_BYTES_MIN": "The shortest token of `trypact token create --secret-file`",

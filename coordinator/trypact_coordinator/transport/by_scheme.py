@@ -6,7 +6,14 @@ from trypact.protocol.certificate import ClientTls
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.ports import URL_PREFIXES, AnswerCallback, Endpoint, Transport
+from trypact_coordinator.ports import (
+    URL_PREFIXES,
+    AnswerCallback,
+    Endpoint,
+    FencePage,
+    FenceQuery,
+    Transport,
+)
 from trypact_coordinator.transport.grpc import GrpcTransport
 from trypact_coordinator.transport.permitted_endpoints import DEFAULT_ENDPOINTS
 
@@ -52,6 +59,12 @@ class TransportByScheme:
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Check an address without calling a handler; return the error, or None if it serves."""
         return await self._of(address).ping(address, timeout_ms)
+
+    async def inspect(
+        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
+    ) -> FencePage | Unknown:
+        """Read rows of a participant's fence, without calling a handler."""
+        return await self._of(endpoint.address).inspect(query, endpoint, timeout_ms)
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""

@@ -8,6 +8,8 @@ retries. Every call has a timeout and gets exactly one answer; an invalid answer
 import asyncio
 import contextlib
 import time
+from collections.abc import Callable
+from typing import Any
 
 import grpc
 import structlog
@@ -15,14 +17,14 @@ from grpc_health.v1 import health_pb2
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.channels import AsyncChannel, Connector, Options, ping_options
 from trypact.protocol.connection_faults import PARTICIPANT, Fault
-from trypact.protocol.metadata import PING, TLS_PREFIX
+from trypact.protocol.metadata import PING, TLS_PREFIX, Metadata
 
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.ports import AnswerCallback, Endpoint
-from trypact_coordinator.transport import wire
+from trypact_coordinator.ports import AnswerCallback, Endpoint, FencePage, FenceQuery
+from trypact_coordinator.transport import inspection, wire
 from trypact_coordinator.transport.call_stream import CallStream
 from trypact_coordinator.transport.permitted_endpoints import (
     DEFAULT_ENDPOINTS,
@@ -82,7 +84,7 @@ class GrpcTransport:
             return verifying if address.startswith(TLS_PREFIX) else None
 
         self._connector = Connector(log, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
-        # The callers of `ping` report its errors.
+        # The callers of `ping` and `inspect` report their errors.
         self._ping_connector = Connector(None, CHANNEL_OPTIONS, peer=PARTICIPANT, tls=tls)
         self._connections: dict[Endpoint, ParticipantConnection] = {}
         self._closing: set[asyncio.Task[None]] = set()
@@ -118,6 +120,36 @@ class GrpcTransport:
 
     async def ping(self, address: str, timeout_ms: int) -> Unknown | None:
         """Call the health service at an address; return the error, or None if it serves."""
+        check, parse = "/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse.FromString
+        response = await self._call_once(address, check, b"", ((PING, "1"),), timeout_ms, parse)
+        if isinstance(response, Unknown):
+            return response
+        if response.status == health_pb2.HealthCheckResponse.SERVING:
+            return None
+        name = health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
+        return Unknown(name, Failure.PARTICIPANT_ERROR)
+
+    async def inspect(
+        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
+    ) -> FencePage | Unknown:
+        """Read rows of a participant's fence, without calling a handler."""
+        request = inspection.request_of(query).SerializeToString()
+        metadata = wire.metadata_for(endpoint)
+        data = await self._call_once(
+            endpoint.address, inspection.PATH, request, metadata, timeout_ms, None
+        )
+        return data if isinstance(data, Unknown) else inspection.page_of_message(query, data)
+
+    async def _call_once(
+        self,
+        address: str,
+        path: str,
+        request: bytes,
+        metadata: Metadata,
+        timeout_ms: int,
+        parse: Callable[[bytes], Any] | None,
+    ) -> Any:
+        """Call a method on a connection of its own; return the response, or Unknown."""
         if self._closed:
             return wire.CLOSED
         loop = asyncio.get_running_loop()
@@ -127,18 +159,10 @@ class GrpcTransport:
                 target = await self._resolver.target_of(address)
             # The connection for calls may be in back-off, and would then return its last error.
             async with AsyncChannel(self._ping_connector, address, target=target) as channel:
-                check = channel.unary_unary(
-                    "/grpc.health.v1.Health/Check", None, health_pb2.HealthCheckResponse.FromString
-                )
-                response = await check(
-                    b"", timeout=times_out_at - loop.time(), metadata=((PING, "1"),)
-                )
+                method = channel.unary_unary(path, None, parse)
+                return await method(request, timeout=times_out_at - loop.time(), metadata=metadata)
         except Exception as error:  # a gRPC status, NoTarget, or an unreadable file of TLS
             return wire.from_exception(error)
-        if response.status == health_pb2.HealthCheckResponse.SERVING:
-            return None
-        name = health_pb2.HealthCheckResponse.ServingStatus.Name(response.status)
-        return Unknown(name, Failure.PARTICIPANT_ERROR)
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""

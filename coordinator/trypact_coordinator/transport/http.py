@@ -9,11 +9,13 @@ followed or quoted.
 import asyncio
 import contextlib
 import os
+import secrets
 import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import NamedTuple
 
 import aiohttp
 import structlog
@@ -21,7 +23,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from trypact.protocol import limits
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.connection_faults import HTTP_PARTICIPANT, Fault, describe
-from trypact.protocol.signatures import key_of
+from trypact.protocol.signatures import key_of, signed_headers
 from yarl import URL
 
 from trypact_coordinator.core.errors import InvalidArgument
@@ -29,8 +31,8 @@ from trypact_coordinator.core.events import Answer, Ok, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
-from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
-from trypact_coordinator.transport import http_wire, wire
+from trypact_coordinator.ports import AnswerCallback, Endpoint, FencePage, FenceQuery, LateAnswer
+from trypact_coordinator.transport import http_wire, inspection, wire
 from trypact_coordinator.transport.http_connector import LimitedConnector
 from trypact_coordinator.transport.permitted_endpoints import (
     IpAddress,
@@ -86,7 +88,7 @@ class HttpTransport:
         insecure: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._now_s = lambda: machine_time() / SECOND
+        self._now_s: Callable[[], float] = lambda: machine_time() / SECOND
         self._authority = authority
         self._resolver = Resolver(PermittedEndpoints(endpoints))
         self._insecure = insecure
@@ -152,6 +154,27 @@ class HttpTransport:
         if not isinstance(answer, Unknown):
             return _ACCEPTS_UNSIGNED
         return None if answer.failure is Failure.CALL_KEY_REJECTED else answer
+
+    async def inspect(
+        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
+    ) -> FencePage | Unknown:
+        """Read rows of a participant's fence, on a connection of its own."""
+        if self._closed:
+            return _CLOSED
+        host, most = self._host(endpoint.address), limits.INSPECT_ANSWER_BYTES_MAX
+        body = inspection.body_of(query, timeout_ms)
+        try:
+            # Each request has a new id, so that no gateway returns an earlier answer.
+            keys, message_id = map(key_of, endpoint.call_keys), secrets.token_hex(16)
+            headers = signed_headers(keys, message_id, int(self._now_s()), body)
+            headers["content-type"] = http_wire.JSON
+            async with asyncio.timeout(timeout_ms / 1000), host.session(most) as session:
+                response = await host.exchange(session, body, headers, most)
+        except Exception as error:  # a fault of the connection, or an unreadable file of TLS
+            return host.answer_of(error)
+        if response.status == 200 and http_wire.is_json_type(response.content_type):
+            return inspection.page_of_body(query, response.body)
+        return inspection.failure_of(http_wire.answer_of(*response, self._now_s()))
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""
@@ -299,6 +322,13 @@ class _Pool:
             return host.answer_of(error)
 
 
+class _Response(NamedTuple):
+    status: int
+    content_type: str
+    retry_after: str
+    body: bytes
+
+
 class _Host(AbstractResolver):
     """Sends requests to a URL, and connects only to its permitted addresses."""
 
@@ -321,9 +351,10 @@ class _Host(AbstractResolver):
         self._lookups = 0
         self.has_responded = False
 
-    def session(self) -> aiohttp.ClientSession:
+    def session(self, body_bytes_max: int = http_wire.ANSWER_BYTES_MAX) -> aiohttp.ClientSession:
         """Return a session without connections, cookies, timeouts and proxies."""
         connector = LimitedConnector(
+            body_bytes_max,
             resolver=self,
             ssl=self._tls() if self._url.scheme == "https" else False,
             keepalive_timeout=IDLE_S,
@@ -343,6 +374,17 @@ class _Host(AbstractResolver):
         self, session: aiohttp.ClientSession, body: bytes, headers: Mapping[str, str]
     ) -> Answer:
         """Send a request and convert its response. Raises NoTarget and the errors of aiohttp."""
+        response = await self.exchange(session, body, headers, http_wire.ANSWER_BYTES_MAX)
+        return http_wire.answer_of(*response, self.now_s())
+
+    async def exchange(
+        self,
+        session: aiohttp.ClientSession,
+        body: bytes,
+        headers: Mapping[str, str],
+        body_bytes_max: int,
+    ) -> "_Response":
+        """Send a request, and read its response until it exceeds a size. Raises as `post` does."""
         if not (self.has_responded or (self._parsed and self._parsed.name)):
             # aiohttp passes only host names to its resolver.
             await self.addresses()
@@ -350,16 +392,11 @@ class _Host(AbstractResolver):
         async with request as response:
             self.has_responded = True
             content = bytearray()
-            while len(content) <= http_wire.ANSWER_BYTES_MAX and not response.content.at_eof():
+            while len(content) <= body_bytes_max and not response.content.at_eof():
                 content += await response.content.readany()
-            header = response.headers.get
-            return http_wire.answer_of(
-                response.status,
-                header("content-type", ""),
-                header("retry-after", ""),
-                bytes(content),
-                self.now_s(),
-            )
+            content_type = response.headers.get("content-type", "")
+            retry_after = response.headers.get("retry-after", "")
+            return _Response(response.status, content_type, retry_after, bytes(content))
 
     async def addresses(self) -> list[IpAddress]:
         """Return the addresses that may be called. Raises NoTarget."""

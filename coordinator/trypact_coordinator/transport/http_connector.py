@@ -12,14 +12,14 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 from aiohttp.http import HttpProcessingError
 
-from trypact_coordinator.transport.http_wire import ANSWER_BYTES_MAX
-
-# The largest answer, with room for headers and for the sizes of chunks.
-_RESPONSE_BYTES_MAX = 3 * ANSWER_BYTES_MAX
-
 
 class LimitedConnector(aiohttp.TCPConnector):
     """Limits the bytes that a connection receives for each request."""
+
+    def __init__(self, body_bytes_max: int, **options: Any) -> None:
+        super().__init__(**options)
+        # With room for headers and for the sizes of chunks.
+        self._response_bytes_max = 3 * body_bytes_max
 
     async def connect(self, *arguments: Any, **options: Any) -> Connection:
         """Return a connection without unread data, for one request."""
@@ -30,10 +30,10 @@ class LimitedConnector(aiohttp.TCPConnector):
                 raise aiohttp.ServerDisconnectedError
             limit = transport.get_protocol()
             if not isinstance(limit, _Limit):
-                transport.set_protocol(_Limit(handler, transport))
+                transport.set_protocol(_Limit(handler, transport, self._response_bytes_max))
                 return connection
             if not handler.should_close:
-                limit.bytes_left = _RESPONSE_BYTES_MAX
+                limit.bytes_left = self._response_bytes_max
                 return connection
             connection.close()
 
@@ -41,8 +41,10 @@ class LimitedConnector(aiohttp.TCPConnector):
 class _Limit(asyncio.Protocol):
     """Passes the events of a connection on to aiohttp, until too many bytes have arrived."""
 
-    def __init__(self, handler: ResponseHandler, transport: asyncio.Transport) -> None:
-        self.bytes_left = _RESPONSE_BYTES_MAX
+    def __init__(
+        self, handler: ResponseHandler, transport: asyncio.Transport, bytes_left: int
+    ) -> None:
+        self.bytes_left = bytes_left
         self._handler = handler
         self._transport = transport
 

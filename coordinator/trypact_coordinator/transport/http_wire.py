@@ -162,9 +162,14 @@ def answer_of(
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
 
 
+def is_json_type(content_type: str) -> bool:
+    """Return whether a header `Content-Type` is that of JSON."""
+    return content_type.partition(";")[0].strip().lower() == JSON
+
+
 def _parse(content_type: str, body: bytes) -> _Answer | str:
     """Return the fields of a body, or why it is no answer."""
-    if content_type.partition(";")[0].strip().lower() != JSON:
+    if not is_json_type(content_type):
         return f"the content type is not {JSON}"
     if len(body) > ANSWER_BYTES_MAX:
         return f"the body has more than {ANSWER_BYTES_MAX} bytes"

@@ -101,9 +101,14 @@ def decode(answer: transaction_pb2.Answer) -> Answer:
     if kind == "pending":
         return Pending()
     if kind == "error":
-        failure = _FAILURES.get(answer.error.failure, Failure.PARTICIPANT_ERROR)
-        return _unknown(failure.name, answer.error.message, failure)
+        return from_error(answer.error)
     return invalid_answer("the answer has none of ok, refused, retry, pending, error")
+
+
+def from_error(error: transaction_pb2.Answer.Error) -> Unknown:
+    """Convert the error that a participant has answered."""
+    failure = _FAILURES.get(error.failure, Failure.PARTICIPANT_ERROR)
+    return _unknown(failure.name, error.message, failure)
 
 
 def invalid_answer(why: str) -> Unknown:

@@ -8,11 +8,19 @@ first Confirm of that action arrives, before its handler runs. With `:committed`
 import os
 import signal
 from collections.abc import Sequence
-from typing import cast
+from typing import Any, cast
 
 from trypact.call import Answer, FenceRequest
 from trypact.fence import Fence
-from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, BatchFence, CallResult, Handler
+from trypact.fence.protocols import (
+    RUN_INDIVIDUALLY,
+    BatchCall,
+    BatchFence,
+    CallResult,
+    Handler,
+    InspectableFence,
+)
+from trypact.fence.rules import InspectQuery
 
 from trypact_shop.contracts.errors import Invalid
 
@@ -57,6 +65,10 @@ class Failpoint:
     def isolation_level(self) -> str:
         """Return the isolation level of the wrapped fence."""
         return cast("BatchFence", self._fence).isolation_level()
+
+    def inspect(self, query: InspectQuery, /) -> Any:
+        """Read the rows of the wrapped fence."""
+        return cast("InspectableFence", self._fence).inspect(query)
 
 
 def armed_by_environment(fence: Fence) -> Fence:

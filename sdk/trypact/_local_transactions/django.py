@@ -66,7 +66,9 @@ class DjangoDatabase(SqlDatabase):
         with self._current_connection() as connection, ExitStack() as turn:
             opened = DjangoTransaction(connection)
             turn.enter_context(self._write_turn(read_only=read_only))
-            opened.begin()
+            # With the option IMMEDIATE, `atomic()` would take SQLite's write lock.
+            if not (read_only and self.dialect.name == "sqlite"):
+                opened.begin()
             if read_committed and self.dialect.name != "sqlite":
                 opened.defer(SET_READ_COMMITTED)
             # Before the handler's callbacks, which may be slow.

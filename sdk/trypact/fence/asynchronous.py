@@ -29,6 +29,7 @@ from trypact.fence.cleanup import (
 from trypact.fence.external import Effect, ExternalFence
 from trypact.fence.local import COMPLETER, subject_of
 from trypact.fence.protocols import AsyncHandler, CallResult, CleanableFence, StatementCall
+from trypact.fence.rules import InspectedPage, InspectQuery
 from trypact.fence.sql import SqlFence, database_and_table
 
 # Writes the effect of a PENDING operation, and returns its encoded result.
@@ -123,6 +124,10 @@ class AsyncSqlAlchemyFence:
             self.local.run_and_complete, xid, branch_id, operation, sync_effect
         )
 
+    async def inspect(self, query: InspectQuery, /) -> InspectedPage:
+        """Read rows for the coordinator; see `InspectableFence.inspect`."""
+        return await greenlet_spawn(self.local.inspect, query)
+
 
 class AsyncExternalFence:
     """The fence for effects outside of a database, for async handlers; see `ExternalFence`.
@@ -166,6 +171,10 @@ class AsyncExternalFence:
     ) -> Ok | Refused:
         """Complete a PENDING operation; see `ExternalFence.run_and_complete`."""
         return await self._fence.run_and_complete(xid, branch_id, operation, effect)
+
+    async def inspect(self, query: InspectQuery, /) -> InspectedPage:
+        """Read rows for the coordinator; see `InspectableFence.inspect`."""
+        return await greenlet_spawn(self.local.inspect, query)
 
 
 class AsyncFenceCleaner:

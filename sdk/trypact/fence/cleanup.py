@@ -15,6 +15,9 @@ participant is then orphaned too.
 
 A delayed Try whose row has been deleted would run again. So a row is deleted only if its last
 change and the `not_after` of its Try are both older than any call can be delayed.
+
+Each deletion also stores its cutoff, which Inspect returns. Otherwise the coordinator could not
+distinguish a deleted row from a row that a restored backup lacks, and would repeat its operations.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -17,7 +17,7 @@ from trypact.errors import NotPending, Refuse
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
 from trypact.fence.protocols import Handler
-from trypact.fence.rules import WITH_RESULT, Status
+from trypact.fence.rules import WITH_RESULT, InspectedPage, InspectQuery, Status
 
 logger = logging.getLogger("trypact.fence")
 
@@ -132,6 +132,10 @@ class ExternalFence:
         `effect` receives an open transaction of the other fence's database.
         """
         return self.local.run_and_complete(xid, branch_id, operation, effect)
+
+    def inspect(self, query: InspectQuery, /) -> InspectedPage:
+        """Read rows for the coordinator; see `InspectableFence.inspect`."""
+        return self.local.inspect(query)
 
     def _state_before(self, call: FenceRequest, handle: Any) -> EffectState:
         """Return the state of the effect, read in the transaction that commits the intent."""

@@ -27,6 +27,9 @@ from trypact.fence.rules import (
     ExpiredPage,
     ExpiredRow,
     FenceRow,
+    FoundRows,
+    InspectedPage,
+    InspectQuery,
     Key,
     Row,
     RowFilter,
@@ -129,7 +132,14 @@ class RowStore(Protocol):
         ...
 
     def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
-        """Delete these rows if they are still expired and removable; return their number."""
+        """Delete these rows if they are still expired and removable; return their number.
+
+        Advances the stored cutoff of cleanup to `before_us`, atomically with any deletion.
+        """
+        ...
+
+    def find_rows(self, query: InspectQuery) -> FoundRows:
+        """Read the rows of a query, at a bounded cost; see `InspectableFence.inspect`."""
         ...
 
 
@@ -244,6 +254,12 @@ class LocalFence:
     def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
         """Call `RowStore.delete_rows` with retries. Raises FenceUnavailable."""
         return self.run_with_retries(lambda: self.store.delete_rows(rows, before_us, removable))
+
+    def inspect(self, query: InspectQuery, /) -> InspectedPage:
+        """Read rows for the coordinator; see `InspectableFence.inspect`."""
+        now = self.now()
+        rows, cleaned_until, cursor = self.run_with_retries(lambda: self.store.find_rows(query))
+        return InspectedPage(rules.selected_rows(query, rows), now, cleaned_until, cursor)
 
     def complete(
         self,

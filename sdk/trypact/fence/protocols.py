@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 from trypact.call import Answer, FenceRequest, PendingType
 from trypact.enums import Operation
 from trypact.errors import Refuse, RetryLater
-from trypact.fence.rules import ExpiredPage, ExpiredRow, RowFilter
+from trypact.fence.rules import ExpiredPage, ExpiredRow, InspectQuery, RowFilter
 
 # Takes the open connection and, for a Confirm or Cancel, the stored result of the Try.
 Handler = Callable[[Any, bytes], "bytes | PendingType"]
@@ -130,6 +130,22 @@ class CompletableFence(Protocol):
         Refused.
 
         Raises NotPending, CancelledBeforeCompletion, FenceUnavailable, and the effect's errors.
+        """
+        ...
+
+
+@runtime_checkable
+class InspectableFence(Protocol):
+    """A fence whose rows the coordinator can compare with its journal."""
+
+    def inspect(self, query: InspectQuery, /) -> Any:
+        """Return the `InspectedPage` of a query. In an `AsyncFence` this method is a coroutine.
+
+        Reads the committed rows of the primary, and locks none. The coordinator repeats the
+        operations of a missing row that is younger than `cleaned_until_us`. So that instant is
+        stored no later than a deletion, and read no earlier than the rows.
+
+        Raises FenceUnavailable.
         """
         ...
 

@@ -6,20 +6,27 @@ queues its writes. The fence row is read before them and written with them. EXEC
 or none.
 
 Each row is a JSON text. In a cluster, a transaction is limited to the slot of its row.
+
+Cleanup writes its cutoff to a marker in the slot of the rows that it deletes, so that a restore or
+a failover of one node cannot separate the two. A marker is a sorted set with the latest cutoff.
 """
 
+import itertools
 import json
 import logging
 import re
 import threading
+import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from typing import Any, Final, NoReturn, TypeVar
 
 from redis import Redis, RedisCluster, exceptions
 from redis.client import Pipeline
 from redis.cluster import ClusterPipeline
+from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from trypact._database.errors import ErrorClass
 from trypact._database.redis import (
@@ -34,7 +41,18 @@ from trypact.clock import now_us
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import rules
 from trypact.fence.local import LocalFence
-from trypact.fence.rules import ExpiredPage, ExpiredRow, FenceRow, Key, Row, RowFilter, Status
+from trypact.fence.rules import (
+    ExpiredPage,
+    ExpiredRow,
+    FenceRow,
+    FoundRows,
+    InspectedRow,
+    InspectQuery,
+    Key,
+    Row,
+    RowFilter,
+    Status,
+)
 
 logger = logging.getLogger("trypact.fence")
 
@@ -49,6 +67,9 @@ _PAGE_ROWS: Final = 200
 # Keys that cleanup visits with one SCAN, and the SCANs of one page.
 _SCAN_KEYS: Final = 1_000
 _SCANS_MAX: Final = 100
+# A page of changed rows ends after so many rows were read, or so many were found.
+_SCANNED_ROWS: Final = 5_000
+_LISTED_ROWS: Final = 400
 _PIPELINES: Final = (Pipeline, ClusterPipeline)
 
 
@@ -141,6 +162,14 @@ class _Server:
         """Return the Redis key of a row."""
         return f"{self._prefix}:{_name(key)}"
 
+    def marker(self, slot: int) -> str:
+        """Return the Redis key of a slot's marker."""
+        return f"{self._prefix}:cleaned"
+
+    def layout(self) -> str:
+        """Return a text that changes whenever the cursors of `page` become invalid."""
+        return ""
+
     def slot(self, key: Any) -> int:
         """Return a number that is equal for the Redis keys that can share a transaction."""
         return 0
@@ -200,6 +229,22 @@ class _Cluster:
     def key(self, key: Key) -> str:
         tag = self._hash_tag if isinstance(self._hash_tag, str) else self._hash_tag(*key)
         return f"{self._prefix}:{{{tag}}}:{_name(key)}"
+
+    def marker(self, slot: int) -> str:
+        return f"{self._prefix}:{{{_tag_of_each_slot()[slot]}}}:cleaned"
+
+    def layout(self) -> str:
+        # The cursor of SCAN is valid in one process only, and a key that migrates can evade it.
+        self.forget_primaries()
+        facts = []
+        for primary in self.primaries():
+            nodes: Any = primary.execute_command("CLUSTER", "NODES")  # type: ignore[no-untyped-call]
+            own = next(line for line in _text(nodes).splitlines() if "myself" in line).split()
+            if "master" not in own[2] or any(slots.startswith("[") for slots in own[8:]):
+                raise exceptions.TryAgainError("slots of the cluster are moving to another node")
+            server: Any = primary.info("server")
+            facts.append((server["run_id"], own[6], own[8:]))
+        return f"{zlib.crc32(repr(facts).encode()):x}"
 
     def slot(self, key: Any) -> int:
         return int(self._client.keyslot(key))
@@ -423,13 +468,54 @@ class _Database:
         return ExpiredPage(sorted(expired), last)
 
     def delete_rows(self, rows: Sequence[ExpiredRow], before_us: int, removable: RowFilter) -> int:
-        by_slot: dict[int, list[str]] = {}
-        for row in rows:
-            key = self._place.key((row.xid, row.branch_id))
-            by_slot.setdefault(self._place.slot(key), []).append(key)
-        return sum(self._delete(keys, before_us, removable) for keys in by_slot.values())
+        by_slot = self._by_slot([(row.xid, row.branch_id) for row in rows])
+        if rows:
+            # Every answer to Inspect includes the first slot, whichever rows it has.
+            with self._pipeline() as pipeline:
+                _queue_marker(pipeline, 0, before_us)
+                pipeline.execute()
+        return sum(self._delete(*slot, before_us, removable) for slot in by_slot.items())
 
-    def _delete(self, keys: Sequence[str], before_us: int, removable: RowFilter) -> int:
+    def find_rows(self, query: InspectQuery) -> FoundRows:
+        with self._following_primaries():
+            found, cursor = ([], "") if query.branches else self._changed_rows(query)
+            by_slot = {0: [], **self._by_slot(query.branches)}
+            cutoffs = [0]
+            for slot, keys in by_slot.items():
+                marker = self._place.marker(slot)
+                with self._place.primary(marker).pipeline() as pipeline:
+                    # Changes nothing, but fails on a replica, whose rows may be outdated.
+                    pipeline.zrem(marker, "")
+                    pipeline.zrange(marker, -1, -1)
+                    if keys:
+                        pipeline.mget(keys)
+                    _, cutoff, *stored = pipeline.execute()
+                cutoffs += map(int, cutoff)
+                found += _inspected(stored[0] if keys else ())
+        return FoundRows(found, max(cutoffs), cursor)
+
+    def _changed_rows(self, query: InspectQuery) -> tuple[list[InspectedRow], str]:
+        """Return a page and the next cursor. The list begins again if the layout has changed."""
+        layout = self._place.layout()
+        earlier_layout, _, after = query.cursor.partition("/")
+        after = after if earlier_layout == layout else ""
+        found: list[InspectedRow] = []
+        for _ in range(_SCANNED_ROWS // _PAGE_ROWS):
+            stored, after = self._place.page(after, _PAGE_ROWS)
+            found += rules.selected_rows(query, _inspected(stored))
+            if not after or len(stored) < _PAGE_ROWS or len(found) >= _LISTED_ROWS:
+                break
+        if self._place.layout() != layout:
+            raise exceptions.TryAgainError("the nodes of the cluster have changed")
+        return found, f"{layout}/{after}" if after else ""
+
+    def _by_slot(self, rows: Sequence[Key]) -> dict[int, list[str]]:
+        by_slot: dict[int, list[str]] = {}
+        for key in map(self._place.key, rows):
+            by_slot.setdefault(self._place.slot(key), []).append(key)
+        return by_slot
+
+    def _delete(self, slot: int, keys: Sequence[str], before_us: int, removable: RowFilter) -> int:
         with self._pipeline() as pipeline:
             # If a call changes one of the rows, EXEC fails and the fence repeats the deletion.
             pipeline.watch(*keys)  # type: ignore[no-untyped-call]
@@ -441,6 +527,7 @@ class _Database:
             ]
             if deleted:
                 pipeline.multi()
+                _queue_marker(pipeline, slot, before_us)
                 for key in deleted:
                     _queue_row(pipeline, key, None)
                 pipeline.execute()
@@ -557,6 +644,31 @@ def _queue_row(pipeline: _Pipeline, key: Key, row: FenceRow | None) -> None:
     else:
         pipeline.set(pipeline.place.key(key), _encode(row))
     pipeline.place.index(pipeline, key, exists=row is not None)
+
+
+def _queue_marker(pipeline: _Pipeline, slot: int, cutoff_us: int) -> None:
+    """Queue the commands that advance a slot's marker."""
+    marker = pipeline.place.marker(slot)
+    pipeline.zadd(marker, {str(cutoff_us): cutoff_us})
+    pipeline.zremrangebyrank(marker, 0, -2)
+
+
+@cache
+def _tag_of_each_slot() -> dict[int, int]:
+    """Return the smallest number that is a hash tag of each slot."""
+    tags: dict[int, int] = {}
+    for tag in itertools.count():
+        tags.setdefault(key_slot(b"%d" % tag), tag)
+        if len(tags) == REDIS_CLUSTER_HASH_SLOTS:
+            break
+    return tags
+
+
+def _inspected(stored: Sequence[Any]) -> list[InspectedRow]:
+    return [
+        InspectedRow(row.xid, row.branch_id, row.action, row.kind, row.status, row.updated_at)
+        for row in filter(None, map(_decode, stored))
+    ]
 
 
 def _read_commands(client: Redis) -> list[str]:

@@ -16,12 +16,15 @@ from trypact.fence.rules import (
     ExpiredPage,
     ExpiredRow,
     FenceRow,
+    FoundRows,
+    InspectedRow,
+    InspectQuery,
     Key,
     Row,
     RowFilter,
     Status,
 )
-from trypact.fence.table import Statements, key_values
+from trypact.fence.table import MARKER_XID, Statements, key_values
 
 ResultT = TypeVar("ResultT")
 
@@ -33,6 +36,9 @@ YIELD_AFTER_MS = 5
 # A handler that also writes through a connection of its own can wait for a row that its batch has
 # locked. PostgreSQL cannot detect this deadlock, because the batch's session is only idle.
 BATCH_IDLE_TIMEOUT_MS = 3_000
+# One page of changed rows scans so many keys, and returns so many rows.
+SCANNED_ROWS_MAX = 10_000
+LISTED_ROWS_MAX = 1_000
 
 _UNDEFINED_TABLE = "42P01"
 _SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = {:d}"
@@ -42,6 +48,7 @@ _MYSQL_YIELD = (
     " innodb_lock_wait_timeout = IF(INSTR(VERSION(), 'MariaDB'), 0, 1)"
 )
 _MYSQL_WAIT_AGAIN = "SET innodb_lock_wait_timeout = @trypact_lock_wait"
+_IS_GALERA = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'"
 _MYSQL_ISOLATION = "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
 
 
@@ -114,8 +121,53 @@ class FenceTable:
         values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
         with self.database.begin(read_committed=True) as transaction:
             deleted = transaction.execute(self.sql.delete_removable, values).changed
+            if deleted:
+                transaction.execute(self.sql.mark_cleanup, {"before_us": before_us})
             transaction.commit()
         return deleted
+
+    def find_rows(self, query: InspectQuery) -> FoundRows:
+        with self.database.begin(read_only=True, read_committed=True) as transaction:
+            if self._dialect in MYSQL:
+                _wait_for_galera(transaction)
+            if self._dialect != "sqlite":
+                transaction.execute(self.sql.require_primary, {})
+            changed, cursor = ([], "") if query.branches else self._changed(transaction, query)
+            xids = [MARKER_XID, *{xid for xid, _ in query.branches}]
+            named = transaction.execute(self.sql.select_transactions, {"xids": xids}).rows
+        rows = list(map(InspectedRow._make, [*changed, *named]))
+        cleaned_until = max((row.changed_at_us for row in rows if row.xid == MARKER_XID), default=0)
+        return FoundRows(rows, cleaned_until, cursor)
+
+    def _changed(self, transaction: SqlTransaction, query: InspectQuery) -> tuple[list[Any], str]:
+        """Return the changed rows in the next range of the primary key, and the next cursor.
+
+        A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+        """
+        after, _, branch_id = query.cursor.partition(" ")
+        scan = {"after": after, "limit": SCANNED_ROWS_MAX}
+        ((last, count),) = transaction.execute(self.sql.select_range, scan).rows
+        values = {
+            "after": after,
+            "after_branch_id": branch_id or None,
+            "last": last or after,
+            "since_us": query.changed_since_us,
+            "limit": LISTED_ROWS_MAX,
+        }
+        rows = transaction.execute(self.sql.select_changed, values).rows
+        if len(rows) == LISTED_ROWS_MAX:
+            return rows, " ".join(rows[-1][:2])
+        return rows, last if count == SCANNED_ROWS_MAX else ""
+
+
+def _wait_for_galera(transaction: SqlTransaction) -> None:
+    """Wait until a node of Galera has applied all commits of the other nodes."""
+    if transaction.send(_IS_GALERA).rows:
+        transaction.send("SET @trypact_sync_wait = @@wsrep_sync_wait, wsrep_sync_wait = 1")
+        try:
+            transaction.send("SELECT 1")
+        finally:
+            transaction.send("SET wsrep_sync_wait = @trypact_sync_wait")
 
 
 class SqlRows:

@@ -194,6 +194,49 @@ class ExpiredPage(NamedTuple):
     last_xid: str
 
 
+class InspectQuery(NamedTuple):
+    """Selects the rows of `branches`, or else a page of the rows that have changed."""
+
+    # Participants may share a table, so only the rows of this participant's actions are selected.
+    participant: str
+    branches: Sequence[Key] = ()
+    # Inclusive, on the fence's clock.
+    changed_since_us: int = 0
+    # The `next_cursor` of the previous page.
+    cursor: str = ""
+
+
+class InspectedRow(NamedTuple):
+    """The columns of a fence row that Inspect returns."""
+
+    xid: str
+    branch_id: str
+    action: str
+    kind: str
+    status: str
+    changed_at_us: int
+
+
+class InspectedPage(NamedTuple):
+    """The rows that an `InspectQuery` has found. Instants are on the fence's clock."""
+
+    rows: Sequence[InspectedRow]
+    # The time before the rows were read.
+    now_us: int
+    # The latest cutoff of a cleanup that has deleted rows; 0 if there was none.
+    cleaned_until_us: int
+    # "" on the last page.
+    next_cursor: str
+
+
+class FoundRows(NamedTuple):
+    """The result of a store for an `InspectQuery`; it may have rows that were not selected."""
+
+    rows: Sequence[InspectedRow]
+    cleaned_until_us: int
+    next_cursor: str = ""
+
+
 # Removable once the transaction is settled.
 SETTLED = RowFilter((Kind.TCC, Kind.SAGA), (_S.REFUSED, _S.CONFIRMED, _S.CANCELLED))
 # Removable once the transaction is settled and confirmed. Saga steps receive no Confirm, so their
@@ -205,6 +248,15 @@ DELIVERED = RowFilter((Kind.MESSAGE, Kind.NOTICE), (_S.DELIVERED,))
 RESERVED = RowFilter((Kind.TCC, Kind.SAGA), (_S.TRY_PENDING, _S.TRIED))
 # Cleanup requests the decision of these rows' transactions from the coordinator.
 CHECKED = (SETTLED, CONFIRMED_SAGA_STEPS, DELIVERED, RESERVED)
+
+
+def selected_rows(query: InspectQuery, rows: Sequence[InspectedRow]) -> list[InspectedRow]:
+    """Return the rows that a query selects, each once."""
+    keys, prefix = set(query.branches), f"{query.participant}."
+    own = {(row.xid, row.branch_id): row for row in rows if row.action.startswith(prefix)}
+    if keys:
+        return [row for key, row in own.items() if key in keys]
+    return [row for row in own.values() if row.changed_at_us >= query.changed_since_us]
 
 
 def key_of(call: FenceRequest) -> Key:

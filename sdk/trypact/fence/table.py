@@ -46,6 +46,10 @@ _LIMIT_LOCK_WAITS = text(
     "(SELECT set_config('lock_timeout',"
     " coalesce(CAST(:lock_timeout AS text), current_setting('lock_timeout')), true)) IS NOT NULL"
 )
+# The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows. No
+# transaction has its xid, and scans begin after it.
+MARKER_XID = ""
+_MARKER = FenceRow(MARKER_XID, "", "", "", str(Status.CANCELLED), b"", "", 0, 0, 0)
 
 
 def fence_table(metadata: MetaData, name: str = "trypact_fence") -> Table:
@@ -120,6 +124,8 @@ class Statements:
         self.delete_own = delete(table).where(*own)
         self.update_own = _update(table, own, "status", "result", "reason", "updated_at")
         self._define_cleanup(table)
+        self.mark_cleanup = _mark_cleanup(table, dialect)
+        self._define_inspection(table)
 
     def _define_cleanup(self, table: Table) -> None:
         columns = table.c
@@ -152,6 +158,37 @@ class Statements:
             *expired,
         )
         self.delete_removable = by_primary_key(removable)
+
+    def _define_inspection(self, table: Table) -> None:
+        columns = table.c
+        names = ("xid", "branch_id", "action", "kind", "status", "updated_at")
+        rows = select(*(columns[name] for name in names))
+        # Changes and locks no row, but fails on a standby, whose rows may be outdated.
+        self.require_primary = update(table).where(text("1 = 0")).values(xid=columns.xid)
+        self.select_transactions = rows.where(columns.xid.in_(bindparam("xids", expanding=True)))
+        after: Any = bindparam("after")
+        self.select_changed = (
+            rows.where(
+                columns.xid.between(after, bindparam("last")),
+                or_(columns.xid > after, columns.branch_id > bindparam("after_branch_id")),
+                columns.updated_at >= bindparam("since_us"),
+            )
+            .order_by(columns.xid, columns.branch_id)
+            .limit(bindparam("limit", type_=BigInteger))
+        )
+
+
+def _mark_cleanup(table: Table, dialect: str) -> Any:
+    """Return the statement that advances the marker row to the cutoff `before_us`."""
+    insert = INSERTS[dialect](table).values(
+        {**_MARKER._asdict(), "updated_at": bindparam("before_us", type_=BigInteger)}
+    )
+    new = insert.inserted if dialect in MYSQL else insert.excluded
+    greatest = func.max if dialect == "sqlite" else func.greatest
+    later = {"updated_at": greatest(table.c.updated_at, new.updated_at)}
+    if dialect in MYSQL:
+        return insert.on_duplicate_key_update(later)
+    return insert.on_conflict_do_update(index_elements=table.primary_key.columns, set_=later)
 
 
 def _insert(table: Table, dialect: str) -> Any:

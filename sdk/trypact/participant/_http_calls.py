@@ -12,11 +12,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, TypeVar
 
 from trypact.call import FenceRequest, IncomingCall
-from trypact.enums import Decision, Kind, Operation
+from trypact.enums import Decision, Kind, Operation, from_wire
 from trypact.payload import JSON_SYNTAX
 from trypact.protocol.limits import CALL_BYTES_MAX
 from trypact.protocol.signatures import InvalidSignature, verify
 from trypact.v1 import transaction_pb2
+from trypact.v1.participant_pb2 import FenceStatus, InspectRequest, InspectResponse
 
 ValueT = TypeVar("ValueT")
 
@@ -38,6 +39,14 @@ class Response(NamedTuple):
     status: int
     body: bytes
     headers: Mapping[str, str] = {"content-type": _JSON}
+
+
+class Inspection(NamedTuple):
+    """A request with the operation "inspect"."""
+
+    request: InspectRequest
+    # How long the coordinator waits; 0 for no limit.
+    timeout_ms: int
 
 
 class NotACall(Exception):
@@ -67,7 +76,7 @@ def check_size(body_bytes: float) -> None:
 
 def call_of(
     headers: Mapping[str, str], body: bytes, keys: Iterable[bytes], now_s: float
-) -> IncomingCall:
+) -> IncomingCall | Inspection:
     """Return the call in a request. Raises NotACall unless it is signed, recent and complete."""
     check_size(len(body))
     try:
@@ -75,7 +84,10 @@ def call_of(
     except InvalidSignature as error:
         raise NotACall(401, str(error)) from None
     try:
-        return _call(_members(body.decode()), headers.get("traceparent", ""))
+        members = _members(body.decode())
+        if json.loads(members.get("operation", "null")) == "inspect":
+            return _inspection(members)
+        return _call(members, headers.get("traceparent", ""))
     except (ValueError, RecursionError) as error:
         raise NotACall(400, f"the body is not a call: {error}") from None
 
@@ -103,13 +115,34 @@ def _punctuation(text: str, position: int, *expected: str) -> tuple[str, int]:
     return found[1], found.end()
 
 
+def _field(
+    members: Mapping[str, str], name: str, wanted: type[ValueT], default: ValueT | None = None
+) -> ValueT:
+    value = json.loads(members.get(name, "null"))
+    value = default if value in (None, "") else value
+    if not isinstance(value, wanted):
+        raise ValueError(f"{name} is missing or has another type")
+    return value
+
+
+def _inspection(members: Mapping[str, str]) -> Inspection:
+    request = InspectRequest(
+        participant=_field(members, "participant", str),
+        changed_since_us=_field(members, "changed_since_us", int, 0),
+        cursor=_field(members, "cursor", str, ""),
+    )
+    for key in _field(members, "branches", list, []):
+        match key:
+            case {"xid": str(xid), "branch_id": str(branch_id)}:
+                request.branches.add(xid=xid, branch_id=branch_id)
+            case _:
+                raise ValueError("a branch lacks xid or branch_id")
+    return Inspection(request, max(0, _field(members, "timeout_ms", int, 0)))
+
+
 def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
     def field(name: str, wanted: type[ValueT], default: ValueT | None = None) -> ValueT:
-        value = json.loads(members.get(name, "null"))
-        value = default if value in (None, "") else value
-        if not isinstance(value, wanted):
-            raise ValueError(f"{name} is missing or has another type")
-        return value
+        return _field(members, name, wanted, default)
 
     payload, not_after = members.get("payload", "null"), field("not_after", str, "")
     return IncomingCall(
@@ -161,6 +194,25 @@ def response_of(answer: transaction_pb2.Answer) -> Response:
                 {"retry-after": str(math.ceil(retry.after_ms / 1000))},
             )
     return _response(500, {"error": _ERROR_CODES.get(answer.error.failure, "handler_failed")})
+
+
+def response_of_inspection(answer: InspectResponse) -> Response:
+    """Return the response for the answer to Inspect."""
+    if answer.HasField("error"):
+        return response_of(transaction_pb2.Answer(error=answer.error))
+    rows = [
+        {
+            "xid": row.xid,
+            "branch_id": row.branch_id,
+            "action": row.action,
+            "kind": from_wire(Kind, row.kind),
+            "status": FenceStatus.Name(row.status).removeprefix("FENCE_STATUS_"),
+            "changed_at_us": row.changed_at_us,
+        }
+        for row in answer.rows
+    ]
+    others = {name: getattr(answer, name) for name in ("now_us", "cleaned_until_us", "next_cursor")}
+    return _response(200, {"rows": rows, **others})
 
 
 def _instant(instant_us: int) -> str:

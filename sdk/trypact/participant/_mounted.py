@@ -33,13 +33,16 @@ from trypact.participant._executor import CallHandler, HandlerExecutor, Overload
 from trypact.participant._fence_cleanup import FenceCleanupTask
 from trypact.participant._handlers import HandlerNotFound
 from trypact.participant._http_calls import (
+    Inspection,
     NotACall,
     Response,
     call_of,
     check_head,
     check_size,
     response_of,
+    response_of_inspection,
 )
+from trypact.participant._inspection import FenceInspector
 from trypact.protocol.limits import CALL_BODY_MS_MAX
 from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, TOLERANCE_S, key_of
 
@@ -93,6 +96,7 @@ class MountedParticipant:
         self._rejection_log = OutageLog(logger)
         # Each with the task that closes it.
         self._executors: dict[AbstractEventLoop, tuple[HandlerExecutor, asyncio.Task[None]]] = {}
+        self._inspectors: dict[AbstractEventLoop, FenceInspector] = {}
         self._unanswered: set[Future[Response]] = set()
 
     def submit(
@@ -100,6 +104,8 @@ class MountedParticipant:
     ) -> Future[Response]:
         """Run the call in a request with the executor of a loop. Raises NotACall."""
         call = call_of(headers, body, self._keys, now_us() / 1e6)
+        if isinstance(call, Inspection):
+            return Context().run(asyncio.run_coroutine_threadsafe, self._inspect(call), loop)
         response: Future[Response] = Future()
         # A running future cannot be cancelled.
         response.set_running_or_notify_cancel()
@@ -126,11 +132,26 @@ class MountedParticipant:
         if len(self._unanswered) >= CALLS_MAX:
             respond(Overloaded())
             return
-        if loop not in self._executors:
-            executor = HandlerExecutor(self.participant, self.participant.name, loop)
-            self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
+        self._serve_on(loop)
         self._unanswered.add(response)
         self._executors[loop][0].submit(call, respond)
+
+    async def _inspect(self, inspection: Inspection) -> Response:
+        loop = asyncio.get_running_loop()
+        self._serve_on(loop)
+        try:
+            # Not all web servers report a disconnect, and repeated requests would queue up.
+            async with asyncio.timeout(inspection.timeout_ms / 1000 or None):
+                answer = await self._inspectors[loop].answer(inspection.request)
+        except TimeoutError:
+            return Response(500, b'{"error":"database_unavailable"}')
+        return response_of_inspection(answer)
+
+    def _serve_on(self, loop: AbstractEventLoop) -> None:
+        if loop not in self._executors:
+            executor = HandlerExecutor(self.participant, self.participant.name, loop)
+            self._inspectors[loop] = FenceInspector(self.participant)
+            self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
 
     async def _close_with_loop(self, executor: HandlerExecutor) -> None:
         """Run fence cleanup, and close the executor when the ending loop cancels its tasks."""
@@ -139,9 +160,10 @@ class MountedParticipant:
             await loop.create_future()
         except asyncio.CancelledError:
             await executor.close()
+            await self._inspectors[loop].close()
             if cleanup is not None:
                 await cleanup.stop()
-            del self._executors[loop]
+            del self._executors[loop], self._inspectors[loop]
             raise
 
     def _start_cleanup(self) -> FenceCleanupTask | None:

@@ -38,6 +38,7 @@ from trypact.participant._call_stream import CallStreamHandler, Reply
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import CallHandler, HandlerExecutor
 from trypact.participant._fence_cleanup import FenceCleanupTask
+from trypact.participant._inspection import FenceInspector
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
@@ -147,6 +148,7 @@ class ParticipantServer:
         self._certificate = _certificate(participant.name)
         self._health: Any = _HealthServicer(self._on_ping)
         self._executor: HandlerExecutor | None = None
+        self._inspector = FenceInspector(participant)
         self._server: grpc.aio.Server | None = None
         self._servicer: ParticipantServicer | None = None
         self._registration: Registration | None = None
@@ -188,7 +190,7 @@ class ParticipantServer:
         self._executor = HandlerExecutor(self._participant, self._participant.name, loop)
         clock = CoordinatorClock()
         call_key = CallKey(is_registering=self._coordinator is not None)
-        self._servicer = ParticipantServicer(self._executor, clock, call_key)
+        self._servicer = ParticipantServicer(self._executor, clock, call_key, self._inspector)
         participant_pb2_grpc.add_ParticipantServiceServicer_to_server(self._servicer, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         if self._add_services is not None:
@@ -291,6 +293,7 @@ class ParticipantServer:
             await self._server.stop(self._grace)
         if self._executor is not None:
             await self._executor.close(max(0.0, deadline - loop.time()))
+        await self._inspector.close()
         if self._cleanup is not None:
             await self._cleanup.stop()
         self._closed.set()
@@ -354,7 +357,9 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
         executor: HandlerExecutor,
         clock: CoordinatorClock | None = None,
         call_key: CallKey | None = None,
+        inspector: FenceInspector | None = None,
     ) -> None:
+        self._inspector = inspector
         self._executor = executor
         # Without a coordinator, the clocks count as equal.
         self._clock = clock or CoordinatorClock()
@@ -409,6 +414,13 @@ class ParticipantServicer(participant_pb2_grpc.ParticipantServiceServicer):
                 yield response
         finally:
             del self._streams[stream]
+
+    async def Inspect(self, request: Any, context: Any) -> Any:  # noqa: N802
+        """Serve Inspect."""
+        await self._call_key.authenticate(context)
+        if self._inspector is None:
+            return await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Inspect is not served")
+        return await self._inspector.answer(request)
 
     async def _answer(
         self,

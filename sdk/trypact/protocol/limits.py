@@ -85,6 +85,12 @@ REGISTRATIONS_BURST_MAX = 2 * INSTANCES_MAX
 REGISTRATIONS_PER_SECOND_MAX = 10
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
+# The branches that one Inspect names, and the rows and the cursor of its answer.
+INSPECTED_BRANCHES_MAX = 200
+INSPECTED_ROWS_MAX = 2_000
+INSPECT_CURSOR_BYTES_MAX = 256
+# The body of an answer to Inspect over HTTP.
+INSPECT_ANSWER_BYTES_MAX = 2 * 1024 * 1024
 
 # The handovers of one coordinator in an hour because it cannot reach the participants of one
 # credential.

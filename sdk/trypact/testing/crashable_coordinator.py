@@ -27,7 +27,7 @@ from trypact_coordinator.runtime.cluster.history_check import JournalPosition
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.transport.loopback import EndpointHandler, LoopbackTransport
+from trypact_coordinator.transport.loopback import EndpointHandler, Inspector, LoopbackTransport
 
 from trypact.testing.virtual_loop import VirtualLoop
 
@@ -118,6 +118,7 @@ class CrashableCoordinator:
         trace: called with each line of the trace.
         on_sent: called after each call to a participant was sent.
         origin_us: start value of its local clock.
+        inspectors: read the participants' fences, by endpoint.
     """
 
     def __init__(
@@ -131,6 +132,7 @@ class CrashableCoordinator:
         trace: Callable[[str], None],
         on_sent: "Callable[[CrashableCoordinator], None]" = lambda process: None,
         origin_us: int = 0,
+        inspectors: Mapping[str, Inspector] | None = None,
     ) -> None:
         self.name = name
         self.on_sent = on_sent
@@ -142,7 +144,7 @@ class CrashableCoordinator:
         self.failpoints = Failpoints(die=lambda: self.crash("at its failpoint"))
         self.coordinator = Coordinator(
             journal,
-            _CrashableTransport(self, endpoints),
+            _CrashableTransport(self, endpoints, inspectors),
             SequentialIds(),
             JournalClock(lambda: (loop.now_us + origin_us) * 1000),
             policy,
@@ -201,9 +203,12 @@ class _CrashableTransport(LoopbackTransport):
     """A transport that neither sends nor receives after the crash of its coordinator."""
 
     def __init__(
-        self, process: CrashableCoordinator, endpoints: Mapping[str, EndpointHandler]
+        self,
+        process: CrashableCoordinator,
+        endpoints: Mapping[str, EndpointHandler],
+        inspectors: Mapping[str, Inspector] | None,
     ) -> None:
-        super().__init__(endpoints)
+        super().__init__(endpoints, inspectors)
         self._process = process
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:

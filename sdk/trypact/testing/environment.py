@@ -196,6 +196,7 @@ class Environment(Client):
             POLICY,
             SETTINGS,
             _ignore_trace_line,
+            inspectors={name: endpoint.inspect for name, endpoint in self._endpoints.items()},
         )
         self._coordinators.append(process)
         self.note(f"{process.name} started")

@@ -8,6 +8,7 @@ import logging
 from trypact.enums import Operation
 from trypact.participant._call_stream import Reply
 from trypact.participant._executor import HandlerExecutor
+from trypact.participant._inspection import FenceInspector
 from trypact.participant.participant import Participant
 from trypact.participant.server import ParticipantServicer
 from trypact.testing.crash_before_commit import CrashBeforeCommit
@@ -43,6 +44,7 @@ class InProcessParticipant:
         self._crashing_executor = HandlerExecutor(crashing, participant.name, loop, threads)
         self._servicers = itertools.cycle(map(ParticipantServicer, self._executors))
         self._crashing_servicer = ParticipantServicer(self._crashing_executor)
+        self.inspector = FenceInspector(participant, threads)
         self._calls = 0
         self._idle = asyncio.Event()
         self._idle.set()
@@ -82,6 +84,7 @@ class InProcessParticipant:
             for executor in self._executors:
                 await executor.close()
             await self._crashing_executor.close()
+            await self.inspector.close()
         else:
             logger.warning(
                 "a handler of %s does not return; its thread is abandoned", self.participant.name

@@ -1,11 +1,13 @@
 """The connection from a coordinator on virtual time to a participant on real time."""
 
+import asyncio
 from collections.abc import Callable
 
 from msgspec.structs import replace
-from trypact_coordinator.core.events import Answer, Ok
+from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.transport import wire
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import inspection, wire
 
 from trypact import clock
 from trypact.enums import Operation
@@ -40,6 +42,7 @@ class SimulatedEndpoint:
         self._now_us = now_us
         self._scripts = scripts
         self._history = history
+        self._real_loop = asyncio.get_running_loop()
 
     async def close(self) -> None:
         """Close the participant."""
@@ -52,6 +55,17 @@ class SimulatedEndpoint:
             return await self.deliver(call)
         self._history.record_fault(self._bridge.loop.now_us, call, fault.name)
         return await fault.apply(call, self.deliver)
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read the participant's fence, without faults. The page has instants of real time."""
+        request = inspection.request_of(query)
+
+        def start(on_done: Callable[[asyncio.Task[participant_pb2.InspectResponse]], None]) -> None:
+            reading = self._real_loop.create_task(self._participant.inspector.answer(request))
+            reading.add_done_callback(on_done)
+
+        done = await self._bridge.run_in_real_time(f"Inspect of {query.participant}", start)
+        return inspection.page_of_message(query, done.result().SerializeToString())
 
     async def deliver(self, call: Call, *, crash: bool = False) -> Answer:
         """Deliver a call without faults; see `faults.Deliver`."""

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from trypact.v1 import transaction_pb2 as _transaction_pb2
 import builtins as _builtins
 import sys
@@ -18,6 +19,44 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _FenceStatus:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FenceStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FenceStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FENCE_STATUS_UNSPECIFIED: _FenceStatus.ValueType  # 0
+    FENCE_STATUS_TRY_PENDING: _FenceStatus.ValueType  # 1
+    FENCE_STATUS_TRIED: _FenceStatus.ValueType  # 2
+    FENCE_STATUS_REFUSED: _FenceStatus.ValueType  # 3
+    FENCE_STATUS_CONFIRM_PENDING: _FenceStatus.ValueType  # 4
+    FENCE_STATUS_CONFIRMED: _FenceStatus.ValueType  # 5
+    FENCE_STATUS_CANCEL_PENDING: _FenceStatus.ValueType  # 6
+    FENCE_STATUS_CANCELLED: _FenceStatus.ValueType  # 7
+    """With or without a Try before it."""
+    FENCE_STATUS_DELIVER_PENDING: _FenceStatus.ValueType  # 8
+    FENCE_STATUS_DELIVERED: _FenceStatus.ValueType  # 9
+    FENCE_STATUS_MISSING: _FenceStatus.ValueType  # 10
+    """The fence has no row for the branch. Inspect omits such a branch instead."""
+
+class FenceStatus(_FenceStatus, metaclass=_FenceStatusEnumTypeWrapper):
+    """The state of a branch in its participant's fence."""
+
+FENCE_STATUS_UNSPECIFIED: FenceStatus.ValueType  # 0
+FENCE_STATUS_TRY_PENDING: FenceStatus.ValueType  # 1
+FENCE_STATUS_TRIED: FenceStatus.ValueType  # 2
+FENCE_STATUS_REFUSED: FenceStatus.ValueType  # 3
+FENCE_STATUS_CONFIRM_PENDING: FenceStatus.ValueType  # 4
+FENCE_STATUS_CONFIRMED: FenceStatus.ValueType  # 5
+FENCE_STATUS_CANCEL_PENDING: FenceStatus.ValueType  # 6
+FENCE_STATUS_CANCELLED: FenceStatus.ValueType  # 7
+"""With or without a Try before it."""
+FENCE_STATUS_DELIVER_PENDING: FenceStatus.ValueType  # 8
+FENCE_STATUS_DELIVERED: FenceStatus.ValueType  # 9
+FENCE_STATUS_MISSING: FenceStatus.ValueType  # 10
+"""The fence has no row for the branch. Inspect omits such a branch instead."""
+Global___FenceStatus: _TypeAlias = FenceStatus  # noqa: Y015
 
 @_typing.final
 class BranchCall(_message.Message):
@@ -360,3 +399,141 @@ class CallStreamResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CallStreamResponse: _TypeAlias = CallStreamResponse  # noqa: Y015
+
+@_typing.final
+class InspectRequest(_message.Message):
+    """Selects the rows of `branches`. Without branches, selects a page of the changed rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Key(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        XID_FIELD_NUMBER: _builtins.int
+        BRANCH_ID_FIELD_NUMBER: _builtins.int
+        xid: _builtins.str
+        branch_id: _builtins.str
+        def __init__(
+            self,
+            *,
+            xid: _builtins.str = ...,
+            branch_id: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "xid", b"xid"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    BRANCHES_FIELD_NUMBER: _builtins.int
+    CHANGED_SINCE_US_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    """Only rows with an action of this participant are selected, because participants may share a
+    table. The request fails if the process does not serve this participant.
+    """
+    changed_since_us: _builtins.int
+    """Selects the rows that last changed at this instant or later, on the participant's clock."""
+    cursor: _builtins.str
+    """The `next_cursor` of the previous page, which another instance may have returned."""
+    @_builtins.property
+    def branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectRequest.Key]:
+        """At most 200."""
+
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        branches: _abc.Iterable[Global___InspectRequest.Key] | None = ...,
+        changed_since_us: _builtins.int = ...,
+        cursor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "participant", b"participant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectRequest: _TypeAlias = InspectRequest  # noqa: Y015
+
+@_typing.final
+class InspectResponse(_message.Message):
+    """Instants are microseconds since 1970-01-01T00:00Z on the participant's clock."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Row(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        XID_FIELD_NUMBER: _builtins.int
+        BRANCH_ID_FIELD_NUMBER: _builtins.int
+        ACTION_FIELD_NUMBER: _builtins.int
+        KIND_FIELD_NUMBER: _builtins.int
+        STATUS_FIELD_NUMBER: _builtins.int
+        CHANGED_AT_US_FIELD_NUMBER: _builtins.int
+        xid: _builtins.str
+        branch_id: _builtins.str
+        action: _builtins.str
+        kind: _transaction_pb2.BranchKind.ValueType
+        status: Global___FenceStatus.ValueType
+        changed_at_us: _builtins.int
+        """The last change of the row. A duplicate call may count as a change."""
+        def __init__(
+            self,
+            *,
+            xid: _builtins.str = ...,
+            branch_id: _builtins.str = ...,
+            action: _builtins.str = ...,
+            kind: _transaction_pb2.BranchKind.ValueType = ...,
+            status: Global___FenceStatus.ValueType = ...,
+            changed_at_us: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "changed_at_us", b"changed_at_us", "kind", b"kind", "status", b"status", "xid", b"xid"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ROWS_FIELD_NUMBER: _builtins.int
+    NOW_US_FIELD_NUMBER: _builtins.int
+    CLEANED_UNTIL_US_FIELD_NUMBER: _builtins.int
+    NEXT_CURSOR_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    now_us: _builtins.int
+    """The time before the rows were read."""
+    cleaned_until_us: _builtins.int
+    """Cleanup may have deleted rows that last changed until this instant; 0 if it has deleted none.
+    The coordinator repeats the operations of a later branch without a row. So the fence must store
+    this instant no later than the deletion, and read it no earlier than the rows.
+    """
+    next_cursor: _builtins.str
+    """At most 256 bytes. Empty on the last page, and for a request with branches."""
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectResponse.Row]:
+        """At most 2,000, in any order. A page of changed rows may be empty although another page follows,
+        and may repeat rows of earlier pages.
+        """
+
+    @_builtins.property
+    def error(self) -> _transaction_pb2.Answer.Error:
+        """Set instead of the other fields if the fence could not be read."""
+
+    def __init__(
+        self,
+        *,
+        rows: _abc.Iterable[Global___InspectResponse.Row] | None = ...,
+        now_us: _builtins.int = ...,
+        cleaned_until_us: _builtins.int = ...,
+        next_cursor: _builtins.str = ...,
+        error: _transaction_pb2.Answer.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "error", b"error", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InspectResponse: _TypeAlias = InspectResponse  # noqa: Y015

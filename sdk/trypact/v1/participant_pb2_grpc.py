@@ -63,6 +63,11 @@ class ParticipantServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_participant__pb2.CallStreamRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_participant__pb2.CallStreamResponse.FromString,
                 _registered_method=True)
+        self.Inspect = channel.unary_unary(
+                '/trypact.v1.ParticipantService/Inspect',
+                request_serializer=trypact_dot_v1_dot_participant__pb2.InspectRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_participant__pb2.InspectResponse.FromString,
+                _registered_method=True)
 
 
 class ParticipantServiceServicer(object):
@@ -105,6 +110,15 @@ class ParticipantServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Inspect(self, request, context):
+        """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
+        handler and locks no row. The rows are committed, current, and read from the primary. This
+        method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ParticipantServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -132,6 +146,11 @@ def add_ParticipantServiceServicer_to_server(servicer, server):
                     servicer.CallStream,
                     request_deserializer=trypact_dot_v1_dot_participant__pb2.CallStreamRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_participant__pb2.CallStreamResponse.SerializeToString,
+            ),
+            'Inspect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Inspect,
+                    request_deserializer=trypact_dot_v1_dot_participant__pb2.InspectRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_participant__pb2.InspectResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -273,6 +292,33 @@ class ParticipantService(object):
             '/trypact.v1.ParticipantService/CallStream',
             trypact_dot_v1_dot_participant__pb2.CallStreamRequest.SerializeToString,
             trypact_dot_v1_dot_participant__pb2.CallStreamResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Inspect(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.ParticipantService/Inspect',
+            trypact_dot_v1_dot_participant__pb2.InspectRequest.SerializeToString,
+            trypact_dot_v1_dot_participant__pb2.InspectResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -46,6 +46,11 @@ class ParticipantServiceStub:
     ready in one message. Replies have the key of their call, and can be sent in any order. This
     method is optional: if it is UNIMPLEMENTED, the coordinator uses the unary methods.
     """
+    Inspect: _grpc.UnaryUnaryMultiCallable[_participant_pb2.InspectRequest, _participant_pb2.InspectResponse]
+    """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
+    handler and locks no row. The rows are committed, current, and read from the primary. This
+    method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
+    """
 
 @_typing.type_check_only
 class ParticipantServiceAsyncStub(ParticipantServiceStub):
@@ -64,6 +69,11 @@ class ParticipantServiceAsyncStub(ParticipantServiceStub):
     """All four operations for many branches over one stream. Both sides send all items that are
     ready in one message. Replies have the key of their call, and can be sent in any order. This
     method is optional: if it is UNIMPLEMENTED, the coordinator uses the unary methods.
+    """
+    Inspect: _aio.UnaryUnaryMultiCallable[_participant_pb2.InspectRequest, _participant_pb2.InspectResponse]  # type: ignore[assignment]
+    """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
+    handler and locks no row. The rows are committed, current, and read from the primary. This
+    method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
     """
 
 class ParticipantServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -110,6 +120,17 @@ class ParticipantServiceServicer(metaclass=_abc_1.ABCMeta):
         """All four operations for many branches over one stream. Both sides send all items that are
         ready in one message. Replies have the key of their call, and can be sent in any order. This
         method is optional: if it is UNIMPLEMENTED, the coordinator uses the unary methods.
+        """
+
+    @_abc_1.abstractmethod
+    def Inspect(
+        self,
+        request: _participant_pb2.InspectRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_participant_pb2.InspectResponse, _abc.Awaitable[_participant_pb2.InspectResponse]]:
+        """Reads rows of the fence, so that the coordinator can compare them with its journal. It runs no
+        handler and locks no row. The rows are committed, current, and read from the primary. This
+        method is optional: if it is UNIMPLEMENTED, the participant is reported as not checked.
         """
 
 def add_ParticipantServiceServicer_to_server(servicer: ParticipantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -32,6 +32,7 @@ from trypact.fence import (
     SqlAlchemyFence,
 )
 from trypact.fence.protocols import Handler
+from trypact.fence.rules import InspectedPage, InspectQuery
 
 Stock = tuple[int, int, int]
 TABLE = (
@@ -172,7 +173,9 @@ class SqlStock:
 
     def keys(self) -> set[tuple[str, str]]:
         with self.observer.connect() as connection:
-            found = connection.execute(text("SELECT xid, branch_id FROM trypact_fence"))
+            found = connection.execute(
+                text("SELECT xid, branch_id FROM trypact_fence WHERE xid <> ''")
+            )
             return {(xid, branch_id) for xid, branch_id in found}
 
     def clean_up(self, decisions: Mapping[str, DecisionStatus], older_than: float) -> CleanupResult:
@@ -216,6 +219,9 @@ class AsyncSqlAlchemyStock(SqlStock):
             return await connection.run_sync(handler, try_result)
 
         return asyncio.run(self.asynchronous.run(call, awaited))
+
+    def inspect(self, query: InspectQuery) -> InspectedPage:
+        return asyncio.run(self.asynchronous.inspect(query))
 
     def create_tables(self) -> None:
         asyncio.run(self.asynchronous.create_tables())
@@ -311,7 +317,7 @@ class RedisStock:
         return str(rows[0]["status"]) if rows else None
 
     def _rows(self) -> list[Any]:
-        names = set(self.client.scan_iter("trypact:fence:*", 1_000))
+        names = set(self.client.scan_iter("trypact:fence:* *", 1_000))
         if isinstance(self.client, redis.Redis):
             indexed = self.client.zrange("trypact:fence", 0, -1)
             assert {b"trypact:fence:" + name for name in indexed} == names
@@ -373,3 +379,6 @@ class AsyncExternalStock(ExternalEffects, AsyncSqlAlchemyStock):
             return handler(effect, try_result)
 
         return asyncio.run(AsyncExternalFence(self.asynchronous).run(call, awaited))
+
+    def inspect(self, query: InspectQuery) -> InspectedPage:
+        return asyncio.run(AsyncExternalFence(self.asynchronous).inspect(query))

@@ -243,7 +243,7 @@ async def fence_cleanup(scene: Scene) -> Work:
 
     def is_empty() -> bool:
         with bank.engine.connect() as connection:
-            return not connection.scalar(text("SELECT count(*) FROM trypact_fence"))
+            return not connection.scalar(text("SELECT count(*) FROM trypact_fence WHERE xid <> ''"))
 
     async def order_is_cleaned_up() -> None:
         await client.execute("order", ORDER)

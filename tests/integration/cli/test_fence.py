@@ -52,7 +52,7 @@ async def test_fence_clean_removes_the_rows_of_the_routines(
             done = await run(
                 "fence", "clean", url, "--older-than", "5m", server=server, token=token
             )
-            left = session.execute("SELECT xid FROM trypact_fence ORDER BY xid")
+            left = session.execute("SELECT xid FROM trypact_fence WHERE xid <> '' ORDER BY xid")
 
     assert "TRYPACT_TOKEN" in denied.error
     assert (early.code, early.out) == (0, "")

@@ -21,7 +21,8 @@ from trypact_coordinator.core.transaction import (
     Operation,
     State,
 )
-from trypact_coordinator.transport import http_wire
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import http_wire, inspection
 
 from tests.repo_rules.repository import ROOT
 from tests.servers.process import BIN
@@ -92,6 +93,14 @@ def test_examples_of_the_reference_have_the_described_fields(document: Any) -> N
     call, transaction = re.findall(r'^(\{"xid".*?)\n```', page, re.MULTILINE | re.DOTALL)
     validate(document, "Call", json.loads(call))
     validate(document, "Transaction", json.loads(transaction))
+    request, answer = re.findall(
+        r'^(\{"(?:operation|rows)".*?)\n```', page, re.MULTILINE | re.DOTALL
+    )
+    validate(document, "Inspect", json.loads(request))
+    validate(document, "FencePage", json.loads(answer))
+    query = FenceQuery("limits", (("t-1", "use"),))
+    assert json.loads(inspection.body_of(query, 5000)) == json.loads(request)
+    assert isinstance(inspection.page_of_body(query, answer.encode()), FencePage)
 
 
 def test_schemas_have_all_states(document: Any) -> None:

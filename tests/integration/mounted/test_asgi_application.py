@@ -94,7 +94,7 @@ async def test_application_runs_fence_cleanup(
 
     def age_rows() -> int:
         with world.bank.engine.begin() as connection:
-            update = text("UPDATE trypact_fence SET updated_at = :old")
+            update = text("UPDATE trypact_fence SET updated_at = :old WHERE xid <> ''")
             return connection.execute(update, {"old": now_us() - DAYS_US}).rowcount
 
     async with asyncio.timeout(30), trypact.Client(world.endpoint) as client:

@@ -16,6 +16,10 @@ import pytest
 from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.protocol.limits import CALL_BYTES_MAX, PAYLOAD_BYTES_MAX
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import Failure, FenceStatus
+from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery
+from trypact_coordinator.transport.by_scheme import TransportByScheme
 
 from tests.integration.languages.services import run_tool
 from tests.integration.mounted.calls import JSON, NEXT_SECRET, SECRET, body_of, new_xid, signed
@@ -107,6 +111,33 @@ def test_mounted_participant_commits_once_before_it_answers(front: Front) -> Non
     # The result of a Confirm is not sent, so it need not be JSON.
     assert [front.call(xid, "confirm", '"bytes"') for _ in "12"] == [(200, {"ok": None})] * 2
     assert front.effects(xid) == ["try", "confirm"]
+
+
+async def test_mounted_participant_answers_inspect_while_its_handler_blocks(front: Front) -> None:
+    tried, blocked = new_xid(), new_xid()
+    front.call(tried)
+    running = front.send(body_of(blocked, payload='"block"'))
+    front.process.wait_for(f"{blocked} blocks")
+    query = FenceQuery("fees", ((tried, "fee"), (blocked, "fee")))
+    url, transport = f"http://127.0.0.1:{front.port}{front.path}", TransportByScheme(now_us)
+
+    page, of_another, forged = [
+        await transport.inspect(each, Endpoint(url, (secret,)), 30_000)
+        for each, secret in (
+            (query, SECRET),
+            (FenceQuery("fee"), SECRET),
+            (query, "whsec_b3RoZXI="),
+        )
+    ]
+
+    front.release()
+    assert answer(running)[0] == 200
+    assert isinstance(page, FencePage), page
+    assert [(row.xid, row.status) for row in page.rows] == [(tried, FenceStatus.TRIED)]
+    assert of_another == Unknown("HTTP 500: handler_failed", Failure.HANDLER_FAILED)
+    assert isinstance(forged, Unknown)
+    assert forged.failure is Failure.CALL_KEY_REJECTED
+    await transport.close()
 
 
 def test_mounted_participant_gives_each_answer_of_the_protocol(front: Front) -> None:

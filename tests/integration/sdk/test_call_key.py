@@ -19,7 +19,7 @@ from trypact_coordinator.runtime.registry import Registry
 from tests.integration.sdk.conftest import World
 
 OPERATIONS = ("Try", "Confirm", "Cancel", "Deliver")
-METHODS = (*OPERATIONS, "CallStream")
+METHODS = (*OPERATIONS, "CallStream", "Inspect")
 OTHER = "other"
 
 
@@ -60,6 +60,9 @@ async def call(endpoint: str, method: str, key: str | None) -> None:
         if method == "CallStream":
             async for _ in stub.CallStream(requests(), metadata=metadata):
                 pass
+        elif method == "Inspect":
+            request = participant_pb2.InspectRequest(participant="bank")
+            await stub.Inspect(request, metadata=metadata)
         else:
             request = getattr(participant_pb2, f"{method}Request")(call=body)
             await getattr(stub, method)(request, metadata=metadata)

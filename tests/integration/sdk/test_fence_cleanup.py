@@ -23,7 +23,7 @@ DAYS_US = 2 * 24 * 3600 * 1_000_000
 
 def rows(world: World) -> set[tuple[str, str]]:
     with world.bank.engine.connect() as connection:
-        found = connection.execute(text("SELECT xid, status FROM trypact_fence"))
+        found = connection.execute(text("SELECT xid, status FROM trypact_fence WHERE xid <> ''"))
         return {(xid, status) for xid, status in found}
 
 
@@ -148,5 +148,7 @@ async def test_participant_reports_orphaned_reservations(
 
 async def rows_of(till: Till) -> set[tuple[str, str]]:
     async with till.engine.connect() as connection:
-        found = await connection.execute(text("SELECT xid, status FROM trypact_fence"))
+        found = await connection.execute(
+            text("SELECT xid, status FROM trypact_fence WHERE xid <> ''")
+        )
         return {(xid, status) for xid, status in found}

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from trypact_coordinator.core.events import Answer
+from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
-from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
+from trypact_coordinator.ports import AnswerCallback, Endpoint, FenceQuery, LateAnswer
 
 SECOND = 1_000_000
 
@@ -62,6 +62,9 @@ class HandTransport:
 
     async def ping(self, address: str, timeout_ms: int) -> None:
         return None
+
+    async def inspect(self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int) -> Unknown:
+        return Unknown("the participant does not serve Inspect", Failure.NO_HANDLER)
 
     async def close(self) -> None:
         self._done.clear()

@@ -1,0 +1,168 @@
+"""Converts the queries and answers of Inspect, for gRPC and for HTTP.
+
+The coordinator repeats the operations of a branch that has no row. So an answer that is invalid in
+any part becomes Unknown, and never a page with fewer rows.
+"""
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+import msgspec
+from google.protobuf.message import DecodeError
+from trypact.protocol import limits
+from trypact.v1 import participant_pb2
+
+from trypact_coordinator.core.events import Retry, Unknown
+from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind
+from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow
+from trypact_coordinator.transport import wire
+
+PATH = f"/{wire.SERVICE}/Inspect"
+
+# The end of the year 9999.
+_INSTANT_MAX = 253_402_300_799_999_999
+_KINDS = {kind.name.lower(): kind for kind in Kind}
+_STATUSES: dict[str, FenceStatus] = {
+    status.name: status for status in FenceStatus if status is not FenceStatus.MISSING
+}
+_DELIVERY_STATUSES = (FenceStatus.DELIVER_PENDING, FenceStatus.DELIVERED)
+
+
+class _JsonRow(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    xid: str
+    branch_id: str
+    action: str
+    kind: str
+    status: str
+    changed_at_us: int
+
+
+class _JsonPage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    rows: Annotated[list[_JsonRow], msgspec.Meta(max_length=limits.INSPECTED_ROWS_MAX)]
+    now_us: int
+    cleaned_until_us: int
+    next_cursor: str
+
+
+_decode_page = msgspec.json.Decoder(_JsonPage).decode
+
+
+def request_of(query: FenceQuery) -> participant_pb2.InspectRequest:
+    """Return the message for a query."""
+    key = participant_pb2.InspectRequest.Key
+    return participant_pb2.InspectRequest(
+        participant=query.participant,
+        branches=[key(xid=xid, branch_id=branch_id) for xid, branch_id in query.branches],
+        changed_since_us=max(query.changed_since, 0),
+        cursor=query.cursor,
+    )
+
+
+def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
+    """Return the body of the HTTP request for a query."""
+    return msgspec.json.encode(
+        {
+            "operation": "inspect",
+            "participant": query.participant,
+            "branches": [{"xid": xid, "branch_id": each} for xid, each in query.branches],
+            "changed_since_us": max(query.changed_since, 0),
+            "cursor": query.cursor,
+            "timeout_ms": timeout_ms,
+            # A service without Inspect parses the body as a call, and then finds no handler.
+            "payload": None,
+        }
+    )
+
+
+def page_of_message(query: FenceQuery, data: bytes) -> FencePage | Unknown:
+    """Convert an encoded InspectResponse."""
+    try:
+        response = participant_pb2.InspectResponse.FromString(data)
+    except DecodeError:
+        return wire.undecodable(data, "InspectResponse")
+    if response.HasField("error"):
+        return wire.from_error(response.error)
+    if len(response.rows) > limits.INSPECTED_ROWS_MAX:
+        return wire.invalid_answer(f"the page has more than {limits.INSPECTED_ROWS_MAX} rows")
+    kinds = {kind.value: kind for kind in Kind}
+    return _page(query, response, kinds, {status.value: status for status in _STATUSES.values()})
+
+
+def page_of_body(query: FenceQuery, body: bytes) -> FencePage | Unknown:
+    """Convert the JSON of an HTTP response with the status 200."""
+    if len(body) > limits.INSPECT_ANSWER_BYTES_MAX:
+        why = f"the body has more than {limits.INSPECT_ANSWER_BYTES_MAX} bytes"
+        return wire.invalid_answer(why)
+    try:
+        return _page(query, _decode_page(body.decode()), _KINDS, _STATUSES)
+    except (ValueError, RecursionError):
+        return wire.invalid_answer("HTTP 200: the body is not a page of fence rows")
+
+
+def failure_of(answer: object) -> Unknown:
+    """Return the error for an HTTP response that is the answer to a call instead of a page."""
+    if isinstance(answer, Retry):
+        return Unknown(answer.reason, Failure.PARTICIPANT_ERROR)
+    if isinstance(answer, Unknown):
+        return answer
+    return wire.invalid_answer("the answer is not a page of fence rows")
+
+
+def _page(
+    query: FenceQuery, answer: Any, kinds: dict[Any, Kind], statuses: dict[Any, FenceStatus]
+) -> FencePage | Unknown:
+    """Convert and check an answer. Both formats have the same names for their fields."""
+    if not all(row.kind in kinds and row.status in statuses for row in answer.rows):
+        return wire.invalid_answer("a row has an invalid kind or status")
+    rows = tuple(
+        FenceRow(
+            row.xid,
+            row.branch_id,
+            row.action,
+            kinds[row.kind],
+            statuses[row.status],
+            row.changed_at_us,
+        )
+        for row in answer.rows
+    )
+    page = FencePage(rows, answer.now_us, answer.cleaned_until_us, answer.next_cursor)
+    problem = _page_problem(query, page) or _rows_problem(query, rows)
+    return wire.invalid_answer(problem) if problem else page
+
+
+def _page_problem(query: FenceQuery, page: FencePage) -> str:
+    if not (0 < page.now <= _INSTANT_MAX and 0 <= page.cleaned_until <= _INSTANT_MAX):
+        return "now_us or cleaned_until_us is missing or out of range"
+    if len(page.next_cursor.encode()) > limits.INSPECT_CURSOR_BYTES_MAX:
+        return f"the cursor has more than {limits.INSPECT_CURSOR_BYTES_MAX} bytes"
+    if page.next_cursor and query.branches:
+        return "the answer for given branches has a cursor"
+    if page.next_cursor and page.next_cursor == query.cursor:
+        return "the cursor has not advanced"
+    return ""
+
+
+def _rows_problem(query: FenceQuery, rows: Sequence[FenceRow]) -> str:
+    keys = {(row.xid, row.branch_id) for row in rows}
+    if len(keys) < len(rows):
+        return "a branch has two rows"
+    if query.branches and not keys.issubset(query.branches):
+        return "a row is not of a requested branch"
+    for row in rows:
+        participant, _, verb = row.action.partition(".")
+        if participant != query.participant or not _is_id(verb, limits.ACTION_HALF_BYTES_MAX):
+            return f"a row has no action of {query.participant}"
+        if not _is_id(row.xid, limits.XID_BYTES_MAX):
+            return "a row has an invalid xid"
+        if not _is_id(row.branch_id, limits.BRANCH_ID_BYTES_MAX):
+            return "a row has an invalid branch id"
+        if (row.kind in (Kind.TCC, Kind.SAGA)) is (row.status in _DELIVERY_STATUSES):
+            return "a row has a status that its kind does not have"
+        earliest = 0 if query.branches else max(query.changed_since, 0)
+        if not earliest <= row.changed_at <= _INSTANT_MAX:
+            return "changed_at_us of a row is out of the requested range"
+    return ""
+
+
+def _is_id(text: str, most: int) -> bool:
+    return 0 < len(text) <= most and text.isascii() and text.isprintable() and " " not in text

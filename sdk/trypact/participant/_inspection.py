@@ -1,0 +1,103 @@
+"""Answers Inspect from a participant's fence, for gRPC and for HTTP.
+
+Queries do not wait in the queues of calls, because the coordinator needs them most when handlers
+are busy. They run one at a time, so that they take at most one connection from the handlers.
+"""
+
+import asyncio
+import logging
+from concurrent.futures import Executor, ThreadPoolExecutor
+from typing import Any, Protocol
+
+from trypact._database.outage_log import OutageLog
+from trypact.enums import Kind
+from trypact.errors import FenceUnavailable
+from trypact.fence.protocols import InspectableFence
+from trypact.fence.rules import InspectedPage, InspectQuery
+from trypact.participant._answers import error_answer
+from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
+from trypact.v1 import participant_pb2, transaction_pb2
+from trypact.v1.participant_pb2 import InspectRequest, InspectResponse
+
+logger = logging.getLogger("trypact.participant")
+
+
+class Inspected(Protocol):
+    """The part of a `Participant` that Inspect uses."""
+
+    name: str
+    # Of any type; only an `InspectableFence` is read.
+    fence: Any
+    is_async: bool
+
+
+class FenceInspector:
+    """Reads a participant's fence for the coordinator, on one event loop.
+
+    Args:
+        participant: the participant.
+        thread: runs the queries of a fence that blocks; by default, a thread of its own.
+    """
+
+    def __init__(self, participant: Inspected, thread: Executor | None = None) -> None:
+        self._participant = participant
+        self._thread = thread or ThreadPoolExecutor(1, f"{participant.name}-inspect")
+        self._turn = asyncio.Lock()
+        self._outage_log = OutageLog(logger)
+
+    async def answer(self, request: InspectRequest) -> InspectResponse:
+        """Return the rows of a request, or its error."""
+        name, fence = self._participant.name, self._participant.fence
+        if request.participant != name:
+            why = f"this process serves {name}, and not {request.participant}"
+            self._outage_log.warn(f"{name}: Inspect failed", why)
+            return _error(why)
+        if len(request.branches) > INSPECTED_BRANCHES_MAX:
+            return _error(f"Inspect names more than {INSPECTED_BRANCHES_MAX} branches")
+        if not isinstance(fence, InspectableFence):
+            why = f"{type(fence).__name__} has no method `inspect`"
+            return _error(why, transaction_pb2.FAILURE_NO_HANDLER)
+        keys = [(key.xid, key.branch_id) for key in request.branches]
+        try:
+            query = InspectQuery(name, keys, request.changed_since_us, request.cursor)
+            return _response(await self._read(fence, query))
+        except FenceUnavailable as error:
+            self._outage_log.warn(f"{name}: Inspect failed", str(error))
+            return _error(str(error), transaction_pb2.FAILURE_DATABASE_UNAVAILABLE)
+        except Exception as error:
+            self._outage_log.warn(f"{name}: Inspect failed", repr(error))
+            return _error(f"Inspect raised {type(error).__name__}; see the participant's log")
+
+    async def close(self) -> None:
+        """Wait for the running query of a fence that blocks."""
+        await asyncio.to_thread(self._thread.shutdown, cancel_futures=True)
+
+    async def _read(self, fence: InspectableFence, query: InspectQuery) -> Any:
+        async with self._turn:
+            if self._participant.is_async:
+                return await fence.inspect(query)
+            loop = asyncio.get_running_loop()
+            return await loop.run_in_executor(self._thread, fence.inspect, query)
+
+
+def _response(page: InspectedPage) -> InspectResponse:
+    response = InspectResponse(
+        now_us=page.now_us, cleaned_until_us=page.cleaned_until_us, next_cursor=page.next_cursor
+    )
+    for row in page.rows:
+        response.rows.add(
+            xid=row.xid,
+            branch_id=row.branch_id,
+            action=row.action,
+            kind=Kind(row.kind).wire,
+            status=participant_pb2.FenceStatus.Value(f"FENCE_STATUS_{row.status}"),
+            changed_at_us=row.changed_at_us,
+        )
+    return response
+
+
+def _error(
+    message: str,
+    failure: transaction_pb2.Failure.ValueType = transaction_pb2.FAILURE_PARTICIPANT_ERROR,
+) -> InspectResponse:
+    return InspectResponse(error=error_answer(failure, message).error)

@@ -1,0 +1,213 @@
+"""Inspect from the coordinator's transports: real participants, and answers that are invalid."""
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+import trypact
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from sqlalchemy import Engine
+from trypact import enums
+from trypact.call import FenceRequest
+from trypact.clock import now_us
+from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, async_sqlite_engine, sqlite_engine
+from trypact.protocol import limits
+from trypact.testing import Environment
+from trypact.v1.participant_pb2 import InspectResponse
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind
+from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery, FenceRow
+from trypact_coordinator.transport import wire
+from trypact_coordinator.transport.by_scheme import TransportByScheme
+
+Inspect = Callable[[FenceQuery, str], Awaitable[FencePage | Unknown]]
+NAMED = FenceQuery("bank", (("x", "b"), ("missing", "b")))
+CHANGED = FenceQuery("bank", changed_since=5, cursor="here")
+ROW = {"xid": "x", "branch_id": "b", "action": "bank.pay", "kind": "tcc", "status": "TRIED"}
+
+
+@pytest.fixture
+async def inspect() -> AsyncIterator[Inspect]:
+    transport = TransportByScheme(now_us)
+    yield lambda query, address: transport.inspect(query, Endpoint(address), 30_000)
+    await transport.close()
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[Engine]:
+    engine = sqlite_engine(tmp_path / "bank.db")
+    fence = SqlAlchemyFence(engine, now=lambda: 7)
+    fence.create_tables()
+    fence.run(
+        FenceRequest("x", "b", "bank.pay", enums.Kind.TCC, enums.Operation.TRY), lambda *_: b""
+    )
+    yield engine
+    engine.dispose()
+
+
+def bank(fence: Any, handler: Any = lambda call, connection: None) -> trypact.Participant:
+    participant = trypact.Participant("bank", fence=fence, workers=1)
+    participant.message("note")(handler)
+    return participant
+
+
+def failure_of(answer: FencePage | Unknown) -> Failure | None:
+    return answer.failure if isinstance(answer, Unknown) else None
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_participant_answers_inspect_over_grpc(
+    inspect: Inspect, engine: Engine, tmp_path: Path, is_async: bool
+) -> None:
+    async def note(call: Any, connection: Any) -> None: ...
+
+    async_engine = async_sqlite_engine(tmp_path / "bank.db")
+    participant = (
+        bank(AsyncSqlAlchemyFence(async_engine, now=lambda: 9), note)
+        if is_async
+        else bank(SqlAlchemyFence(engine, now=lambda: 9))
+    )
+    page = FencePage((FenceRow("x", "b", "bank.pay", Kind.TCC, FenceStatus.TRIED, 7),), 9)
+    most = (("x", "b"), *((f"x{n}", "b") for n in range(limits.INSPECTED_BRANCHES_MAX - 1)))
+
+    async with participant.serve() as server:
+        for query in (NAMED, FenceQuery("bank", most), FenceQuery("bank", changed_since=7)):
+            assert await inspect(query, server.endpoint) == page
+        later = FenceQuery("bank", changed_since=8)
+        assert await inspect(later, server.endpoint) == FencePage((), 9)
+        for query in (FenceQuery("ban"), FenceQuery("bank", (*most, ("y", "b")))):
+            assert failure_of(await inspect(query, server.endpoint)) is Failure.PARTICIPANT_ERROR
+        with engine.begin() as connection:
+            connection.exec_driver_sql("DROP TABLE trypact_fence")
+        assert failure_of(await inspect(NAMED, server.endpoint)) not in (None, Failure.NO_HANDLER)
+    await async_engine.dispose()
+
+
+async def test_participant_without_inspect_has_no_handler(inspect: Inspect, engine: Engine) -> None:
+    class CustomFence:
+        run = SqlAlchemyFence(engine).run
+
+    async with bank(CustomFence()).serve() as server:
+        assert failure_of(await inspect(NAMED, server.endpoint)) is Failure.NO_HANDLER
+
+
+async def test_environment_answers_inspect(engine: Engine) -> None:
+    async with Environment([bank(SqlAlchemyFence(engine))]) as env:
+        reading = env._endpoints["bank"].inspect(NAMED)
+        page = await env._bridge.run_in_virtual_time(reading)
+
+    assert isinstance(page, FencePage)
+    assert [row.xid for row in page.rows] == ["x"]
+
+
+def page_with(*rows: dict[str, Any], **fields: Any) -> dict[str, Any]:
+    complete = [{**ROW, "changed_at_us": 5, **row} for row in rows]
+    return {"rows": complete, "now_us": 9, "cleaned_until_us": 0, "next_cursor": "", **fields}
+
+
+def message_of(page: dict[str, Any]) -> bytes:
+    def converted(row: dict[str, Any]) -> dict[str, Any]:
+        kind = {"tcc": 1, "message": 3}.get(row["kind"], 9)
+        return {**row, "kind": kind, "status": FenceStatus.__members__.get(row["status"], 0)}
+
+    fields: Any = {**page, "rows": list(map(converted, page["rows"]))}
+    return InspectResponse(**fields).SerializeToString()
+
+
+def many(count: int) -> dict[str, Any]:
+    longest = {"branch_id": '"' * 64, "action": "bank." + "a" * 64}
+    return page_with(*({"xid": f'{n:">128}', **longest} for n in range(count)))
+
+
+VALID = [
+    (NAMED, page_with({"changed_at_us": 1}, cleaned_until_us=3)),
+    (CHANGED, page_with(next_cursor="c" * limits.INSPECT_CURSOR_BYTES_MAX)),
+    (CHANGED, many(limits.INSPECTED_ROWS_MAX)),
+]
+INVALID = [
+    (NAMED, page_with({"xid": "not-requested"})),
+    (NAMED, page_with({"branch_id": "not-requested"})),
+    (NAMED, page_with({}, {"status": "CANCELLED"})),
+    (NAMED, page_with(next_cursor="more")),
+    (NAMED, page_with(now_us=0)),
+    (NAMED, page_with(cleaned_until_us=-1)),
+    (NAMED, page_with(now_us=2**62)),
+    *((NAMED, page_with({"action": name})) for name in ("banks.pay", "bank", "bank.", "bank.\n")),
+    *((NAMED, page_with({"status": name})) for name in ("MISSING", "LOST", "DELIVERED")),
+    *((NAMED, page_with({"kind": name})) for name in ("message", "other")),
+    *((CHANGED, page_with({"xid": xid})) for xid in ("", "a b", "é", "x" * 129)),
+    (CHANGED, page_with({"branch_id": "b" * 65})),
+    (CHANGED, page_with({"changed_at_us": 4})),
+    (CHANGED, page_with(next_cursor=CHANGED.cursor)),
+    (CHANGED, page_with(next_cursor="c" * (limits.INSPECT_CURSOR_BYTES_MAX + 1))),
+    (CHANGED, many(limits.INSPECTED_ROWS_MAX + 1)),
+]
+
+
+async def check_pages(answer: Callable[[FenceQuery, Any], Awaitable[FencePage | Unknown]]) -> None:
+    for query, page in VALID:
+        found = await answer(query, page)
+        assert isinstance(found, FencePage), found
+        assert (len(found.rows), found.cleaned_until) == (
+            len(page["rows"]),
+            page["cleaned_until_us"],
+        )
+    for query, page in INVALID:
+        assert failure_of(await answer(query, page)) is Failure.INVALID_ANSWER, str(page)[:200]
+
+
+async def test_grpc_transport_accepts_only_valid_pages(inspect: Inspect) -> None:
+    replies: list[bytes] = []
+
+    async def reply(request: bytes, context: Any) -> bytes:
+        if not replies:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+        return replies.pop()
+
+    async def answer(query: FenceQuery, page: Any) -> FencePage | Unknown:
+        replies.append(page if isinstance(page, bytes) else message_of(page))
+        return await inspect(query, address)
+
+    methods: Any = {"Inspect": grpc.unary_unary_rpc_method_handler(reply)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(wire.SERVICE, methods)])
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+
+    await check_pages(answer)
+    for data in (b"", b"<html>"):
+        assert failure_of(await answer(NAMED, data)) is Failure.INVALID_ANSWER
+    assert failure_of(await inspect(NAMED, address)) is Failure.NO_HANDLER
+    await server.stop(None)
+
+
+async def test_http_transport_accepts_only_valid_pages(inspect: Inspect) -> None:
+    replies: list[web.Response] = []
+
+    async def reply(request: web.BaseRequest) -> web.Response:
+        return replies.pop()
+
+    async def answer(
+        query: FenceQuery, page: Any, status: int = 200, content_type: str = "application/json"
+    ) -> FencePage | Unknown:
+        body = page if isinstance(page, bytes) else json.dumps(page).encode()
+        replies.append(web.Response(status=status, body=body, content_type=content_type))
+        return await inspect(query, str(server.make_url("/")))
+
+    too_large = json.dumps(page_with()).encode().ljust(limits.INSPECT_ANSWER_BYTES_MAX + 1)
+    incomplete = [{k: v for k, v in page_with().items() if k != name} for name in page_with()]
+    bodies = [b"", b"<html>", b"[" * 5000, too_large, {"ok": None}, page_with(error="x")]
+    async with RawTestServer(reply) as server:
+        await check_pages(answer)
+        for body in (*bodies, *incomplete):
+            assert failure_of(await answer(NAMED, body)) is Failure.INVALID_ANSWER
+        for other in ((202,), (404,), (500,), (503,), (200, "text/html")):
+            assert failure_of(await answer(NAMED, page_with(), *other)) not in (
+                None,
+                Failure.NO_HANDLER,
+            )
+        assert failure_of(await answer(NAMED, {"refused": "no"}, 409)) is Failure.INVALID_ANSWER
+        assert failure_of(await answer(NAMED, {"error": "no_handler"}, 500)) is Failure.NO_HANDLER
