@@ -17,14 +17,15 @@ from msgspec.structs import replace
 from trypact import tcc
 from trypact.enums import Kind
 from trypact.participant.registration import Registration, registration_request
-from trypact.v1 import registry_pb2
+from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.server.access import FORWARDED
 from trypact_coordinator.settings import load_settings
 
 from tests.integration.cli.process import run
 from tests.integration.console.conftest import overview_of
-from tests.integration.server.harness import SETTINGS, Harness, refused, run_harness
+from tests.integration.server.harness import SETTINGS, Error, Harness, branch, refused, run_harness
 from tests.integration.server.scripted_participant import ScriptedParticipant
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import BIN, SECONDS_MAX, ServerProcess, free_address
@@ -175,6 +176,22 @@ async def other_database_between_terms(
         other.remove()
 
 
+async def assert_not_ready_when_it_cannot_forward(address: str) -> None:
+    """A forwarded request is not forwarded again. HELD_ELSEWHERE would keep its client here."""
+    request = initiator_pb2.ExecuteRequest(
+        begin={"xid": "new", "name": "order"}, branches=[branch(action="stock.reserve")]
+    )
+    async with grpc.aio.insecure_channel(address) as channel, asyncio.timeout(SECONDS_MAX):
+        execute = initiator_pb2_grpc.TransactionServiceStub(channel).Execute
+        while True:
+            with pytest.raises(grpc.aio.AioRpcError) as raised:
+                await execute(request, metadata=((FORWARDED, "1"),))
+            # On a busy machine, a late renewal of the lease causes other errors for a while.
+            if "cannot forward" in str(raised.value.details()):
+                break
+    assert Error(raised.value).reason == "NOT_READY"
+
+
 @pytest.mark.processes
 async def test_coordinator_hands_over_until_it_reaches_the_participant(
     tmp_path: Path, postgres_server: PostgresServer, postgres_url: str
@@ -227,6 +244,7 @@ async def test_coordinator_hands_over_until_it_reaches_the_participant(
             assert (await only_cut.execute("order", [tcc("stock.reserve")])).confirmed
             async with only_cut.transaction("order") as tx:
                 await tx.try_("stock.reserve")
+        await assert_not_ready_when_it_cannot_forward(cut)
         assert await metric(http_url, "trypact_transactions_started_total") == 0
         (tmp_path / cut[-5:] / "stock").symlink_to(reachable)
         await until_lacks_participants(http_url, 0)
