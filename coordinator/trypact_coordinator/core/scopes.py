@@ -41,6 +41,8 @@ SCOPES = (
     PAYLOADS,
     ADMIN,
 )
+# The paths of the URLs that a participant's token may register.
+_URL_PATHS = ("/trypact", "/trypact/")
 # What a denial says if the request does not show the narrowest scope.
 _UNSPECIFIC = {
     INITIATOR: (INITIATOR, f". The scope {INITIATOR}:PATTERN would allow only some actions"),
@@ -112,6 +114,21 @@ class Rights:
         if not self.may_subscribe(topic):
             check_topic("topics", topic)
             raise self._lacks(f"{SUBSCRIBER}:{topic}")
+
+    def require_url(self, url: str) -> None:
+        """Require the right to register a URL.
+
+        With a path of its choice, a participant could make the coordinator send POST requests to
+        the routes of any server that trusts its network, such as `/quitquitquit` of a sidecar.
+        """
+        path = "/" + url.split("://", 1)[-1].partition("/")[2]
+        if path not in _URL_PATHS and not self.has(ADMIN):
+            # Without the URL, which may contain a password.
+            raise NotAllowed(
+                f"{self.name!r} can register only a URL with the path {_URL_PATHS[0]}, because it "
+                "lacks the scope admin. Serve the participant at this path, or let an "
+                "administrator register the URL"
+            )
 
     def require_branches(self, branches: Iterable[BranchSpec]) -> None:
         """Require the right to name the action or the topic of each branch."""

@@ -161,6 +161,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         )
         for topic, _ in instance.topics:
             caller.rights.require_subscription(topic)
+        caller.rights.require_url(request.url)
         if is_anonymous:
             entry = replace(entry, actor=UNAUTHENTICATED)
         async with self._limited():

@@ -376,7 +376,7 @@ class AddParticipantRequest(_message.Message):
     participant: _builtins.str
     url: _builtins.str
     """`https://HOST[:PORT][/PATH]`, which `--participant-endpoints` must permit. "http://" needs a
-    loopback address or `--insecure`.
+    loopback address or `--insecure`. Without the scope `admin`, the path must be `/trypact`.
     """
     secret: _builtins.str
     """"whsec_" and the base64 text of 24 to 64 random bytes. If it is empty, a registered participant

@@ -165,7 +165,7 @@ async def test_url_belongs_to_its_token_unless_an_administrator_has_registered_i
 
         assert await owners() == []
         assert "ends with the token of 'own'" in (await deployment.add(service.url, token=own)).err
-        for line in (f"{ADD} http://127.0.0.1:1/", "participant rotate-secret limits"):
+        for line in (f"{ADD} http://127.0.0.1:1/trypact", "participant rotate-secret limits"):
             assert "registered by 'own'" in (await command(line, other, code=3)).err
 
         # Its successor keeps the secret during an overlap. Without one, a thief may have it.
@@ -183,7 +183,7 @@ async def test_url_belongs_to_its_token_unless_an_administrator_has_registered_i
         await deployment.add(service.url, token=once)
         await command("token revoke once", admin)
         assert await owners() == ["once"]
-        await command(f"{ADD} http://127.0.0.1:1/", other, code=3)
+        await command(f"{ADD} http://127.0.0.1:1/trypact", other, code=3)
 
 
 async def test_methods_for_processes_neither_return_the_secret_nor_change_the_url(
@@ -193,7 +193,7 @@ async def test_methods_for_processes_neither_return_the_secret_nor_change_the_ur
     _, token = await harness.coordinator.tokens.create("limits", ["participant:limits"], "test")
     metadata = (("authorization", f"Bearer {token}"),)
     actions = [registry_pb2.Action(verb="use", kinds=[TCC])]
-    url = "http://127.0.0.1:1/"
+    url = "http://127.0.0.1:1/trypact"
     request = registry_pb2.AddParticipantRequest(participant="limits", url=url, actions=actions)
     secret = (await registry.AddParticipant(request, metadata=metadata)).secret
 

@@ -21,6 +21,7 @@ from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server.access import SCOPES
 from trypact_coordinator.server.grpc_server import SERVICES
+from trypact_coordinator.server.http_api.front import _ROUTES, _route_of
 
 from tests.integration.http_api.harness import problem, serve_http
 from tests.integration.server.harness import MESSAGE, TCC, Error, Harness, branch, run_harness
@@ -105,10 +106,10 @@ def registration(cell: Cell, participant: str = "inventory", *topics: str) -> di
     return {**instance, "actions": actions}
 
 
-def with_url(cell: Cell, participant: str, *topics: str) -> dict[str, Any]:
+def with_url(cell: Cell, participant: str, *topics: str, path: str = "trypact") -> dict[str, Any]:
     """Its URL is rejected after the scopes were checked, because it would receive the calls."""
     actions = registration(cell, participant, *topics)["actions"]
-    return {"participant": participant, "url": "http://192.0.2.1/", "actions": actions}
+    return {"participant": participant, "url": f"http://192.0.2.1/{path}", "actions": actions}
 
 
 TOPIC = {"kind": MESSAGE, "action": "", "topic": "order.paid"}
@@ -178,6 +179,7 @@ ROWS = [
     Row("Deregister", "", INVENTORY, lambda _: {"participant": "inventory", "instance": "2"}),
     Row("AddParticipant", "", INVENTORY, lambda c: with_url(c, "inventory", "order.paid")),
     Row("AddParticipant", "foreign topic", ADMIN, lambda c: with_url(c, "mail", "order.paid")),
+    Row("AddParticipant", "other path", ADMIN, lambda c: with_url(c, "inventory", path="quit")),
     Row("RotateSecret", "", INVENTORY, lambda _: {"participant": "inventory"}),
     Row("ListParticipants", "", VIEWERS | INITIATORS),
     Row("ListTransactions", "", VIEWERS),
@@ -359,6 +361,16 @@ def test_every_method_has_an_access_rule_and_a_row() -> None:
     assert {row.method for row in ROWS} == set(METHODS)
 
 
+def test_every_http_route_has_a_row() -> None:
+    sent = filter(None, (over_http(row.method, row.fields(Cell("x", "", "y", ""))) for row in ROWS))
+    tested = {
+        _route_of(method, f"/v1/transactions/{path.partition('?')[0]}".encode())[0]
+        for method, path, _ in sent
+    }
+
+    assert tested == {route for routes in _ROUTES.values() for route in routes.values()}
+
+
 # The errors of allowed requests. They show that the request has passed the check of its scopes.
 ERRORS = {
     ("Execute", "foreign action"): "UNKNOWN_PARTICIPANT",
@@ -368,6 +380,7 @@ ERRORS = {
     ("ReportBranch", "unknown branch"): "UNKNOWN_BRANCH",
     ("AddParticipant", ""): "INVALID_ARGUMENT",
     ("AddParticipant", "foreign topic"): "INVALID_ARGUMENT",
+    ("AddParticipant", "other path"): "INVALID_ARGUMENT",
     ("RotateSecret", ""): "UNKNOWN_PARTICIPANT",
     ("SkipBranch", ""): "NOT_DECIDED",
     ("RemoveParticipant", ""): "PARTICIPANT_IN_USE",

@@ -190,7 +190,7 @@ def xid_attacks(channel: grpc.Channel, thief: str, victim: Victim) -> Iterator[A
 
 
 def registry_attacks(channel: grpc.Channel, thief: str) -> Iterator[Attack]:
-    """Receive the calls of other participants, and the messages of other topics."""
+    """Receive the calls of other participants and the messages of other topics; call a page."""
     stub = registry_pb2_grpc.RegistryServiceStub(channel)
     topics = [topic for topic in TOPICS if topic not in SUBSCRIBERS.get(thief, ())]
     others = [(name, []) for name in ENDPOINTS if name != thief]
@@ -200,6 +200,17 @@ def registry_attacks(channel: grpc.Channel, thief: str) -> Iterator[Attack]:
             participant=participant, instance="spy", endpoint="127.0.0.1:1", actions=[action]
         )
         yield f"register {participant} {subscribed}", stub.Register, request
+        added = registry_pb2.AddParticipantRequest(
+            participant=participant, url="http://127.0.0.1:1/trypact", actions=[action]
+        )
+        yield f"add {participant} {subscribed}", stub.AddParticipant, added
+    # The coordinator's ping of this URL would pay a trade.
+    cashier = registry_pb2.AddParticipantRequest(
+        participant=thief,
+        url="http://127.0.0.1:1/cashier/1_1",
+        actions=[registry_pb2.Action(verb="pay", kinds=["BRANCH_KIND_TCC"])],
+    )
+    yield "add the cashier", stub.AddParticipant, cashier
 
 
 def admin_attacks(channel: grpc.Channel, thief: str, victim: Victim) -> Iterator[Attack]:

@@ -37,6 +37,19 @@ def test_longest_reserved_prefix_decides() -> None:
         shop.require_xid("order-refund-1", reserved)
 
 
+@pytest.mark.parametrize(
+    "path", ["", "/quit", "/quit/trypact", "/trypact/../quit", "//trypact", "/quit;://a/trypact"]
+)
+def test_only_an_administrator_chooses_the_path_of_a_url(path: str) -> None:
+    participant = Rights("sms", ["participant:sms"])
+    participant.require_url("https://sms.internal/trypact")
+    participant.require_url("http://[::1]:8080/trypact/")
+    Rights("ada", ["admin"]).require_url(f"https://trypact{path}")
+
+    with pytest.raises(NotAllowed, match="only a URL with the path /trypact"):
+        participant.require_url(f"https://trypact{path}")
+
+
 def test_denial_has_no_command_that_the_caller_has_chosen() -> None:
     with pytest.raises(InvalidArgument):
         Rights("a", ["viewer"]).require_branches([BranchSpec("b", Kind.TCC, "a.b --add-scope x")])
