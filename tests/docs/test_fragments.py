@@ -268,7 +268,7 @@ async def test_frameworks_page_fragment_adds_routes(
     from django.urls import path
     from fastapi import FastAPI
 
-    (mounting,) = fragments("docs/how-to/frameworks.md", "Inside the web application")
+    (mounting,) = fragments("docs/how-to/frameworks.md", "Participants")
     monkeypatch.setenv("TRYPACT_SIGNING_SECRET", "whsec_c2VjcmV0")
     configure()
     names = {"app": FastAPI(), "path": path, "fees": next(taking("fees.charge", rows=rows))}

@@ -3,6 +3,7 @@
 import re
 
 from trypact.testing.conformance_suite.cases import CASES
+from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
 
 from tests.docs.conftest import Sandbox
 from tests.docs.pages import Block, sections
@@ -59,7 +60,8 @@ def with_actual_port(sandbox: Sandbox, start: Block, command: Block) -> str:
 def test_conformance_page_lists_every_case() -> None:
     rows = re.findall(r"^\| (`[^|]*) \|", (ROOT / CONFORMANCE_PAGE).read_text(), re.MULTILINE)
 
-    assert sorted(re.findall(r"`([\w-]+)`", " ".join(rows))) == sorted(c.name for c in CASES)
+    names = [case.name for case in (*CASES, *SIGNATURE_CASES)]
+    assert sorted(re.findall(r"`([\w-]+)`", " ".join(rows))) == sorted(names)
 
 
 def test_fault_injection_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> None:

@@ -40,7 +40,9 @@ def usage_error(words: Sequence[str]) -> str:
 def shell_commands(markdown: str) -> list[str]:
     """Return the commands in the shell blocks of a page."""
     blocks = re.findall(r"^```(?:sh|bash|console)\n(.*?)^```", markdown, re.MULTILINE | re.DOTALL)
-    lines = "\n".join(blocks).replace("\\\n", " ").splitlines()
+    text = "\n".join(blocks).replace("\\\n", " ")
+    # A quoted JSON body may have several lines.
+    lines = re.sub(r"'\{[^']*'", lambda body: body[0].replace("\n", " "), text).splitlines()
     return [line.removeprefix("$ ").strip() for line in lines if line.strip()]
 
 
@@ -52,9 +54,10 @@ def command_error(line: str) -> str:
     """Return the error in one shell line of a page, or ""."""
     commands: list[list[str]] = [[]]
     for word in shlex.split(line, comments=True):
-        if word == "|":
+        if word in ("|", "&&"):
             commands.append([])
-        elif word != "$@":  # The arguments that a script has collected.
+        # Neither a redirection nor the arguments that a script has collected.
+        elif word != "$@" and not re.match(r">\S", word):
             commands[-1].append(word)
     return "; ".join(filter(None, map(_single_command_error, commands)))
 

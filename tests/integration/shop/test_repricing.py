@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 
 import pytest
-from sqlalchemy import insert, update
+from sqlalchemy import update
 from trypact import payload
 from trypact.testing import Environment
 from trypact_shop.contracts.errors import Invalid, NotAnswering, PreconditionFailed
@@ -35,17 +35,10 @@ async def shop(harness_of: Callable[[Fixture], ParticipantHarness]) -> AsyncIter
     opened = {fixture.name: harness_of(fixture) for fixture in PARTICIPANTS}
     async with Environment([each.participant for each in opened.values()]) as env:
         made = RefundShop(env, opened)
-        with made.orders.begin() as connection:
-            connection.execute(
-                insert(order_submission).values(
-                    request_id="r",
-                    order_id=ORDER_ID,
-                    buyer_user_id=1,
-                    request="",
-                    priced=payload.encode(PRICED).decode(),
-                )
-            )
         await made.place()
+        with made.orders.begin() as connection:
+            priced = payload.encode(PRICED).decode()
+            connection.execute(update(order_submission).values(priced=priced))
         yield made
 
 
