@@ -118,6 +118,8 @@ LIMIT_DESCRIPTIONS = {
     "REGISTRATIONS_BURST_MAX": "Registrations and deregistrations with one token, "
     "at one coordinator in quick succession",
     "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
+    "REGISTRY_WAIT_MS_MAX": "Wait of a command until all coordinators have loaded its change "
+    "of a participant",
     "FAST_RETRIES_MAX": "Failed calls of an operation after which the shortest delay of a RETRY "
     "answer grows by 10 ms with each failure, up to 1 s",
     "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "

@@ -96,6 +96,8 @@ class Health(msgspec.Struct, frozen=True, gc=False):
     awaited: tuple[str, ...] = ()
     # Its time, which is ahead of the database's after that clock was set back.
     time: int = 0
+    # It has loaded all registrations that were saved before this time.
+    registry_time: int = 0
 
     @property
     def uses_journal(self) -> bool:

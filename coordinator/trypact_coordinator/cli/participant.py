@@ -290,8 +290,8 @@ def remove(name: str, instance: str, server: str, timeout: int) -> None:
     """Remove a participant that is no longer used, or one of its instances.
 
     Only a participant without live instances and open transactions can be removed; a URL does not
-    count as a live instance. Its subscriptions to topics end, at other coordinators within 3 s. If
-    it registers again, it is a participant as before.
+    count as a live instance. Its subscriptions to topics end. If it registers again, it is a
+    participant as before.
 
     An instance can be removed at any time, and the last instance removes its participant. If it
     still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`

@@ -31,6 +31,7 @@ from trypact_coordinator.core.errors import (
     LimitExceeded,
     NothingToChange,
     NotReady,
+    ParticipantInUse,
     ShuttingDown,
     UnknownBranch,
     UnknownParticipant,
@@ -186,6 +187,7 @@ class Coordinator:
         )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(settings)
+        self._registry_time = 0
         self._url_probe = UrlProbe(
             transport, self.registry.on_url_reachable, self._retry_on_reconnect.on_reconnect
         )
@@ -402,7 +404,8 @@ class Coordinator:
         self.fatal.set_result(error)
 
     def _health(self) -> Health:
-        return replace(self.readiness.health(), time=self.clock.now())
+        health = self.readiness.health()
+        return replace(health, time=self.clock.now(), registry_time=self._registry_time)
 
     def _on_taken_over(self, shards: Sequence[int]) -> None:
         self._sweeper.add_shards(shards)
@@ -418,7 +421,9 @@ class Coordinator:
         # Tokens expire even while the journal is unavailable.
         self.registry.apply_tokens()
         if cluster := self._journal.cluster:
+            began_at = self.clock.now()
             await self.registry.exchange(cluster)
+            self._registry_time = began_at
             last_at, self._exchanged_at = self._exchanged_at, self.clock.elapsed()
             if self._exchanged_at - last_at > self._exchange_gap_s:
                 # The other coordinators may not have saved their heartbeats yet.
@@ -857,7 +862,20 @@ class Coordinator:
             return bool(page.transactions)
 
         async with self.audit.command(audit):
-            await self.registry.remove(name, has_open_transactions, audit)
+            removed = await self.registry.remove(name, has_open_transactions, audit)
+            # Other coordinators start transactions with it until they have loaded the removal.
+            await self.wait_for_other_coordinators()
+            if await has_open_transactions():
+                await self.registry.restore(removed)
+                raise ParticipantInUse(
+                    f"open transactions call {name!r}, which another coordinator has started "
+                    "during its removal. It is registered again, but may have missed messages "
+                    "to its topics"
+                )
+
+    async def wait_for_other_coordinators(self) -> None:
+        """Return once they have loaded the registrations that were saved until now."""
+        await self.membership.wait_for_registries(self.clock.now())
 
     async def remove_instance(
         self, participant: str, instance: str, audit: AuditEntry | None = None

@@ -626,8 +626,8 @@ class Registry:
         name: str,
         has_open: Callable[[], Awaitable[bool]],
         audit: AuditEntry | None = None,
-    ) -> None:
-        """Remove a participant, with its instances and subscriptions.
+    ) -> list[Instance]:
+        """Remove a participant, with its instances and subscriptions; return the instances.
 
         Args:
             name: the participant's name.
@@ -637,6 +637,7 @@ class Registry:
         Raises UnknownParticipant, or ParticipantInUse for live instances or open transactions.
         """
         async with self._changing:
+            await self._refresh(name)
             participant = self._participants.get(name)
             if participant is None:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
@@ -658,6 +659,14 @@ class Registry:
                 raise
             self._on_removed(name)
             log.info("participant removed", participant=name)
+            return list(instances)
+
+    async def restore(self, removed: Iterable[Instance]) -> None:
+        """Undo a removal, except for instances that have registered again."""
+        async with self._changing:
+            for instance in removed:
+                if await self._objects.compare_and_set(None, instance):
+                    self._merge(instance, None)
 
     def expand_topics(
         self, branches: tuple[BranchSpec, ...], field: str = "branches"

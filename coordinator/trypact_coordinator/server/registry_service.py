@@ -166,6 +166,8 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             entry = replace(entry, actor=UNAUTHENTICATED)
         async with self._limited():
             secret, warning = await self._coordinator.register_url(instance, entry)
+        # Otherwise a message that the caller publishes next could miss the new subscriber.
+        await self._coordinator.wait_for_other_coordinators()
         warning = "; ".join(filter(None, (warning, _end_of(instance))))
         return registry_pb2.AddParticipantResponse(secret=secret, warning=warning)
 
@@ -179,6 +181,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             secret = await self._registry.rotate_secret(
                 name, request.secret, request.overlap_ms, _owner_of_url(), entry
             )
+        await self._coordinator.wait_for_other_coordinators()
         return registry_pb2.RotateSecretResponse(secret=secret)
 
     async def ListParticipants(

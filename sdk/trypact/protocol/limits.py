@@ -83,6 +83,8 @@ ACTIONS_MAX = 256
 # and then in each second.
 REGISTRATIONS_BURST_MAX = 2 * INSTANCES_MAX
 REGISTRATIONS_PER_SECOND_MAX = 10
+# A command waits so long until the other coordinators have loaded its change of a registration.
+REGISTRY_WAIT_MS_MAX = 6_000
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
 

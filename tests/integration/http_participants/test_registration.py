@@ -269,9 +269,36 @@ async def test_registration_reaches_a_copy_of_the_journal_and_all_its_coordinato
     ):
         assert [await signatures(each, service) for each in (first, second)] == [1, 1]
         await first.command("participant rotate-secret limits")
-        async with asyncio.timeout(30):
-            while await signatures(second, service) < 2:
-                pass
+        assert await signatures(second, service) == 2
+
+
+@pytest.mark.postgres
+async def test_changed_registration_applies_at_all_coordinators_when_its_command_returns(
+    service: Service, tmp_path: Path, postgres_url: str
+) -> None:
+    intervals = {"heartbeat_interval_ms": "1s", "heartbeat_timeout_ms": "10s"}
+    subscribe = "--action tell:message --topic tell:paid"
+    async with (
+        deployed(tmp_path, journal=postgres_url) as first,
+        deployed(tmp_path, None, journal=postgres_url, **intervals) as second,
+    ):
+        await second.add(service.url, subscribe, name="mail")
+        await first.add(service.url, subscribe)
+        published = await second.client.execute("pay", [trypact.message(topic="paid")], xid="m")
+        assert len(published.branches) == 2
+        await until(lambda: len(service.operations("m")) == 2)
+        while await first.json("tx list --open"):
+            pass
+
+        # The second coordinator starts a transaction before it has loaded the removal.
+        service.script["x", "confirm"] = [response(503, b"", retry_after="3600")]
+        async with second.server.coordinator.registry._changing:
+            removal = asyncio.create_task(first.command("participant remove limits", code=5))
+            await until(lambda: first.server.coordinator.registry.route("limits") is None)
+            await second.client.execute("pay", USE, xid="x", wait_until="decided")
+        assert "registered again" in (await removal).err
+        await second.client.execute("pay", USE, xid="x")
+        assert service.operations("x")[-1] == "confirm"
 
 
 @pytest.mark.postgres

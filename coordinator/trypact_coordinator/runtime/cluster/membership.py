@@ -9,8 +9,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
+from trypact.protocol import limits
 
-from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable
+from trypact_coordinator.core.errors import CoordinatorError, JournalError, JournalUnavailable
 from trypact_coordinator.ports import Cluster, Health, Member, Term
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.periodic_task import repeat
@@ -22,6 +23,8 @@ log = structlog.get_logger(__name__)
 _HEARTBEATS = 6
 # Replaces the heartbeat of a coordinator after a warning.
 _WARNED = -1
+# The coordinators follow the journal's clock only as exactly as their queries are fast.
+_CLOCK_ERROR_US = 100_000
 
 
 class Lease:
@@ -145,6 +148,27 @@ class Membership:
             and member.epoch != self._lease.epoch
             and self.heartbeat_age_s(member) < self._lease.duration_s / 2
         ]
+
+    async def wait_for_registries(self, now: int) -> None:
+        """Return once the other coordinators have loaded the registrations saved until now.
+
+        After `REGISTRY_WAIT_MS_MAX` it logs a warning and returns, because the change is durable.
+        """
+        loaded_at = now + _CLOCK_ERROR_US
+        try:
+            async with asyncio.timeout(limits.REGISTRY_WAIT_MS_MAX / 1000):
+                while any(  # noqa: ASYNC110 - only the journal has the state of other processes
+                    member.has_lease
+                    and member.epoch != self._lease.epoch
+                    and member.health.registry_time < loaded_at
+                    for member in await self.read_members()
+                ):
+                    await asyncio.sleep(self._lease.interval_s / 2)
+        except (TimeoutError, JournalError):
+            log.warning(
+                "other coordinators may not have loaded a changed registration yet",
+                remedy="check them with `trypact cluster`",
+            )
 
     def take_over_soon(self) -> None:
         """Take over shards without a holder at once, because a request needs one."""
