@@ -65,7 +65,8 @@ LIMIT_DESCRIPTIONS = {
     "ACTION_HALF_BYTES_MAX": "A participant's name, and an action's verb",
     "BRANCHES_MAX": "Branches of one transaction",
     "PAYLOAD_BYTES_MAX": "The payload of one branch",
-    "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload of the SDK, or of a request over HTTP",
+    "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload of the SDK, or of a request or "
+    "a call over HTTP",
     "JOINED_CALLS_MAX": "Calls between services that join one transaction",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
     "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",

@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import accumulate
 
 import msgspec
 from trypact.protocol import limits
@@ -23,6 +24,9 @@ _TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
 _PARTICIPANT = re.compile(r"[a-z][a-z0-9_]*")
 _encode = msgspec.msgpack.Encoder().encode
 _decode_json = msgspec.json.Decoder(msgspec.Raw).decode
+_ESCAPE = re.compile(rb"\\.")
+_DEPTH_CHANGES = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
+_NO_BRACKETS = bytes(byte for byte in range(256) if byte not in _DEPTH_CHANGES)
 _VISIBLE_ALLOWED = "visible ASCII characters (no spaces, no line breaks)"
 
 
@@ -299,6 +303,21 @@ def check_signing_secret(secret: str) -> None:
     raise InvalidArgument("secret", "is not a signing secret", allowed)
 
 
+def check_http_payload(spec: BranchSpec) -> None:
+    """Raise InvalidArgument for a payload that an HTTP participant might not be able to read.
+
+    The payload is part of each call, so the participant could not read the Cancel either.
+    """
+    if not is_json(spec.payload):
+        fault, allowed = "is not JSON", "one JSON value in UTF-8, or no payload"
+    elif _is_too_deep(spec.payload):
+        fault, allowed = "is nested too deeply", f"at most {limits.PAYLOAD_DEPTH_MAX} levels"
+    else:
+        return
+    why = f"of branch {spec.id!r} {fault}, and {spec.action} is called over HTTP"
+    raise InvalidArgument("payload", why, allowed)
+
+
 def is_json(payload: bytes) -> bool:
     """Return whether a payload is empty, or one JSON value in UTF-8."""
     try:
@@ -306,3 +325,13 @@ def is_json(payload: bytes) -> bool:
     except (ValueError, RecursionError):
         return False
     return True
+
+
+def _is_too_deep(payload: bytes) -> bool:
+    """Return whether valid JSON has more than PAYLOAD_DEPTH_MAX levels within its outermost one."""
+    most = limits.PAYLOAD_DEPTH_MAX + 1
+    if payload.count(b"[") + payload.count(b"{") <= most:
+        return False
+    without_strings = b"".join(_ESCAPE.sub(b"", payload).split(b'"')[::2])
+    changes = map(_DEPTH_CHANGES.__getitem__, without_strings.translate(None, _NO_BRACKETS))
+    return max(accumulate(changes), default=0) > most

@@ -42,13 +42,13 @@ from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.topics import fan_out
 from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
 from trypact_coordinator.core.validation import (
+    check_http_payload,
     check_id,
     check_lifetime,
     check_participant,
     check_signing_secret,
     check_size,
     check_topic,
-    is_json,
 )
 from trypact_coordinator.ports import (
     HTTP_INSTANCE,
@@ -710,9 +710,8 @@ class Registry:
                 )
             if not participant.live(now) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
-            if participant.has_url and not is_json(spec.payload):
-                why = f"of branch {spec.id!r} is not JSON, and {spec.action} is called over HTTP"
-                raise InvalidArgument("payload", why, "one JSON value in UTF-8, or no payload")
+            if participant.has_url:
+                check_http_payload(spec)
 
     def _unavailable(
         self, spec: BranchSpec, participant: ParticipantInstances

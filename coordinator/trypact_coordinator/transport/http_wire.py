@@ -5,6 +5,7 @@ status, content type and body is an answer, and no error quotes the body of anot
 """
 
 import hashlib
+import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -47,6 +48,14 @@ _STATUS_FAILURES = {
     503: (Failure.UNREACHABLE, "the participant is unavailable"),
     504: (Failure.NO_ANSWER, "a proxy has received no answer in time"),
 }
+# The usual causes of other statuses. Only some calls may get them, so the URL can be correct.
+_STATUS_HINTS = {
+    400: "the participant or its proxy cannot read the call; see their logs",
+    403: "a firewall, a login or a CSRF check rejects the call; exempt the URL",
+    413: f"the participant or its proxy must accept bodies of {limits.CALL_BYTES_MAX} bytes",
+}
+# The escapes in JSON that are no halves of surrogate pairs, in a group; or such a half.
+_ESCAPE = re.compile(r"(?i)(\\\\|\\ud[89ab]..\\ud[c-f]..)|\\ud[89a-f][0-9a-f]{2}")
 
 
 class NotJson(ValueError):
@@ -157,8 +166,8 @@ def answer_of(
             return Unknown(f"HTTP 500: {code}", _ERRORS[code])
         return Unknown("HTTP 500: see the participant's log", Failure.PARTICIPANT_ERROR)
     if status not in (200, 202, 409):
-        is_redirect = 300 <= status < 400
-        return _no_answer(status, "redirects are not followed" if is_redirect else "check the URL")
+        hint = "redirects are not followed" if 300 <= status < 400 else "check the URL"
+        return _no_answer(status, _STATUS_HINTS.get(status, hint))
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
 
 
@@ -169,7 +178,12 @@ def _parse(content_type: str, body: bytes) -> _Answer | str:
     if len(body) > ANSWER_BYTES_MAX:
         return f"the body has more than {ANSWER_BYTES_MAX} bytes"
     try:
-        return _decode_answer(body.decode())
+        text = body.decode()
+        if "\\u" in text:
+            # JavaScript writes half of a pair if a string was cut within an emoji. msgspec would
+            # reject it, and the fence would repeat this answer for ever.
+            text = _ESCAPE.sub(lambda escape: escape[1] or r"\ufffd", text)
+        return _decode_answer(text)
     except msgspec.ValidationError:
         return "the body has other fields or types than an answer"
     except (ValueError, RecursionError):

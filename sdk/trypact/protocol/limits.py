@@ -14,7 +14,7 @@ BRANCHES_MAX = 256
 # Incoming calls of services that have joined one transaction.
 JOINED_CALLS_MAX = 1024
 PAYLOAD_BYTES_MAX = 256 * 1024
-# Nesting of a payload. Python's stack would not hold much more; not checked over gRPC.
+# Nesting of a payload. Python's stack would not hold much more; not checked for gRPC alone.
 PAYLOAD_DEPTH_MAX = 64
 # All payloads of one transaction together. gRPC's limit for a message is 4 MiB.
 TRANSACTION_BYTES_MAX = 2 * 1024 * 1024

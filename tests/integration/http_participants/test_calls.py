@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import json
 import shutil
 import socket
 from collections import Counter
@@ -289,6 +290,22 @@ async def test_payload_that_is_not_json_is_rejected_before_any_call(
     assert service.calls == []
     await client.execute("pay", [trypact.message(topic="order.paid", payload={"id": 1})], xid="x")
     await until(lambda: service.operations("x") == ["deliver"])
+
+
+async def test_payload_is_nested_no_deeper_than_a_participant_can_read(
+    deployment: Deployment, service: Service
+) -> None:
+    # As deep as the SDK writes it. Brackets in strings do not count.
+    deepest: object = ["\\", '"[[', "{{"]
+    for _ in range(limits.PAYLOAD_DEPTH_MAX):
+        deepest = {"[": deepest, "empty": 0}
+    too_deep = json.dumps([deepest]).encode()
+
+    with pytest.raises(trypact.TrypactError, match="nested too deeply"):
+        await deployment.client.execute("pay", [trypact.tcc("limits.use", too_deep)])
+
+    assert service.calls == []
+    await deployment.client.execute("pay", [trypact.tcc("limits.use", deepest)])
 
 
 async def test_faults_of_tls_and_dns_have_their_codes_and_a_new_authority_needs_no_restart(

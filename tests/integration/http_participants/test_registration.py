@@ -43,6 +43,12 @@ def config(folder: Path, url: str, secret: str = 'secret-variable = "LIMITS_SECR
     return folder / "trypact.toml"
 
 
+async def all_closed(deployment: Deployment) -> None:
+    async with asyncio.timeout(60):
+        while await deployment.json("tx list --open"):
+            pass
+
+
 async def signatures(deployment: Deployment, service: Service) -> int:
     outcome = await deployment.client.execute("pay", USE)
     call = next(each for each in service.calls if each.body["xid"] == outcome.xid)
@@ -286,19 +292,17 @@ async def test_changed_registration_applies_at_all_coordinators_when_its_command
         await first.add(service.url, subscribe)
         published = await second.client.execute("pay", [trypact.message(topic="paid")], xid="m")
         assert len(published.branches) == 2
-        await until(lambda: len(service.operations("m")) == 2)
-        while await first.json("tx list --open"):
-            pass
+        await all_closed(first)
 
         # The second coordinator starts a transaction before it has loaded the removal.
-        service.script["x", "confirm"] = [response(503, b"", retry_after="3600")]
+        service.script["x", "confirm"] = [response(202, {"pending": True})] * 10_000
         async with second.server.coordinator.registry._changing:
             removal = asyncio.create_task(first.command("participant remove limits", code=5))
             await until(lambda: first.server.coordinator.registry.route("limits") is None)
             await second.client.execute("pay", USE, xid="x", wait_until="decided")
         assert "registered again" in (await removal).err
-        await second.client.execute("pay", USE, xid="x")
-        assert service.operations("x")[-1] == "confirm"
+        service.script.clear()
+        await all_closed(first)
 
 
 @pytest.mark.postgres

@@ -56,6 +56,8 @@ def test_trace_parent_cannot_add_a_header() -> None:
         (200, b'{"ok": null}', Ok()),
         (200, b'{"ok": [0.10, 1e400] }', Ok(b"[0.10, 1e400]")),
         (200, b'{"ok": 1, "expires_at": "1970-01-01T01:00:01+01:00"}', Ok(b"1", 1_000_000)),
+        (200, rb'{"ok": "\ud83d\uD83D\uDE00\\ud83d"}', Ok(rb'"\ufffd\uD83D\uDE00\\ud83d"')),
+        (200, rb'{"refused": "\ude00"}', Refused("\ufffd")),
         (200, b'{"refused": "NO"}', Refused("NO")),
         (409, b'{"refused": "NO", "failed": true}', Refused("NO", failed=True)),
         (202, b'{"pending": true}', Pending()),
@@ -100,6 +102,14 @@ def test_other_response_decides_nothing_and_is_not_quoted(
 
     assert isinstance(answer, Unknown)
     assert "secret" not in answer.error
+
+
+@pytest.mark.parametrize(("status", "remedy"), [(400, "logs"), (403, "CSRF"), (413, "bytes")])
+def test_rejection_by_a_proxy_names_its_remedy(status: int, remedy: str) -> None:
+    answer = answer_of(status, "text/html", "", b"", 0)
+
+    assert isinstance(answer, Unknown)
+    assert remedy in answer.error
 
 
 @pytest.mark.parametrize(
