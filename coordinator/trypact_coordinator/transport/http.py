@@ -9,6 +9,7 @@ followed or quoted.
 import asyncio
 import contextlib
 import os
+import random
 import socket
 import ssl
 from collections import Counter
@@ -376,7 +377,12 @@ class _Host(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """Return the addresses to which aiohttp connects."""
+        """Return the addresses to which aiohttp connects, in random order.
+
+        Otherwise each new pool would begin with the same server, even if that one is frozen.
+        """
+        addresses = await self.addresses()
+        random.shuffle(addresses)
         return [
             ResolveResult(
                 hostname=host,
@@ -386,7 +392,7 @@ class _Host(AbstractResolver):
                 proto=0,
                 flags=socket.AI_NUMERICHOST,
             )
-            for address in await self.addresses()
+            for address in addresses
         ]
 
     async def close(self) -> None:

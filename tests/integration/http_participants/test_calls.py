@@ -231,6 +231,25 @@ async def test_connection_to_a_server_that_only_fails_is_replaced(
     await deployment.client.execute("pay", USE, xid="x", timeout=30)
 
 
+async def test_new_pools_reach_other_addresses_of_a_name_when_its_first_one_is_frozen(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    addresses = [(0, (address, 0)) for address in ("127.0.0.2", "127.0.0.1")]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: addresses)
+    spec = BranchSpec("use", Kind.TCC, "limits.use")
+    call = Call("x", spec, Operation.CONFIRM, 1, Decision.CONFIRM, timeout_ms=60_000, not_after=0)
+    transport = TransportByScheme(wall_clock_us)
+
+    with socket.create_server(("127.0.0.2", service.port)):
+        try:
+            # Each endpoint has a pool, as each retry after a timeout does.
+            for number in range(40):
+                transport.send(call, Endpoint(service.url, (SECRET,), number), lambda *_: None)
+            await until(lambda: service.calls)
+        finally:
+            await transport.close()
+
+
 async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
     service: Service, tmp_path: Path
 ) -> None:
