@@ -13,7 +13,7 @@ import random
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 import aiohttp
@@ -31,6 +31,7 @@ from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
 from trypact_coordinator.ports import AnswerCallback, Endpoint, LateAnswer
+from trypact_coordinator.timers import TimerQueue
 from trypact_coordinator.transport import http_wire, wire
 from trypact_coordinator.transport.http_connector import LimitedConnector
 from trypact_coordinator.transport.permitted_endpoints import (
@@ -99,6 +100,7 @@ class HttpTransport:
         self._late: Counter[str] = Counter()
         # When each recent failure of a URL has last occurred, on the event loop's clock.
         self._failed_at: dict[tuple[str, Failure], float] = {}
+        self._timers = TimerQueue(self._on_timeout)
         self._closed = False
 
     def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
@@ -108,8 +110,8 @@ class HttpTransport:
             return
         pool = self._current.get(endpoint) or self._add_pool(endpoint)
         request = self._loop.create_task(pool.call(call))
-        timeout = self._loop.call_later(call.timeout_ms / 1000, self._on_timeout, pool, request)
-        pool.calls[request] = _PendingCall(call, done, timeout)
+        pool.calls[request] = _PendingCall(call, done)
+        self._timers.set((pool, request), call.timeout_ms / 1000)
         request.add_done_callback(partial(self._on_done, pool))
 
     async def check_endpoint(self, address: str) -> None:
@@ -144,8 +146,9 @@ class HttpTransport:
             return _CLOSED
         host = self._host(address)
         try:
-            async with asyncio.timeout(timeout_ms / 1000), host.session() as session:
-                answer = await host.post(session, b"{}", {"content-type": http_wire.JSON})
+            connector = host.connector()
+            async with asyncio.timeout(timeout_ms / 1000), connector:
+                answer = await host.post(connector, b"{}", {"content-type": http_wire.JSON})
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
             return host.answer_of(error)
         if isinstance(answer, Retry):
@@ -162,6 +165,7 @@ class HttpTransport:
             pool.may_end.set()
         if self._open:
             await asyncio.wait(self._open.values())
+        self._timers.clear()
 
     def _needs_loopback(self, url: str) -> bool:
         return url.startswith("http:") and not self._insecure
@@ -188,19 +192,22 @@ class HttpTransport:
         finally:
             del self._open[pool]
 
-    def _on_timeout(self, pool: "_Pool", request: asyncio.Task[Answer]) -> None:
-        if request.done():
-            return
+    def _on_timeout(self, key: tuple["_Pool", asyncio.Task[Answer]]) -> None:
+        """Answer a call with its timeout; the second time, stop waiting for its late answer."""
+        pool, request = key
         pending, url = pool.calls[request], pool.endpoint.address
+        if request.done() or pending.is_late:
+            request.cancel()
+            return
         pending.is_late = True
         self._late[url] += 1
         waits_s = LATE_ANSWERS_S if self._late[url] <= limits.LATE_HTTP_CALLS_MAX else 0
-        pending.timer = self._loop.call_later(waits_s, request.cancel)
+        self._timers.set(key, waits_s)
         self._answer(pool, pending, pool.host.answer_of(TimeoutError()))
 
     def _on_done(self, pool: "_Pool", request: asyncio.Task[Answer]) -> None:
         pending, url = pool.calls.pop(request), pool.endpoint.address
-        pending.timer.cancel()
+        self._timers.cancel((pool, request))
         answer = _CLOSED if request.cancelled() else request.result()
         if not pending.is_late:
             self._answer(pool, pending, answer)
@@ -232,12 +239,11 @@ class HttpTransport:
 class _PendingCall:
     """A call with a request in progress."""
 
-    __slots__ = ("call", "done", "is_late", "timer")
+    __slots__ = ("call", "done", "is_late")
 
-    def __init__(self, call: Call, done: AnswerCallback, timer: asyncio.TimerHandle) -> None:
+    def __init__(self, call: Call, done: AnswerCallback) -> None:
         self.call = call
         self.done = done
-        self.timer = timer
         # Whether it was answered with its timeout.
         self.is_late = False
 
@@ -255,7 +261,7 @@ class _Pool:
         self._old_enough_at = self._loop.time() + POOL_AGE_MIN_S
         self._has_failed = False
         self._keys = [key_of(secret) for secret in endpoint.call_keys]
-        self._session: aiohttp.ClientSession | None = None
+        self._connector: LimitedConnector | None = None
 
     def on_failure(self) -> None:
         """End the pool when it has its minimum age, which limits the rate of new connections."""
@@ -273,8 +279,8 @@ class _Pool:
         """Close the connections when all requests have ended."""
         if self.calls:
             await asyncio.wait(self.calls)
-        if self._session is not None:
-            await self._session.close()
+        if self._connector is not None:
+            await self._connector.close()
 
     async def call(self, call: Call) -> Answer:
         """Send a call and return its answer, however long that takes."""
@@ -282,17 +288,18 @@ class _Pool:
         try:
             body = http_wire.body_of(call)
             headers = http_wire.headers_of(call, body, self._keys, host.now_s())
-            self._session = self._session or host.session()
+            self._connector = self._connector or host.connector()
             may_reuse = host.has_responded
             try:
-                return await host.post(self._session, body, headers)
+                return await host.post(self._connector, body, headers)
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
                 if not may_reuse or isinstance(error, aiohttp.ClientConnectorError):
                     raise
             # The server may have closed an idle connection while the request was sent. A duplicate
             # is harmless, and Unknown would delay the call and spend its budget of attempts.
-            async with host.session() as session:
-                return await host.post(session, body, headers)
+            connector = host.connector()
+            async with connector:
+                return await host.post(connector, body, headers)
         except http_wire.NotJson as error:
             # The participant had no URL when the transaction was admitted.
             return Unknown(str(error), Failure.NO_HANDLER)
@@ -322,33 +329,25 @@ class _Host(AbstractResolver):
         self._lookups = 0
         self.has_responded = False
 
-    def session(self) -> aiohttp.ClientSession:
-        """Return a session without connections, cookies, timeouts and proxies."""
-        connector = LimitedConnector(
+    def connector(self) -> LimitedConnector:
+        """Return a pool without connections."""
+        return LimitedConnector(
             resolver=self,
             ssl=self._tls() if self._url.scheme == "https" else False,
             keepalive_timeout=IDLE_S,
             # The dispatcher limits the calls.
             limit=0,
         )
-        return aiohttp.ClientSession(
-            connector=connector,
-            headers=_HEADERS,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(),
-            auto_decompress=False,
-            trust_env=False,
-        )
 
     async def post(
-        self, session: aiohttp.ClientSession, body: bytes, headers: Mapping[str, str]
+        self, connector: LimitedConnector, body: bytes, headers: dict[str, str]
     ) -> Answer:
         """Send a request and convert its response. Raises NoTarget and the errors of aiohttp."""
         if not (self.has_responded or (self._parsed and self._parsed.name)):
             # aiohttp passes only host names to its resolver.
             await self.addresses()
-        request = session.post(self._url, data=body, headers=headers, allow_redirects=False)
-        async with request as response:
+        response = await connector.post(self._url, body, _HEADERS | headers)
+        try:
             self.has_responded = True
             content = bytearray()
             while len(content) <= http_wire.ANSWER_BYTES_MAX and not response.content.at_eof():
@@ -361,6 +360,8 @@ class _Host(AbstractResolver):
                 bytes(content),
                 self.now_s(),
             )
+        finally:
+            response.release()
 
     async def addresses(self) -> list[IpAddress]:
         """Return the addresses that may be called. Raises NoTarget."""

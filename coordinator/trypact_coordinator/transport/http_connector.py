@@ -5,21 +5,43 @@ of either would keep the event loop busy, and a surplus response would answer th
 """
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 from aiohttp.http import HttpProcessingError
+from yarl import URL
 
 from trypact_coordinator.transport.http_wire import ANSWER_BYTES_MAX
 
 # The largest answer, with room for headers and for the sizes of chunks.
 _RESPONSE_BYTES_MAX = 3 * ANSWER_BYTES_MAX
+_NO_TIMEOUT = aiohttp.ClientTimeout()
 
 
 class LimitedConnector(aiohttp.TCPConnector):
     """Limits the bytes that a connection receives for each request."""
+
+    async def post(
+        self, url: URL, body: bytes, headers: Mapping[str, str]
+    ) -> aiohttp.ClientResponse:
+        """Send a request, and return its response with an unread body. The caller releases it.
+
+        A ClientSession would add cookies, proxies, redirects and timeouts, which calls must not
+        have. Even without them, it took 8 % of the coordinator's CPU in the transfer benchmark.
+        """
+        request = aiohttp.ClientRequest("POST", url, headers=headers, data=body, loop=self._loop)
+        connection = await self.connect(request, [], _NO_TIMEOUT)
+        # Closing the response closes its connection, and also stops the sending of the body.
+        opened: Connection | aiohttp.ClientResponse = connection
+        try:
+            opened = response = await request.send(connection)
+            return await response.start(connection)
+        except BaseException:
+            opened.close()
+            raise
 
     async def connect(self, *arguments: Any, **options: Any) -> Connection:
         """Return a connection without unread data, for one request."""
@@ -31,11 +53,13 @@ class LimitedConnector(aiohttp.TCPConnector):
             limit = transport.get_protocol()
             if not isinstance(limit, _Limit):
                 transport.set_protocol(_Limit(handler, transport))
-                return connection
-            if not handler.should_close:
+            elif handler.should_close:
+                connection.close()
+                continue
+            else:
                 limit.bytes_left = _RESPONSE_BYTES_MAX
-                return connection
-            connection.close()
+            handler.set_response_params(read_until_eof=True, auto_decompress=False)
+            return connection
 
 
 class _Limit(asyncio.Protocol):

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from typing import Annotated
 
 import msgspec
@@ -17,8 +18,9 @@ from trypact.protocol.signatures import signed_headers
 from trypact.protocol.text import shorten
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Failure, Operation
+from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
 from trypact_coordinator.core.validation import is_json
 from trypact_coordinator.transport.wire import invalid_answer
 
@@ -30,6 +32,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _NULL = b"null"
 _ABSENT = msgspec.Raw()
+# Tables, because the attribute `name` of a member is slow.
+_KINDS, _OPERATIONS, _DECISIONS = (
+    {member: member.name.lower() for member in enum} for enum in (Kind, Operation, Decision)
+)
 # The codes of `{"error": CODE}`.
 _ERRORS = {
     failure.name.lower(): failure
@@ -107,12 +113,12 @@ def body_of(call: Call) -> bytes:
             call.xid,
             spec.id,
             spec.action,
-            spec.kind.name.lower(),
-            call.operation.name.lower(),
+            _KINDS[spec.kind],
+            _OPERATIONS[call.operation],
             call.attempt,
             call.timeout_ms,
             _instant(call.not_after) if call.not_after else None,
-            call.decision.name.lower() if call.operation is Operation.DELIVER else None,
+            _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
             dict(call.metadata),
             msgspec.Raw(spec.payload or _NULL),
@@ -129,7 +135,7 @@ def headers_of(call: Call, body: bytes, keys: Iterable[bytes], now_s: float) -> 
         keys: each of them signs the call.
         now_s: the machine's time, in seconds since 1970.
     """
-    operation = f"{call.xid} {call.branch.id} {call.operation.name}".encode()
+    operation = f"{call.xid} {call.branch.id} {_OPERATIONS[call.operation]}".encode()
     headers = signed_headers(keys, hashlib.sha256(operation).hexdigest()[:32], int(now_s), body)
     headers["content-type"] = JSON
     # The initiator's text is not validated, and must not make the request invalid.
@@ -228,4 +234,11 @@ def _delay_ms(retry_after: str, now_s: float) -> int | None:
 
 
 def _instant(instant_us: int) -> str:
-    return (_EPOCH + instant_us * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    seconds, microseconds = divmod(instant_us, SECOND)
+    return f"{_second(seconds)}.{microseconds:06d}Z"
+
+
+@lru_cache(maxsize=16)
+def _second(seconds: int) -> str:
+    """Format an instant without its fraction. Cached, because concurrent calls share it."""
+    return (_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S")
