@@ -278,7 +278,10 @@ def orphans(name: str, server: str, timeout: int) -> None:
         )
     for xid in found[0].orphaned_xids:
         click.echo(one_line(xid))
-    if not found[0].orphaned_xids:
+    if any(not one.HasField("renewed_at") for one in found[0].instances):
+        why = f"{name} has a URL, which reports no orphaned reservations."
+        click.echo(f"{why} Search for them with `trypact fence clean`.", err=True)
+    elif not found[0].orphaned_xids:
         click.echo(f"{name} has reported no orphaned reservations.", err=True)
 
 

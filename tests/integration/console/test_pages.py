@@ -5,11 +5,12 @@ from urllib.parse import quote
 
 import grpc
 import pytest
+from trypact.v1 import registry_pb2
 from trypact_coordinator.console import admin_api
 from trypact_coordinator.console.pages import overview
 
 from tests.integration.console.conftest import Browser, text_of
-from tests.integration.server.harness import Harness, branch
+from tests.integration.server.harness import TCC, Harness, branch
 from tests.integration.server.scripted_participant import aborts, refuses
 
 ADDRESS = f"/transaction?xid={quote('a/../b', safe='')}"
@@ -100,6 +101,20 @@ async def test_participants_page_shows_actions_and_instances(browser: Browser) -
     assert page.startswith("Participants inventory available")
     assert "reserve tcc, saga , tell message, notice" in page
     assert "inventory-1 at 127.0.0.1:" in page
+
+
+async def test_participants_page_shows_a_url_without_its_secret(
+    harness: Harness, browser: Browser
+) -> None:
+    request = registry_pb2.AddParticipantRequest(participant="web", url="http://127.0.0.1:1/calls")
+    request.actions.add(verb="use", kinds=[TCC])
+    added = await harness.registry.AddParticipant(request)
+
+    page = await browser.open("/participants")
+
+    assert "web available" in page
+    assert "Instances http://127.0.0.1:1/calls called over HTTP" in page
+    assert added.secret not in page
 
 
 async def test_pages_escape_text_of_participants_and_initiators(

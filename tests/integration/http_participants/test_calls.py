@@ -271,10 +271,32 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         await until(lambda: service.operations("x") and not len(coordinator))
         assert (await deployment.json("participant list"))[0]["breaker"] == "CLOSED"
         assert "SERVING" in (await deployment.command("participant ping limits")).out
-        assert any(
-            "limits" in labels
-            for labels in (await scrape(deployment.server.http_url)).series("branch_attempts_total")
-        )
+        metrics = await scrape(deployment.server.http_url)
+        assert any("limits" in labels for labels in metrics.series("branch_attempts_total"))
+        assert metrics("circuit_breaker_state", participant="limits") == 0
+        assert metrics("participant_orphaned_transactions", participant="limits") is None
+        assert "fence clean" in (await deployment.command("participant orphans limits")).err
+
+
+async def test_dispatcher_limits_the_calls_in_flight_to_a_url(
+    service: Service, tmp_path: Path
+) -> None:
+    release, xids = asyncio.Event(), [f"x-{n}" for n in range(5)]
+
+    async def held(_: web.Request) -> web.StreamResponse:
+        await release.wait()
+        return web.json_response({"ok": None})
+
+    service.script = {(xid, "try"): [held] for xid in xids}
+    async with deployed(tmp_path, participant_concurrency=2, call_timeout_ms="50s") as deployment:
+        await deployment.add(service.url)
+        status = deployment.server.coordinator.queue_status
+        executing = asyncio.gather(*(deployment.client.execute("pay", USE, xid=x) for x in xids))
+
+        await until(lambda: (len(service.calls), status("limits").queued) == (2, 3))
+
+        release.set()
+        await executing
 
 
 async def test_wrong_secret_gets_advice_for_http(deployment: Deployment, service: Service) -> None:
