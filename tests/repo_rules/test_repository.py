@@ -1,4 +1,4 @@
-"""Repository-wide checks: top-level folders and gRPC options."""
+"""Repository-wide checks: top-level folders, and the options of gRPC and protobuf."""
 
 import ast
 import importlib
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo_rules.repository import files, python
+from tests.repo_rules.repository import ROOT, files, python
 
 pytestmark = pytest.mark.reads_repository
 
@@ -32,3 +32,17 @@ def test_grpc_options_exist_in_the_library() -> None:
 
     assert "grpc.keepalive_time_ms" in options
     assert {name for name in options if str(name).encode() not in library} == set()
+
+
+def test_proto_files_have_options_for_go_and_java() -> None:
+    texts = {path: (ROOT / path).read_text() for path in files() if path.endswith(".proto")}
+    options = ("go_package", "java_package", "java_multiple_files")
+    missing = [
+        (path, name)
+        for path, text in texts.items()
+        for name in options
+        if path.startswith("proto/") and f"option {name} = " not in text
+    ]
+
+    assert texts
+    assert missing == []

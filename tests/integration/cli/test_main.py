@@ -18,6 +18,17 @@ def test_version_option_prints_version(capsys: pytest.CaptureFixture[str]) -> No
 
 
 @pytest.mark.processes
+def test_coordinator_without_http_imports_no_http_libraries() -> None:
+    program = (
+        "import sys, trypact_coordinator.bootstrap, trypact_coordinator.cli.serve;"
+        "sys.exit(', '.join({'aiohttp', 'starlette', 'uvicorn'} & set(sys.modules)) or 0)"
+    )
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+
+    assert ran.returncode == 0, ran.stderr
+
+
+@pytest.mark.processes
 def test_help_imports_no_large_libraries() -> None:
     program = (
         "import sys; from trypact_coordinator.cli.main import main; main(['--help']);"
