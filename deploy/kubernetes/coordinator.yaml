@@ -121,4 +121,6 @@ spec:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: trypact}
       ports: [{port: grpc}]
+    # Open to all pods for Prometheus. Transactions over HTTP use this port too, and always need a
+    # token; add `from` to admit only Prometheus and your initiators.
     - ports: [{port: http}]
