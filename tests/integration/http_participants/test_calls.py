@@ -250,6 +250,19 @@ async def test_new_pools_reach_other_addresses_of_a_name_when_its_first_one_is_f
             await transport.close()
 
 
+async def fail_a_ping(port: int) -> None:
+    """Close the connection of the next ping, because the probe misses a shorter outage."""
+    pinged = asyncio.Event()
+
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if b"webhook-signature" not in await reader.readuntil(b"\r\n\r\n"):
+            pinged.set()
+        writer.close()
+
+    async with await asyncio.start_server(close, "127.0.0.1", port):
+        await until(pinged.is_set)
+
+
 async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
     service: Service, tmp_path: Path
 ) -> None:
@@ -265,6 +278,7 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
                 await last_for(0.01)
         assert (await deployment.json("participant list"))[0]["breaker"] == "OPEN"
         assert "no connection" in (await deployment.command("participant ping limits", code=1)).out
+        await fail_a_ping(service.port)
 
         await service.start()
 
