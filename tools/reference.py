@@ -65,7 +65,8 @@ LIMIT_DESCRIPTIONS = {
     "ACTION_HALF_BYTES_MAX": "A participant's name, and an action's verb",
     "BRANCHES_MAX": "Branches of one transaction",
     "PAYLOAD_BYTES_MAX": "The payload of one branch",
-    "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload of the SDK, or of a request over HTTP",
+    "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload of the SDK, or of a request or "
+    "a call over HTTP",
     "JOINED_CALLS_MAX": "Calls between services that join one transaction",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
     "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",
@@ -118,6 +119,8 @@ LIMIT_DESCRIPTIONS = {
     "REGISTRATIONS_BURST_MAX": "Registrations and deregistrations with one token, "
     "at one coordinator in quick succession",
     "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
+    "REGISTRY_WAIT_MS_MAX": "Wait of a command until all coordinators have loaded its change "
+    "of a participant",
     "FAST_RETRIES_MAX": "Failed calls of an operation after which the shortest delay of a RETRY "
     "answer grows by 10 ms with each failure, up to 1 s",
     "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "

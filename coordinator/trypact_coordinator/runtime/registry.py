@@ -42,13 +42,13 @@ from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.topics import fan_out
 from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
 from trypact_coordinator.core.validation import (
+    check_http_payload,
     check_id,
     check_lifetime,
     check_participant,
     check_signing_secret,
     check_size,
     check_topic,
-    is_json,
 )
 from trypact_coordinator.ports import (
     HTTP_INSTANCE,
@@ -626,8 +626,8 @@ class Registry:
         name: str,
         has_open: Callable[[], Awaitable[bool]],
         audit: AuditEntry | None = None,
-    ) -> None:
-        """Remove a participant, with its instances and subscriptions.
+    ) -> list[Instance]:
+        """Remove a participant, with its instances and subscriptions; return the instances.
 
         Args:
             name: the participant's name.
@@ -637,6 +637,7 @@ class Registry:
         Raises UnknownParticipant, or ParticipantInUse for live instances or open transactions.
         """
         async with self._changing:
+            await self._refresh(name)
             participant = self._participants.get(name)
             if participant is None:
                 raise UnknownParticipant(f"no participant {name!r} is registered")
@@ -658,6 +659,14 @@ class Registry:
                 raise
             self._on_removed(name)
             log.info("participant removed", participant=name)
+            return list(instances)
+
+    async def restore(self, removed: Iterable[Instance]) -> None:
+        """Undo a removal, except for instances that have registered again."""
+        async with self._changing:
+            for instance in removed:
+                if await self._objects.compare_and_set(None, instance):
+                    self._merge(instance, None)
 
     def expand_topics(
         self, branches: tuple[BranchSpec, ...], field: str = "branches"
@@ -701,9 +710,8 @@ class Registry:
                 )
             if not participant.live(now) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
-            if participant.has_url and not is_json(spec.payload):
-                why = f"of branch {spec.id!r} is not JSON, and {spec.action} is called over HTTP"
-                raise InvalidArgument("payload", why, "one JSON value in UTF-8, or no payload")
+            if participant.has_url:
+                check_http_payload(spec)
 
     def _unavailable(
         self, spec: BranchSpec, participant: ParticipantInstances

@@ -5,9 +5,11 @@ status, content type and body is an answer, and no error quotes the body of anot
 """
 
 import hashlib
+import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from functools import lru_cache
 from typing import Annotated
 
 import msgspec
@@ -16,8 +18,9 @@ from trypact.protocol.signatures import signed_headers
 from trypact.protocol.text import shorten
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
+from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Failure, Operation
+from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
 from trypact_coordinator.core.validation import is_json
 from trypact_coordinator.transport.wire import invalid_answer
 
@@ -29,6 +32,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _NULL = b"null"
 _ABSENT = msgspec.Raw()
+# Tables, because the attribute `name` of a member is slow.
+_KINDS, _OPERATIONS, _DECISIONS = (
+    {member: member.name.lower() for member in enum} for enum in (Kind, Operation, Decision)
+)
 # The codes of `{"error": CODE}`.
 _ERRORS = {
     failure.name.lower(): failure
@@ -47,6 +54,14 @@ _STATUS_FAILURES = {
     503: (Failure.UNREACHABLE, "the participant is unavailable"),
     504: (Failure.NO_ANSWER, "a proxy has received no answer in time"),
 }
+# The usual causes of other statuses. Only some calls may get them, so the URL can be correct.
+_STATUS_HINTS = {
+    400: "the participant or its proxy cannot read the call; see their logs",
+    403: "a firewall, a login or a CSRF check rejects the call; exempt the URL",
+    413: f"the participant or its proxy must accept bodies of {limits.CALL_BYTES_MAX} bytes",
+}
+# The escapes in JSON that are no halves of surrogate pairs, in a group; or such a half.
+_ESCAPE = re.compile(r"(?i)(\\\\|\\ud[89ab]..\\ud[c-f]..)|\\ud[89a-f][0-9a-f]{2}")
 
 
 class NotJson(ValueError):
@@ -98,12 +113,12 @@ def body_of(call: Call) -> bytes:
             call.xid,
             spec.id,
             spec.action,
-            spec.kind.name.lower(),
-            call.operation.name.lower(),
+            _KINDS[spec.kind],
+            _OPERATIONS[call.operation],
             call.attempt,
             call.timeout_ms,
             _instant(call.not_after) if call.not_after else None,
-            call.decision.name.lower() if call.operation is Operation.DELIVER else None,
+            _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
             dict(call.metadata),
             msgspec.Raw(spec.payload or _NULL),
@@ -120,7 +135,7 @@ def headers_of(call: Call, body: bytes, keys: Iterable[bytes], now_s: float) -> 
         keys: each of them signs the call.
         now_s: the machine's time, in seconds since 1970.
     """
-    operation = f"{call.xid} {call.branch.id} {call.operation.name}".encode()
+    operation = f"{call.xid} {call.branch.id} {_OPERATIONS[call.operation]}".encode()
     headers = signed_headers(keys, hashlib.sha256(operation).hexdigest()[:32], int(now_s), body)
     headers["content-type"] = JSON
     # The initiator's text is not validated, and must not make the request invalid.
@@ -157,8 +172,8 @@ def answer_of(
             return Unknown(f"HTTP 500: {code}", _ERRORS[code])
         return Unknown("HTTP 500: see the participant's log", Failure.PARTICIPANT_ERROR)
     if status not in (200, 202, 409):
-        is_redirect = 300 <= status < 400
-        return _no_answer(status, "redirects are not followed" if is_redirect else "check the URL")
+        hint = "redirects are not followed" if 300 <= status < 400 else "check the URL"
+        return _no_answer(status, _STATUS_HINTS.get(status, hint))
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
 
 
@@ -174,7 +189,12 @@ def _parse(content_type: str, body: bytes) -> _Answer | str:
     if len(body) > ANSWER_BYTES_MAX:
         return f"the body has more than {ANSWER_BYTES_MAX} bytes"
     try:
-        return _decode_answer(body.decode())
+        text = body.decode()
+        if "\\u" in text:
+            # JavaScript writes half of a pair if a string was cut within an emoji. msgspec would
+            # reject it, and the fence would repeat this answer for ever.
+            text = _ESCAPE.sub(lambda escape: escape[1] or r"\ufffd", text)
+        return _decode_answer(text)
     except msgspec.ValidationError:
         return "the body has other fields or types than an answer"
     except (ValueError, RecursionError):
@@ -219,4 +239,11 @@ def _delay_ms(retry_after: str, now_s: float) -> int | None:
 
 
 def _instant(instant_us: int) -> str:
-    return (_EPOCH + instant_us * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    seconds, microseconds = divmod(instant_us, SECOND)
+    return f"{_second(seconds)}.{microseconds:06d}Z"
+
+
+@lru_cache(maxsize=16)
+def _second(seconds: int) -> str:
+    """Format an instant without its fraction. Cached, because concurrent calls share it."""
+    return (_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S")

@@ -14,7 +14,7 @@ BRANCHES_MAX = 256
 # Incoming calls of services that have joined one transaction.
 JOINED_CALLS_MAX = 1024
 PAYLOAD_BYTES_MAX = 256 * 1024
-# Nesting of a payload. Python's stack would not hold much more; not checked over gRPC.
+# Nesting of a payload. Python's stack would not hold much more; not checked for gRPC alone.
 PAYLOAD_DEPTH_MAX = 64
 # All payloads of one transaction together. gRPC's limit for a message is 4 MiB.
 TRANSACTION_BYTES_MAX = 2 * 1024 * 1024
@@ -83,6 +83,8 @@ ACTIONS_MAX = 256
 # and then in each second.
 REGISTRATIONS_BURST_MAX = 2 * INSTANCES_MAX
 REGISTRATIONS_PER_SECOND_MAX = 10
+# A command waits so long until the other coordinators have loaded its change of a registration.
+REGISTRY_WAIT_MS_MAX = 6_000
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
 # The branches that one Inspect names, and the rows and the cursor of its answer.

@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import json
 import shutil
 import socket
 from collections import Counter
@@ -230,6 +231,38 @@ async def test_connection_to_a_server_that_only_fails_is_replaced(
     await deployment.client.execute("pay", USE, xid="x", timeout=30)
 
 
+async def test_new_pools_reach_other_addresses_of_a_name_when_its_first_one_is_frozen(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    addresses = [(0, (address, 0)) for address in ("127.0.0.2", "127.0.0.1")]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: addresses)
+    spec = BranchSpec("use", Kind.TCC, "limits.use")
+    call = Call("x", spec, Operation.CONFIRM, 1, Decision.CONFIRM, timeout_ms=60_000, not_after=0)
+    transport = TransportByScheme(wall_clock_us)
+
+    with socket.create_server(("127.0.0.2", service.port)):
+        try:
+            # Each endpoint has a pool, as each retry after a timeout does.
+            for number in range(40):
+                transport.send(call, Endpoint(service.url, (SECRET,), number), lambda *_: None)
+            await until(lambda: service.calls)
+        finally:
+            await transport.close()
+
+
+async def fail_a_ping(port: int) -> None:
+    """Close the connection of the next ping, because the probe misses a shorter outage."""
+    pinged = asyncio.Event()
+
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if b"webhook-signature" not in await reader.readuntil(b"\r\n\r\n"):
+            pinged.set()
+        writer.close()
+
+    async with await asyncio.start_server(close, "127.0.0.1", port):
+        await until(pinged.is_set)
+
+
 async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
     service: Service, tmp_path: Path
 ) -> None:
@@ -245,16 +278,39 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
                 await last_for(0.01)
         assert (await deployment.json("participant list"))[0]["breaker"] == "OPEN"
         assert "no connection" in (await deployment.command("participant ping limits", code=1)).out
+        await fail_a_ping(service.port)
 
         await service.start()
 
         await until(lambda: service.operations("x") and not len(coordinator))
         assert (await deployment.json("participant list"))[0]["breaker"] == "CLOSED"
         assert "SERVING" in (await deployment.command("participant ping limits")).out
-        assert any(
-            "limits" in labels
-            for labels in (await scrape(deployment.server.http_url)).series("branch_attempts_total")
-        )
+        metrics = await scrape(deployment.server.http_url)
+        assert any("limits" in labels for labels in metrics.series("branch_attempts_total"))
+        assert metrics("circuit_breaker_state", participant="limits") == 0
+        assert metrics("participant_orphaned_transactions", participant="limits") is None
+        assert "fence clean" in (await deployment.command("participant orphans limits")).err
+
+
+async def test_dispatcher_limits_the_calls_in_flight_to_a_url(
+    service: Service, tmp_path: Path
+) -> None:
+    release, xids = asyncio.Event(), [f"x-{n}" for n in range(5)]
+
+    async def held(_: web.Request) -> web.StreamResponse:
+        await release.wait()
+        return web.json_response({"ok": None})
+
+    service.script = {(xid, "try"): [held] for xid in xids}
+    async with deployed(tmp_path, participant_concurrency=2, call_timeout_ms="50s") as deployment:
+        await deployment.add(service.url)
+        status = deployment.server.coordinator.queue_status
+        executing = asyncio.gather(*(deployment.client.execute("pay", USE, xid=x) for x in xids))
+
+        await until(lambda: (len(service.calls), status("limits").queued) == (2, 3))
+
+        release.set()
+        await executing
 
 
 async def test_wrong_secret_gets_advice_for_http(deployment: Deployment, service: Service) -> None:
@@ -289,6 +345,22 @@ async def test_payload_that_is_not_json_is_rejected_before_any_call(
     assert service.calls == []
     await client.execute("pay", [trypact.message(topic="order.paid", payload={"id": 1})], xid="x")
     await until(lambda: service.operations("x") == ["deliver"])
+
+
+async def test_payload_is_nested_no_deeper_than_a_participant_can_read(
+    deployment: Deployment, service: Service
+) -> None:
+    # As deep as the SDK writes it. Brackets in strings do not count.
+    deepest: object = ["\\", '"[[', "{{"]
+    for _ in range(limits.PAYLOAD_DEPTH_MAX):
+        deepest = {"[": deepest, "empty": 0}
+    too_deep = json.dumps([deepest]).encode()
+
+    with pytest.raises(trypact.TrypactError, match="nested too deeply"):
+        await deployment.client.execute("pay", [trypact.tcc("limits.use", too_deep)])
+
+    assert service.calls == []
+    await deployment.client.execute("pay", [trypact.tcc("limits.use", deepest)])
 
 
 async def test_faults_of_tls_and_dns_have_their_codes_and_a_new_authority_needs_no_restart(

@@ -43,6 +43,12 @@ def config(folder: Path, url: str, secret: str = 'secret-variable = "LIMITS_SECR
     return folder / "trypact.toml"
 
 
+async def all_closed(deployment: Deployment) -> None:
+    async with asyncio.timeout(60):
+        while await deployment.json("tx list --open"):
+            pass
+
+
 async def signatures(deployment: Deployment, service: Service) -> int:
     outcome = await deployment.client.execute("pay", USE)
     call = next(each for each in service.calls if each.body["xid"] == outcome.xid)
@@ -165,7 +171,7 @@ async def test_url_belongs_to_its_token_unless_an_administrator_has_registered_i
 
         assert await owners() == []
         assert "ends with the token of 'own'" in (await deployment.add(service.url, token=own)).err
-        for line in (f"{ADD} http://127.0.0.1:1/", "participant rotate-secret limits"):
+        for line in (f"{ADD} http://127.0.0.1:1/trypact", "participant rotate-secret limits"):
             assert "registered by 'own'" in (await command(line, other, code=3)).err
 
         # Its successor keeps the secret during an overlap. Without one, a thief may have it.
@@ -183,7 +189,7 @@ async def test_url_belongs_to_its_token_unless_an_administrator_has_registered_i
         await deployment.add(service.url, token=once)
         await command("token revoke once", admin)
         assert await owners() == ["once"]
-        await command(f"{ADD} http://127.0.0.1:1/", other, code=3)
+        await command(f"{ADD} http://127.0.0.1:1/trypact", other, code=3)
 
 
 async def test_methods_for_processes_neither_return_the_secret_nor_change_the_url(
@@ -193,7 +199,7 @@ async def test_methods_for_processes_neither_return_the_secret_nor_change_the_ur
     _, token = await harness.coordinator.tokens.create("limits", ["participant:limits"], "test")
     metadata = (("authorization", f"Bearer {token}"),)
     actions = [registry_pb2.Action(verb="use", kinds=[TCC])]
-    url = "http://127.0.0.1:1/"
+    url = "http://127.0.0.1:1/trypact"
     request = registry_pb2.AddParticipantRequest(participant="limits", url=url, actions=actions)
     secret = (await registry.AddParticipant(request, metadata=metadata)).secret
 
@@ -269,9 +275,34 @@ async def test_registration_reaches_a_copy_of_the_journal_and_all_its_coordinato
     ):
         assert [await signatures(each, service) for each in (first, second)] == [1, 1]
         await first.command("participant rotate-secret limits")
-        async with asyncio.timeout(30):
-            while await signatures(second, service) < 2:
-                pass
+        assert await signatures(second, service) == 2
+
+
+@pytest.mark.postgres
+async def test_changed_registration_applies_at_all_coordinators_when_its_command_returns(
+    service: Service, tmp_path: Path, postgres_url: str
+) -> None:
+    intervals = {"heartbeat_interval_ms": "1s", "heartbeat_timeout_ms": "10s"}
+    subscribe = "--action tell:message --topic tell:paid"
+    async with (
+        deployed(tmp_path, journal=postgres_url) as first,
+        deployed(tmp_path, None, journal=postgres_url, **intervals) as second,
+    ):
+        await second.add(service.url, subscribe, name="mail")
+        await first.add(service.url, subscribe)
+        published = await second.client.execute("pay", [trypact.message(topic="paid")], xid="m")
+        assert len(published.branches) == 2
+        await all_closed(first)
+
+        # The second coordinator starts a transaction before it has loaded the removal.
+        service.script["x", "confirm"] = [response(202, {"pending": True})] * 10_000
+        async with second.server.coordinator.registry._changing:
+            removal = asyncio.create_task(first.command("participant remove limits", code=5))
+            await until(lambda: first.server.coordinator.registry.route("limits") is None)
+            await second.client.execute("pay", USE, xid="x", wait_until="decided")
+        assert "registered again" in (await removal).err
+        service.script.clear()
+        await all_closed(first)
 
 
 @pytest.mark.postgres
