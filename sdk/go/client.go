@@ -81,7 +81,8 @@ type Transaction struct {
 	}
 }
 
-// Error is a final response of the coordinator.
+// Error is a final response of the coordinator. Only an Error with a Transaction means that the
+// transaction is cancelled. Any other rejects this request, but not earlier ones with the same xid.
 type Error struct {
 	Xid         string
 	Status      int

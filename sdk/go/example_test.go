@@ -2,11 +2,25 @@ package trypact_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 
 	"trypact.example/trypact"
 )
+
+// The existing business code of a service.
+var (
+	Reserve, Ship, Restock func(ctx context.Context, tx *sql.Tx, item struct{ SKU string }) error
+	ErrOutOfStock          = errors.New("out of stock")
+	stock                  *trypact.Participant
+)
+
+func ExampleTryOf() {
+	stock.RefuseOn(ErrOutOfStock, "OUT_OF_STOCK")
+	trypact.TCC(stock, "stock.reserve",
+		trypact.TryOf(Reserve), trypact.HandlerOf(Ship), trypact.HandlerOf(Restock))
+}
 
 func ExampleClient_Execute() {
 	ctx := context.Background()
@@ -23,9 +37,9 @@ func ExampleClient_Execute() {
 	switch {
 	case err == nil:
 		fmt.Println("confirmed")
-	case errors.As(err, &final):
-		fmt.Println(final.Code, final.Reason)
+	case errors.As(err, &final) && final.Transaction != nil:
+		fmt.Println("cancelled:", final.Reason)
 	default:
-		fmt.Println(err) // the outcome is unknown: repeat the request with the same xid
+		fmt.Println(err) // rejected, or the outcome is unknown: keep the xid
 	}
 }

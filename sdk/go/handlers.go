@@ -76,6 +76,38 @@ type Expiring struct {
 	At     time.Time
 }
 
+// TryOf returns a Try without a result that calls existing business code with the payload.
+func TryOf[P any](business func(context.Context, *sql.Tx, P) error) TryHandler[P] {
+	return withoutResult(HandlerOf(business))
+}
+
+// HandlerOf returns a Confirm, Cancel or Deliver that calls existing code with the payload.
+func HandlerOf[P any](business func(context.Context, *sql.Tx, P) error) Handler[P] {
+	return func(ctx context.Context, tx *sql.Tx, call Call[P]) error {
+		return business(ctx, tx, call.Payload)
+	}
+}
+
+// RefuseOn refuses a Try whose error matches target, as [errors.Is] defines it, so that business
+// code needs no [Refusal].
+func (p *Participant) RefuseOn(target error, reason string) {
+	p.refusals = append(p.refusals, refusalRule{target, reason})
+}
+
+type refusalRule struct {
+	target error
+	reason string
+}
+
+func (p *Participant) orRefusal(err error) error {
+	for _, rule := range p.refusals {
+		if err != nil && errors.Is(err, rule.target) {
+			return Refuse(rule.reason)
+		}
+	}
+	return err
+}
+
 // TCC serves an action such as "limits.use": try reserves, confirm uses, and cancel releases.
 func TCC[P any](p *Participant, action string, try TryHandler[P], confirm, cancel Handler[P]) {
 	serve(p, route{action, "tcc", "try"}, try)

@@ -17,6 +17,8 @@ const (
 	// Above the largest call, whose payload has at most 256 KiB.
 	bodyBytesMax  = 1 << 20
 	reportTimeout = 5 * time.Second
+	// The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
+	ping = "{}"
 )
 
 // Participant is the [http.Handler] for the calls of the coordinator. Add its actions with [TCC],
@@ -28,6 +30,7 @@ type Participant struct {
 	fence    fence
 	key      []byte
 	handlers map[route]TryHandler[json.RawMessage]
+	refusals []refusalRule
 }
 
 // NewParticipant returns a participant whose handlers run in transactions of db, which must have
@@ -38,7 +41,7 @@ func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant, e
 		return nil, err
 	}
 	handlers := map[route]TryHandler[json.RawMessage]{}
-	return &Participant{slog.Default(), NewClient(), fence{db, dialect}, key, handlers}, nil
+	return &Participant{slog.Default(), NewClient(), fence{db, dialect}, key, handlers, nil}, nil
 }
 
 // ServeHTTP verifies a call, runs its handler unless the fence has the answer, and responds.
@@ -61,6 +64,8 @@ func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		reject(http.StatusBadRequest, err)
 	} else if len(body) > bodyBytesMax {
 		reject(http.StatusRequestEntityTooLarge, errors.New("the body is larger than 1 MiB"))
+	} else if string(body) == ping {
+		w.WriteHeader(http.StatusUnauthorized)
 	} else if err := verify(p.key, r.Header, body, time.Now()); err != nil {
 		reject(http.StatusUnauthorized, err)
 	} else if json.Unmarshal(body, &envelope) != nil || envelope.Payload == nil {
@@ -98,6 +103,9 @@ func (p *Participant) answer(request context.Context, call rawCall, body string)
 			return p.fence.call(ctx, tx, "trypact_try_result", body)
 		}
 		result, err := handler(ctx, tx, call)
+		if call.Operation == "try" {
+			err = p.orRefusal(err)
+		}
 		answer, err = p.store(ctx, tx, body, result, err)
 		return err
 	})

@@ -205,6 +205,9 @@ func TestParticipantRejectsBadRequestsBeforeTheFence(t *testing.T) {
 	b := newBank(t, trypact.PostgreSQL)
 	b.db.Close()
 	body, now := b.body("bank.debit", "tcc", "try", "null"), time.Now()
+	if b.expect(httptest.NewRequest("POST", "/", strings.NewReader("{}")), "401"); b.log.Len() > 0 {
+		t.Error("the coordinator's ping is logged")
+	}
 	forged := signed(body, now)
 	forged.Header.Set("webhook-id", "other")
 	b.expect(forged, "401")
@@ -236,6 +239,28 @@ func TestRefusalRollsBackAndIsFinal(t *testing.T) {
 			b.t.Fatal(w.Body)
 		}
 	})
+}
+
+func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
+	b, soldOut := newBank(t, trypact.PostgreSQL), errors.New("sold out")
+	failure := fmt.Errorf("wrapped: %w", soldOut)
+	business := func(_ context.Context, tx *sql.Tx, payload amount) error {
+		return errors.Join(b.write(tx, fmt.Sprint(payload.Cents)), failure)
+	}
+	b.RefuseOn(soldOut, "SOLD_OUT")
+	trypact.Saga(b.Participant, "bank.sell", trypact.TryOf(business), trypact.HandlerOf(business))
+	sell := func(operation string) *http.Request {
+		return signed(b.body("bank.sell", "saga", operation, `{"cents": 5}`), time.Now())
+	}
+	b.expect(sell("try"), `200 {"refused": "SOLD_OUT"}`)
+	b.expectEffects("")
+	b.xid, failure = b.xid+"again", errors.New("another error")
+	b.expect(sell("try"), "500")
+	failure = nil
+	b.expect(sell("try"), `200 {"ok": null}`)
+	failure = soldOut
+	b.expect(sell("cancel"), "500")
+	b.expectEffects("5")
 }
 
 func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
