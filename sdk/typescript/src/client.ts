@@ -65,7 +65,10 @@ export interface Interactive {
   rollback(reason?: string, options?: DecisionOptions): Promise<Transaction>;
 }
 
-/** A final response of the coordinator. */
+/**
+ * A final response of the coordinator. Only an error with a `transaction` means that the
+ * transaction is cancelled. Any other rejects this request, but not earlier ones with the same xid.
+ */
 export class TrypactError extends Error {
   override readonly name = "TrypactError";
 

@@ -45,6 +45,9 @@ interface MySqlConnection {
   destroy(): void;
 }
 
+// Methods of mysql2. In MySQL, BEGIN commits the current transaction.
+const ENDS_TRANSACTION = new Set<string | symbol>(["beginTransaction", "commit", "rollback"]);
+
 export class Fence<C> {
   readonly #open: () => Promise<Session<C>>;
 
@@ -59,14 +62,16 @@ export class Fence<C> {
   }
 
   /**
-   * Runs `work` in a local transaction, and commits unless it throws. The signal ends only the wait
-   * for the begin, so that a connection that has died silently in the pool is replaced.
+   * Runs `work` in a local transaction, and commits unless it throws. The signal has an effect only
+   * until the begin: a call that was abandoned in the pool's queue does not run, and a connection
+   * that has died silently in the pool is replaced.
    */
   async transact<T>(work: (session: Session<C>) => Promise<T>, signal?: AbortSignal): Promise<T> {
     const session = await this.#open().catch(unavailable);
-    let isBroken = true;
+    let isBroken = !signal?.aborted;
     try {
       await new Promise((resolve, reject) => {
+        signal?.throwIfAborted();
         signal?.addEventListener("abort", () => reject(signal.reason));
         session.begin().then(resolve, reject);
       }).catch(unavailable);
@@ -81,6 +86,33 @@ export class Fence<C> {
     } finally {
       await session.release(isBroken);
     }
+  }
+}
+
+/**
+ * Runs business code with a connection that it can neither release nor use after its end. When one
+ * function in a `Promise.all` throws, the others continue, and their statements would otherwise run
+ * after the rollback: in autocommit mode, or in the transaction of the connection's next user.
+ */
+export async function lend<C, T>(connection: C, business: (db: C) => Promise<T>): Promise<T> {
+  let hasEnded = false;
+  const db = new Proxy(connection as C & object, {
+    get(target, name) {
+      const value: unknown = Reflect.get(target, name);
+      if (typeof value !== "function" || name === "constructor") return value;
+      return (...values: unknown[]) => {
+        if (hasEnded) throw new Error("trypact: the handler has ended, so its connection is gone");
+        if (ENDS_TRANSACTION.has(name)) {
+          throw new Error(`trypact: a handler must not call ${String(name)}; the fence does that`);
+        }
+        return name === "release" ? undefined : value.apply(target, values);
+      };
+    },
+  });
+  try {
+    return await business(db);
+  } finally {
+    hasEnded = true;
   }
 }
 
@@ -119,11 +151,13 @@ function postgresSession<C>(connection: C & PostgresConnection): Session<C> {
 }
 
 function mysqlSession<C>(connection: C & MySqlConnection): Session<C> {
+  let hasBegun = false;
   return {
     connection,
     // A deadlock ends the transaction. If a handler ignores that error, autocommit would make its
     // next statements permanent without the fence row.
     async begin() {
+      hasBegun = true;
       await connection.query("SET @trypact_autocommit = @@autocommit, autocommit = 0");
       await connection.query("BEGIN");
     },
@@ -136,6 +170,7 @@ function mysqlSession<C>(connection: C & MySqlConnection): Session<C> {
     },
     async release(isBroken) {
       if (isBroken) return connection.destroy();
+      if (!hasBegun) return connection.release();
       await connection.query("SET autocommit = IF(@trypact_autocommit, 1, 0)").then(
         () => connection.release(),
         () => connection.destroy(),

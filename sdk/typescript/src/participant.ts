@@ -1,7 +1,7 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 
 import { Client } from "./client.js";
-import { DatabaseUnavailable, Fence } from "./fence.js";
+import { DatabaseUnavailable, Fence, lend } from "./fence.js";
 import type { MySqlPool, PostgresPool, Session } from "./fence.js";
 import { parse, stringify } from "./json.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
@@ -9,6 +9,8 @@ import { type Header, keyOf, signatureFault } from "./signature.js";
 // Above the largest call, whose payload has at most 256 KiB.
 const BODY_BYTES_MAX = 1 << 20;
 const REPORT_TIMEOUT_MS = 5000;
+// The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
+const PING = Buffer.from("{}");
 
 /** Identifies an operation. Store it to complete a pending operation. */
 export interface Key {
@@ -35,7 +37,7 @@ export interface Call<P> extends Key {
 }
 
 /**
- * Writes the effect of an operation with `db`, and must neither commit, roll back nor release it.
+ * Writes the effect of an operation with `db`, and must neither commit nor roll back.
  * If it throws, its writes are rolled back and the call is repeated. The result of a Try is any
  * JSON value of at most 64 KiB.
  */
@@ -169,7 +171,7 @@ export class Participant<C> {
       if (status !== null) throw new NotPending(status);
       // The release fails if the transaction has ended within the effect, as after a deadlock.
       await run("SAVEPOINT trypact");
-      await effect?.(connection);
+      if (effect) await lend(connection, effect);
       await run("RELEASE SAVEPOINT trypact");
     });
     await this.#client
@@ -212,6 +214,7 @@ export class Participant<C> {
     const bytes = await read(chunks).catch(() => null);
     if (!bytes) return reject(400, "the body is incomplete");
     if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 1 MiB");
+    if (bytes.equals(PING)) return [401, {}, ""];
     const fault = signatureFault(this.#key, header, bytes);
     if (fault) return reject(401, fault);
     const body = bytes.toString();
@@ -244,7 +247,7 @@ export class Participant<C> {
   ) {
     const run = async (session: Session<C>) => {
       const tryResult = async () => parse(`${await session.call("trypact_try_result", body)}`);
-      const result = await handler(session.connection, { ...call, tryResult });
+      const result = await lend(session.connection, (db) => handler(db, { ...call, tryResult }));
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;
       if (result === PENDING) return session.call("trypact_pending", body);

@@ -10,6 +10,6 @@ try {
   await new Client().execute("booking", branches, { xid: "booking-17" });
   console.log("confirmed");
 } catch (error) {
-  if (error instanceof TrypactError) console.log(error.code, error.reason);
-  else throw error; // the outcome is unknown: repeat the request with the same xid
+  if (error instanceof TrypactError && error.transaction) console.log("cancelled:", error.reason);
+  else throw error; // rejected, or the outcome is unknown: keep the xid
 }

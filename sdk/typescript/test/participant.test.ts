@@ -32,6 +32,7 @@ async function abort(bank: Bank, db: Db) {
 const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]> = {
   throws: [() => Promise.reject(new Error("secret")), FAILED],
   "rolls back": [(_, db) => db.query("ROLLBACK"), FAILED],
+  "calls commit": [(_, db) => (db as mysql.PoolConnection).commit(), FAILED],
   "returns NaN": [async () => NaN, FAILED],
   "ignores an error": [
     (bank, db) => abort(bank, db).then(() => bank.write(db, "late").then(ignore, ignore)),
@@ -91,6 +92,40 @@ for (const dialect of DIALECTS) {
     });
   }
 
+  test(`rest of a refused Promise.all writes nothing on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    let rest: Promise<unknown> = Promise.resolve();
+    bank.finishTry = (db) => {
+      rest = db.query("SELECT 1").then(() => bank.write(db, "late"));
+      return Promise.all([rest, Promise.reject(new Refuse("NO"))]);
+    };
+    assert.equal(await bank.call("try"), '200 {"refused":"NO"}');
+    await rest.catch(ignore);
+    assert.deepEqual(await bank.effects(), []);
+  });
+
+  test(`handler cannot return its transaction to the pool on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    let read: Promise<unknown> = Promise.resolve();
+    bank.finishTry = async (db) => {
+      (db as pg.PoolClient).release();
+      read = bank.effects();
+      await db.query("SELECT 1");
+      throw new Refuse("NO");
+    };
+    assert.deepEqual([await bank.call("try"), await read], ['200 {"refused":"NO"}', []]);
+  });
+
+  test(`call that is abandoned in the pool's queue does not run on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    const abandoned = await bank.fetch({
+      ...signed(bank.body("try")),
+      signal: AbortSignal.abort(),
+    });
+    assert.deepEqual([abandoned.status, await bank.effects()], [500, []]);
+    if (dialect === "MySQL") assert.deepEqual(await bank.column("SELECT @@autocommit"), [1]);
+  });
+
   test(`handler that commits is neither ok nor repeated on ${dialect}`, async (t) => {
     const bank = new Bank(t, dialect);
     bank.finishTry = (db) => db.query("COMMIT").then(ignore);
@@ -141,6 +176,10 @@ test("participant rejects bad requests before the fence", async (t) => {
   const bank = new Bank(t);
   const url = await serve(t, bank.participant.listener);
   const body = bank.body("try");
+  assert.deepEqual(
+    [(await fetch(url, { method: "POST", body: "{}" })).status, bank.log],
+    [401, []],
+  );
   const requests: [RequestInit, number][] = [
     [{ ...signed(body), body: `${body} ` }, 401],
     [signed(body, 360), 401],
@@ -174,7 +213,9 @@ test("failed commit is not ok", async (t) => {
   const deferred = `CREATE TEMP TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
     INSERT INTO once VALUES (1), (1)`;
   // A statement that is not awaited, and fails between trypact_ok and the commit.
-  const stray = (db: Db) => void db.query("SELECT 1").then(() => abort(bank, db));
+  let unguarded: Db;
+  (bank.pool as pg.Pool).on("acquire", (client) => (unguarded = client));
+  const stray = (db: Db) => void db.query("SELECT 1").then(() => abort(bank, unguarded));
   for (bank.finishTry of [
     (db: Db) => db.query(deferred).then(ignore),
     async (db: Db) => stray(db),
