@@ -19,7 +19,6 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeoutException;
 import trypact.TrypactException.Cancelled;
-import trypact.TrypactException.OutcomeUnknown;
 
 /** Starts transactions. It is thread-safe, and repeats each request with the same xid. */
 public final class Client {
@@ -50,8 +49,12 @@ public final class Client {
     this(url, token, deadline, HttpClient.newHttpClient());
   }
 
-  /** The HTTP client can set a proxy or the trusted certificates. */
+  /** The HTTP client can set a proxy or the trusted certificates, but must follow no redirects. */
   public Client(String url, String token, Duration deadline, HttpClient http) {
+    // A redirect could turn the request into a GET, whose status 200 confirms nothing.
+    if (http.followRedirects() != HttpClient.Redirect.NEVER) {
+      throw new IllegalArgumentException("the HttpClient follows redirects; use Redirect.NEVER");
+    }
     this.url = url.replaceFirst("/+$", "");
     this.token = token == null ? "" : token.strip();
     this.deadline = deadline;
@@ -164,6 +167,6 @@ public final class Client {
     String detail = problem.path("detail").asText();
     return CANCELLED.contains(code)
         ? new Cancelled(xid, code, detail, problem.path("reason").asText())
-        : new TrypactException(xid, code, detail, null);
+        : new TrypactException(xid, code, detail);
   }
 }

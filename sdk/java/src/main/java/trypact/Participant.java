@@ -14,6 +14,7 @@ import java.io.InputStream;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Arrays;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -35,6 +36,8 @@ public final class Participant {
   static final int BODY_BYTES_MAX = 1 << 20;
   private static final System.Logger LOG = System.getLogger("trypact");
   private static final String JSON = "application/json";
+  // The unsigned body with which the coordinator checks the URL. Its rejection is not logged.
+  private static final byte[] PING = {'{', '}'};
 
   private final Transactions transactions;
   private final Signatures signatures;
@@ -102,10 +105,13 @@ public final class Participant {
     if (bytes.length > BODY_BYTES_MAX) {
       return error(413, "body_too_large");
     }
+    if (Arrays.equals(bytes, PING)) {
+      return error(401, "invalid_signature");
+    }
     JsonNode fields;
     try {
       signatures.verify(headers, bytes);
-      fields = Json.MAPPER.readTree(bytes);
+      fields = fieldsBeforePayload(bytes);
     } catch (SecurityException error) {
       String hint = bytes.length == 0 ? "; the body is empty, or a filter has read it" : "";
       LOG.log(WARNING, "rejected a call: " + error.getMessage() + hint);
@@ -186,7 +192,7 @@ public final class Participant {
       if (status == null) {
         client.report(xid, id, answer.put("operation", operation));
       }
-    } catch (TrypactException error) {
+    } catch (TrypactException | OutcomeUnknown error) {
       LOG.log(WARNING, "the report failed, so the result waits for the next call", error);
     }
     return status;
@@ -215,16 +221,32 @@ public final class Participant {
         .anyMatch(e -> e instanceof SQLException sql && ("" + sql.getSQLState()).matches(pattern));
   }
 
-  private static <P> P decode(JsonNode payload, Class<P> type) throws IOException {
+  /**
+   * Stops before the payload, which is the last field. A payload that Jackson rejects, such as a
+   * number with 1001 digits, must be refused by its Try, and must not block its Cancel.
+   */
+  private static JsonNode fieldsBeforePayload(byte[] body) throws IOException {
+    ObjectNode fields = Json.MAPPER.createObjectNode();
+    try (var parser = Json.MAPPER.createParser(body)) {
+      parser.nextToken();
+      for (String name; (name = parser.nextFieldName()) != null && !name.equals("payload"); ) {
+        parser.nextToken();
+        fields.set(name, Json.MAPPER.readTree(parser));
+      }
+    }
+    return fields;
+  }
+
+  private static <P> P decode(String body, Class<P> type) throws IOException {
     try {
-      P value = Json.MAPPER.treeToValue(payload, type);
+      P value = Json.MAPPER.readerFor(type).at("/payload").readValue(body);
       if (value == null && type != Void.class && type != Object.class) {
         throw new Refusal("invalid payload: it is missing", true);
       }
       return value;
     } catch (InvalidDefinitionException error) {
       throw error; // The fault is in the class, so a retry after a deployment can succeed.
-    } catch (JsonProcessingException error) {
+    } catch (JsonProcessingException | NumberFormatException error) {
       // Jackson's message is only logged, because it quotes values and class names.
       LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
       String path =
@@ -264,7 +286,7 @@ public final class Participant {
         return answer;
       }
       hasEntered = true;
-      P payload = decode(fields.path("payload"), route.type);
+      P payload = decode(body, route.type);
       var call = new Call<>(body, fields, payload, Routines.withoutCommit(db));
       try {
         route.handler.run(call);

@@ -8,7 +8,8 @@ import java.util.Set;
 
 /**
  * A transaction of an initiator, for one thread: one-shot with {@link #execute}, or interactive
- * with {@link #add} and {@link #commit}. Its requests throw {@link TrypactException}.
+ * with {@link #add} and {@link #commit}. Its requests throw {@link TrypactException} or {@link
+ * OutcomeUnknown}.
  */
 public final class Transaction implements AutoCloseable {
   private final Client client;

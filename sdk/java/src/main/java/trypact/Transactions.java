@@ -37,6 +37,7 @@ public interface Transactions {
               connection.setAutoCommit(autoCommit);
             } catch (SQLException second) {
               error.addSuppressed(second);
+              connection.abort(Runnable::run); // The pool must not reuse an open transaction.
             }
             throw error;
           }

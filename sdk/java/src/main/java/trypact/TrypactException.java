@@ -1,12 +1,15 @@
 package trypact;
 
-/** The coordinator has rejected a request. The subclasses report other outcomes. */
+/**
+ * A final response of the coordinator. Only {@link Cancelled} means that the transaction is
+ * cancelled. Any other rejects this request, but not earlier ones with the same xid.
+ */
 public class TrypactException extends RuntimeException {
   private final String xid;
   private final String code;
 
-  TrypactException(String xid, String code, String detail, Throwable cause) {
-    super(code + " (xid " + xid + "): " + detail, cause);
+  TrypactException(String xid, String code, String detail) {
+    super(code + " (xid " + xid + "): " + detail);
     this.xid = xid;
     this.code = code;
   }
@@ -25,20 +28,13 @@ public class TrypactException extends RuntimeException {
     private final String reason;
 
     Cancelled(String xid, String code, String detail, String reason) {
-      super(xid, code, detail, null);
+      super(xid, code, detail);
       this.reason = reason;
     }
 
     /** Returns the reason of the refusal or the cancellation, such as "INSUFFICIENT_FUNDS". */
     public String reason() {
       return reason;
-    }
-  }
-
-  /** The transaction may be confirmed, cancelled, open or not started. */
-  public static final class OutcomeUnknown extends TrypactException {
-    OutcomeUnknown(String xid, Throwable cause) {
-      super(xid, "OUTCOME_UNKNOWN", "repeat the request with this xid; last: " + cause, cause);
     }
   }
 }

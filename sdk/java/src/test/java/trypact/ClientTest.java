@@ -30,7 +30,6 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 import trypact.TrypactException.Cancelled;
-import trypact.TrypactException.OutcomeUnknown;
 
 /**
  * Needs a coordinator at TRYPACT_URL. It has the participant `bank` with the tcc action `debit`,
@@ -163,7 +162,7 @@ class ClientTest {
       return "paid";
     } catch (TrypactException.Cancelled cancelled) {
       return "not paid: " + cancelled.reason();
-    } catch (TrypactException.OutcomeUnknown unknown) {
+    } catch (OutcomeUnknown unknown) {
       return "not known yet; repeat with the xid " + unknown.xid();
     }
   }
@@ -198,6 +197,13 @@ class ClientTest {
     assertEquals(
         xid, assertThrows(OutcomeUnknown.class, () -> transaction.execute(debit("ok"))).xid());
     assertEquals("confirm", transaction.execute(debit("ok")).decision());
+  }
+
+  @Test
+  void httpClientThatFollowsRedirectsIsRejected() {
+    var following = HttpClient.newBuilder().followRedirects(HttpClient.Redirect.NORMAL).build();
+    assertThrows(
+        IllegalArgumentException.class, () -> new Client(proxy, null, Duration.ZERO, following));
   }
 
   @Test

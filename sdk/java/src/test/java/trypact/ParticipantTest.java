@@ -139,8 +139,9 @@ class ParticipantTest {
   void payloadThatDoesNotFitIsRefusedAsFailed() throws Exception {
     var participant = participant(Debit.class, Database::write);
     String tooLarge = "{\"cents\": 9223372036854775808}";
+    String tooLong = "{\"cents\": " + "9".repeat(1001) + "}";
     for (String payload :
-        List.of("{\"cents\": 5.9}", "{}", "{\"cents\": null}", tooLarge, "null", "[]")) {
+        List.of("{\"cents\": 5.9}", "{}", "{\"cents\": null}", tooLarge, tooLong, "null", "[]")) {
       String id = Database.id();
       String answer = call(participant, id, "try", payload);
       assertTrue(
