@@ -7,17 +7,18 @@ from urllib.parse import urlsplit
 import pytest
 
 from tests.integration.languages import wallet
+from tests.integration.languages.conformance import check_conformance
 from tests.integration.languages.services import (
     SECRET,
     TOOL_SECONDS_MAX,
-    check_conformance,
     install_fence,
     run_tool,
 )
 from tests.servers.process import BIN, free_address, free_port, start_coordinator
 
 
-def _jdbc_url(driver: str, database_url: str) -> str:
+def _jdbc_url(server: str, database_url: str) -> str:
+    driver = "postgresql" if server == "postgres" else server
     url = urlsplit(database_url)
     account = f"user={url.username}&password={url.password or ''}"
     return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
@@ -25,26 +26,27 @@ def _jdbc_url(driver: str, database_url: str) -> str:
 
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
+@pytest.mark.soak_with("mysql", "mariadb")
+@pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb"])
 def test_java_library_passes_its_own_tests(
-    postgres_url: str, mysql_url: str, mariadb_url: str, tmp_path: Path
+    server: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     wallet.build()
-    databases = {"mysql": mysql_url, "postgresql": postgres_url, "mariadb": mariadb_url}
-    for database_url in databases.values():
-        install_fence(database_url)
+    database_url = request.getfixturevalue(f"{server}_url")
+    install_fence(database_url)
     http, port = free_address(), free_port()
     (tmp_path / "secret").write_text(SECRET)
-    coordinator, server = start_coordinator(
+    coordinator, address = start_coordinator(
         f"sqlite:///{tmp_path}/journal.db", arguments=("--http-listen", http)
     )
     try:
         add = ("participant", "add", "bank", "--action", "debit:tcc", "--secret-file", "secret")
         url = f"http://127.0.0.1:{port}/trypact"
-        run_tool([BIN / "trypact", *add, "--url", url, "--server", server], tmp_path)
+        run_tool([BIN / "trypact", *add, "--url", url, "--server", address], tmp_path)
         output = wallet.maven(
             wallet.LIBRARY,
             "test",
-            TRYPACT_TEST_DATABASES=" ".join(_jdbc_url(*one) for one in databases.items()),
+            TRYPACT_TEST_DATABASES=_jdbc_url(server, database_url),
             TRYPACT_URL=f"http://{http}",
             TRYPACT_SIGNING_SECRET=SECRET,
             PORT=str(port),
@@ -57,19 +59,17 @@ def test_java_library_passes_its_own_tests(
 
 @pytest.mark.maven
 @pytest.mark.timeout(TOOL_SECONDS_MAX)
-@pytest.mark.curl
-def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None:
+async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None:
     install_fence(mysql_url)
     with wallet.start_wallet(mysql_url, SECRET) as service:
         assert service.get("/accounts/ada") == {"balance": 1_000_000, "frozen": 0}
-        check_conformance(
+        await check_conformance(
             service,
             "wallet.debit",
             # The note shows that the signature is verified on bytes, not on decoded text.
             payload={"account": "ada", "cents": 510, "note": "é€😀"},
             refused={"account": "ada", "cents": 2_000_000},
             probe="/accounts/ada",
-            table="account",
         )
 
 

@@ -18,8 +18,8 @@ from tests.integration.languages.builds import (
     start_limits,
     start_seats,
 )
+from tests.integration.languages.conformance import check_conformance
 from tests.integration.languages.services import (
-    check_conformance,
     execute,
     install_fence,
     run_tool,
@@ -73,19 +73,17 @@ def test_go_code_passes_gofmt_and_vet() -> None:
 
 
 @pytest.mark.go
-@pytest.mark.curl
 @pytest.mark.processes
-def test_go_example_passes_all_conformance_cases(postgres_url: str) -> None:
+async def test_go_example_passes_all_conformance_cases(postgres_url: str) -> None:
     install_fence(postgres_url)
     with start_limits(postgres_url) as limits:
         assert limits.get("/limits/ada") == {"free": 100_000, "held": 0}
-        check_conformance(
+        await check_conformance(
             limits,
             "limits.use",
             payload={"account": "ada", "cents": 500},
             refused={"account": "ada", "cents": 100_001},
             probe="/limits/ada",
-            table="limits",
         )
 
 
@@ -101,18 +99,16 @@ def test_typescript_code_passes_prettier() -> None:
 
 
 @pytest.mark.node
-@pytest.mark.curl
 @pytest.mark.processes
-def test_typescript_example_passes_all_conformance_cases(postgres_url: str) -> None:
+async def test_typescript_example_passes_all_conformance_cases(postgres_url: str) -> None:
     install_fence(postgres_url)
     with start_seats(postgres_url) as seats:
-        check_conformance(
+        await check_conformance(
             seats,
             "seats.book",
             payload={"show": "hamlet", "count": 2},
             refused={"show": "hamlet", "count": 501},
             probe="/shows/hamlet",
-            table="shows",
         )
 
 

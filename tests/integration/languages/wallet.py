@@ -8,9 +8,14 @@ from tests.servers.programs import require
 
 LIBRARY = ROOT / "sdk" / "java"
 EXAMPLE = ROOT / "examples" / "java"
-# The JVMs of the tests end before the optimizing compiler would pay off.
-QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
-# The crash cases start the example 13 times. A JVM starts faster with an archive of the loaded
+# The JVMs of the tests end within seconds, so they spend most of their time on loading classes.
+# These options omit the optimizing compiler, bytecode verification, and Spring's warm-up thread.
+QUICK_JVM = (
+    *("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m"),
+    *("-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"),
+    "-Dspring.backgroundpreinitializer.ignore=true",
+)
+# The crash cases restart the example 7 times. A JVM starts faster with an archive of the loaded
 # classes (class data sharing), which requires unpacked jars.
 _JAR = EXAMPLE / "target" / "unpacked" / "wallet.jar"
 _ARCHIVE = _JAR.with_suffix(".jsa")
@@ -19,7 +24,7 @@ _ARCHIVE = _JAR.with_suffix(".jsa")
 def maven(folder: Path, *arguments: str, **variables: str) -> str:
     """Run Maven; return its output, or fail with it."""
     command = [require("maven")[0], "--batch-mode", "--no-transfer-progress", *arguments]
-    return run_tool(command, folder, {"MAVEN_OPTS": " ".join(QUICK_JVM), **variables})
+    return run_tool(command, folder, {"JAVA_TOOL_OPTIONS": " ".join(QUICK_JVM), **variables})
 
 
 def build() -> None:

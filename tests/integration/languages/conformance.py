@@ -1,0 +1,128 @@
+"""Runs the conformance suite on an example, with crashes at an exact moment.
+
+`trypact conformance --restart` times its kills by the duration of earlier calls, so on a busy
+machine they can all miss. Here a trigger on the fence's table holds the call in `trypact_ok`, after
+the handler and before the commit, until the crash has happened.
+"""
+
+import asyncio
+import json
+from dataclasses import dataclass
+
+from trypact.enums import Kind, Operation
+from trypact.protocol.signatures import key_of
+from trypact.testing.conformance_suite import ActionUnderTest, CaseStatus, run_cases
+from trypact.testing.conformance_suite.cases import CASES, KILL_FRACTIONS
+from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
+from trypact.testing.conformance_suite.target import Restart
+from trypact.v1 import participant_pb2
+from trypact_coordinator.core.events import Answer, Unknown
+
+from tests.integration.languages.services import Service, connect, execute
+from tests.servers.process import SECONDS_MAX
+
+_TRIGGER = "TRIGGER gate AFTER UPDATE ON trypact_fence FOR EACH ROW"
+_IS_AFTER_HANDLER = "NEW.status <> OLD.status AND NEW.status IN ('TRIED', 'CONFIRMED', 'CANCELLED')"
+# Lets concurrent calls of one branch overlap.
+_PAUSE_S = 0.03
+
+
+@dataclass(frozen=True)
+class _Gate:
+    """The statements of a lock, for which each call waits after its handler."""
+
+    install: str
+    close: str
+    waiting_sessions: str
+    end_session: str
+
+
+_GATES = {
+    "postgresql": _Gate(
+        "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN "
+        f"PERFORM pg_sleep({_PAUSE_S}), pg_advisory_xact_lock_shared(1); RETURN NULL; END'; "
+        f"CREATE {_TRIGGER} WHEN ({_IS_AFTER_HANDLER}) EXECUTE FUNCTION gate()",
+        "SELECT pg_advisory_lock(1)",
+        "SELECT pid FROM pg_stat_activity WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))",
+        "SELECT pg_terminate_backend({})",
+    ),
+    "mysql": _Gate(
+        f"CREATE {_TRIGGER} IF {_IS_AFTER_HANDLER} THEN "
+        f"DO SLEEP({_PAUSE_S}), GET_LOCK('gate', 900), RELEASE_LOCK('gate'); END IF",
+        "DO GET_LOCK('gate', 900)",
+        "SELECT id FROM information_schema.processlist WHERE state = 'User lock'",
+        "KILL {}",
+    ),
+}
+
+
+class _GatedTarget(HttpTarget):
+    def __init__(self, service: Service) -> None:
+        super().__init__(f"{service.url}/trypact", key_of(service.secret))
+        self._service = service
+        self._gate = _GATES[service.database_url.partition(":")[0]]
+        execute(service.database_url, self._gate.install)
+
+    async def call_and_crash(
+        self,
+        operation: Operation,
+        body: participant_pb2.BranchCall,
+        restart: Restart,
+        fraction: float,
+    ) -> Answer:
+        """Kill the process in the last of a case's calls, and the database session in the others.
+
+        All calls stop at the same moment, so further kills of the process would only take time.
+        """
+        is_last = fraction == KILL_FRACTIONS[-1]
+        with connect(self._service.database_url) as run:
+            run(self._gate.close)
+            call = asyncio.create_task(self.call(operation, body))
+            async with asyncio.timeout(SECONDS_MAX):
+                while not (waiting := run(self._gate.waiting_sessions)):
+                    assert not call.done() or isinstance(call.result(), Unknown), call.result()
+                    await asyncio.wait([call], timeout=0.02)
+            if is_last:
+                self._service.kill()
+            else:
+                run(self._gate.end_session.format(waiting[0][0]))
+            answer = await call
+        if is_last:
+            await restart()
+        return answer
+
+
+async def check_conformance(
+    service: Service, action: str, *, payload: object, refused: object, probe: str
+) -> None:
+    """Run all conformance cases, and fail unless each passes.
+
+    Args:
+        service: the example.
+        action: its tcc action.
+        payload: a payload that the action accepts.
+        refused: a payload that the action refuses.
+        probe: the path whose GET shows the business state.
+    """
+
+    async def restart() -> None:
+        service.kill()
+        await asyncio.to_thread(service.start)
+
+    subject = ActionUnderTest(
+        action,
+        Kind.TCC,
+        lambda _: json.dumps(payload, ensure_ascii=False).encode(),
+        refused_payload=lambda _: json.dumps(refused).encode(),
+        probe=lambda: asyncio.to_thread(service.get, probe),
+        restart=restart,
+        request_timeout=SECONDS_MAX,
+    )
+    target = _GatedTarget(service)
+    try:
+        report = await run_cases(target, subject, (*CASES, *SIGNATURE_CASES))
+    finally:
+        await target.close()
+    assert [one for one in report.results if one.status is not CaseStatus.PASSED] == []
+    assert "crash-during-confirm" in {one.name for one in report.results}
