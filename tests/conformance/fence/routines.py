@@ -11,6 +11,8 @@ import pymysql
 from pymysql.constants import CLIENT
 from sqlalchemy import make_url
 from trypact.fence import routines
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import inspection
 
 SERVERS = ("postgresql", "mariadb", "mysql")
 DatabaseError = (psycopg.Error, pymysql.Error)
@@ -98,6 +100,13 @@ class Session:
             if routine in ("refuse", "fail"):
                 self.rollback()
             return str(self.call(routine, call, *arguments))
+
+    def inspect(self, query: FenceQuery) -> FencePage:
+        """Answer the coordinator's request, and return the page as the coordinator reads it."""
+        answer = self.answer(inspection.body_of(query, 5000).decode())
+        page = inspection.page_of_body(query, answer.encode())
+        assert isinstance(page, FencePage), (page, answer[:500])
+        return page
 
     def rows(self, xid: str = "x") -> list[tuple[Any, ...]]:
         """Return the committed fence rows of a transaction, without their xid and times."""

@@ -19,12 +19,22 @@ from trypact.call import PENDING as RETURNS_PENDING
 from trypact.call import Answer, FenceRequest, Ok, Refused
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
-from trypact.errors import CancelledBeforeCompletion, NotPending, Refuse, TryTooLate
-from trypact.fence import SqlAlchemyFence, Status, routines
+from trypact.errors import (
+    CancelledBeforeCompletion,
+    FenceUnavailable,
+    NotPending,
+    Refuse,
+    TryTooLate,
+)
+from trypact.fence import FenceCleaner, SqlAlchemyFence, Status, routines
+from trypact.fence.rules import InspectQuery
 from trypact.protocol.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from trypact.protocol.text import shorten
+from trypact_coordinator.ports import FenceQuery
+from trypact_coordinator.transport import inspection
 
 from tests.conformance.fence.conftest import server_of
+from tests.conformance.fence.databases import Decisions
 from tests.conformance.fence.routines import (
     OK,
     PENDING,
@@ -35,6 +45,7 @@ from tests.conformance.fence.routines import (
     installed,
     instant,
 )
+from tests.conformance.fence.test_cleanup import CLOSED
 from tests.docs.pages import sections
 from tests.servers.mysql import MariaDbServer
 from tests.servers.postgres import PostgresServer
@@ -538,7 +549,9 @@ def test_client_installs_the_script_twice_with_the_rights_of_one_database(
     run_client(owner.render_as_string(False), script)
     admin.execute(rights)
 
-    assert connect(service.render_as_string(False)).answer(body("try")) == '{"ok": 7}'
+    session = connect(service.render_as_string(False))
+    assert session.answer(body("try")) == '{"ok": 7}'
+    assert len(session.inspect(FenceQuery("inventory", (("x", "b"),))).rows) == 1
 
 
 @pytest.mark.parametrize("dialect", routines.DIALECTS)
@@ -578,6 +591,12 @@ def check_rows_and_times(session: Session, text: str) -> None:
     assert json.loads(session.answer(body("try"))) == {"refused": text}
 
     assert session.rows("a\\'\"")[0][4] == encode_result(result.encode(), FUTURE_US)
+    for query in (
+        FenceQuery("inventory", (("a\\'\"", "b"),)),
+        FenceQuery("inventory", cursor="0 b"),
+    ):
+        tried = [row.xid for row in session.inspect(query).rows if row.status.name == "TRIED"]
+        assert tried == ["a\\'\""]
     for (created_at,) in session.execute("SELECT created_at FROM trypact_fence"):
         assert before_us <= created_at <= now_us()
 
@@ -776,3 +795,82 @@ def test_calls_without_a_row_do_not_block_other_branches(connect: Connect, level
 
     for xid in "acegi":
         assert other.answer(body("try", xid)) == OK
+
+
+# ---------------------------------------------------------------- inspection
+
+
+def test_inspect_reads_committed_rows_and_the_cutoff_without_locks(
+    connect: Connect, fence: SqlAlchemyFence
+) -> None:
+    session, running = connect(), connect()
+    store(session, ("TRIED", b"secret", ""), "tried", "TRIED", "other")
+    store(session, ("CONFIRMED", b"", ""), "old")
+    session.answer(body("cancel", "of-another", action="inventory_2.reserve"))
+    xids = ("tried", "tried", "old", "of-another", "new", "missing")
+    query, before_us = FenceQuery("inventory", tuple((xid, "b") for xid in xids)), now_us()
+
+    def statuses(query: FenceQuery) -> dict[str, str]:
+        return {row.xid: row.status.name for row in session.inspect(query).rows}
+
+    assert running.call("enter", body("confirm", "tried")) is None
+    assert statuses(query) == {"tried": "TRIED", "old": "CONFIRMED"}
+    assert session.inspect(query).cleaned_until == 0
+    running.call("ok", body("confirm", "tried"), None)
+    # The open transaction of an inspection keeps no call waiting.
+    session.call("enter", inspection.body_of(FenceQuery("inventory"), 0).decode())
+    running.commit()
+    running.answer(body("cancel", "other"))
+    session.commit()
+    assert FenceCleaner(Decisions({"old": CLOSED}), fence, older_than=60).run().removed == 1
+
+    assert statuses(query) == {"tried": "CONFIRMED"}
+    changed = statuses(FenceQuery("inventory", changed_since=before_us))
+    assert changed == {"tried": "CONFIRMED", "other": "CANCELLED"}
+    page = session.inspect(query)
+    assert before_us <= page.cleaned_until + 60_000_000 <= page.now <= now_us()
+    with pytest.raises(DatabaseError, match="lacks a field of inspect"):
+        session.answer('{"operation": "inspect"}')
+
+
+def test_inspect_lists_each_changed_row_once_with_cursors_of_either_fence(
+    session: Session, fence: SqlAlchemyFence
+) -> None:
+    # More old rows than a page scans, and more changed rows than it returns.
+    old = [(f"a{n}", "b", 1) for n in range(10_001)]
+    changed = [(f"z{n}", branch_id, 2) for n in range(500) for branch_id in "123"]
+    rows = (
+        f"('{xid}', '{branch_id}', 'inventory.reserve', 'tcc', 'TRIED', '', '', 1, {at}, 0)"
+        for xid, branch_id, at in (*old, *changed)
+    )
+    session.execute(f"INSERT INTO trypact_fence VALUES {', '.join(rows)}")
+    session.commit()
+    pages: list[list[tuple[str, str, int]]] = []
+    cursor = ""
+
+    while cursor or not pages:
+        page = session.inspect(FenceQuery("inventory", changed_since=2, cursor=cursor))
+        same = fence.inspect(InspectQuery("inventory", (), 2, cursor))
+        pages.append(sorted((row.xid, row.branch_id, row.changed_at) for row in page.rows))
+        assert pages[-1] == sorted((*row[:2], row.changed_at_us) for row in same.rows)
+        cursor = page.next_cursor
+        assert cursor == same.next_cursor
+
+    assert list(map(len, pages)) == [0, 1000, 500]
+    assert sorted(itertools.chain(*pages)) == sorted(changed)
+
+
+def test_inspect_fails_on_a_server_that_rejects_writes(url: str, session: Session) -> None:
+    postgresql = "-c default_transaction_read_only=on"
+    mysql = "SET SESSION TRANSACTION READ ONLY"
+    options = {"options": postgresql} if session.is_postgresql else {"init_command": mysql}
+    engine = create_engine(engine_of(url).url, connect_args=options)
+
+    with (
+        closing(Session(url, **options)) as standby,
+        pytest.raises(DatabaseError, match=r"(?i)read.only"),
+    ):
+        standby.inspect(FenceQuery("inventory"))
+    with pytest.raises(FenceUnavailable, match=r"(?i)read.only"):
+        SqlAlchemyFence(engine).inspect(InspectQuery("inventory"))
+    engine.dispose()

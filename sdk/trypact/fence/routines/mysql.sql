@@ -14,6 +14,7 @@
 --
 --   ROLLBACK; BEGIN; CALL trypact_refuse(body, reason); COMMIT;
 --
+-- trypact_enter also answers the operation "inspect", for which no handler runs.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- Procedures whose names begin with an underscore are internal.
 --
@@ -56,8 +57,12 @@ BEGIN
   DECLARE inserted BOOLEAN;
   CALL _trypact_require_transaction(NOT @@autocommit);
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
-  CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
-  IF NOT inserted THEN
+  IF operation <> 'inspect' THEN
+    CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
+  END IF;
+  IF operation = 'inspect' THEN
+    CALL _trypact_inspect(body, answer);
+  ELSEIF NOT inserted THEN
     CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
     IF answer IS NULL THEN
       CALL _trypact_update(xid, branch_id, pending, NULL, running);
@@ -396,6 +401,72 @@ BEGIN
   END IF;
 END $$
 
+-- ---------------------------------------------------------------- inspection
+
+-- Lists the rows of the request's branches, or else the changed rows in the next range of keys.
+-- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+DROP PROCEDURE IF EXISTS _trypact_inspect $$
+CREATE PROCEDURE _trypact_inspect(
+  body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE since_us BIGINT DEFAULT JSON_VALUE(body, '$.changed_since_us');
+  DECLARE participant TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.participant');
+  DECLARE given TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.cursor');
+  DECLARE after_xid TEXT CHARSET utf8mb4 DEFAULT SUBSTRING_INDEX(given, ' ', 1);
+  DECLARE after_branch_id TEXT CHARSET utf8mb4
+    DEFAULT NULLIF(SUBSTRING(given, CHAR_LENGTH(after_xid) + 2), '');
+  DECLARE last_xid, next_cursor, row_key, row_json TEXT CHARSET utf8mb4;
+  DECLARE listed MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE listed_count, cleaned_until_us BIGINT DEFAULT 0;
+  -- Not an aggregate, whose length a setting would limit silently.
+  DECLARE selected CURSOR FOR
+    SELECT CONCAT(p.xid, ' ', p.branch_id), JSON_OBJECT('xid', p.xid, 'branch_id', p.branch_id,
+      'action', p.action, 'kind', p.kind, 'status', p.status, 'changed_at_us', p.updated_at)
+    FROM (
+      SELECT f.xid, f.branch_id, f.action, f.kind, f.status, f.updated_at
+        FROM JSON_TABLE(body, '$.branches[*]' COLUMNS (
+          xid VARCHAR(128) CHARSET utf8mb4 COLLATE utf8mb4_bin PATH '$.xid' ERROR ON ERROR,
+          branch_id VARCHAR(64) CHARSET utf8mb4 COLLATE utf8mb4_bin PATH '$.branch_id'
+            ERROR ON ERROR)) k
+        STRAIGHT_JOIN trypact_fence f ON f.xid = k.xid AND f.branch_id = k.branch_id
+        WHERE SUBSTRING_INDEX(f.action, '.', 1) = participant
+      UNION (SELECT f.xid, f.branch_id, f.action, f.kind, f.status, f.updated_at
+        FROM trypact_fence f
+        WHERE f.xid BETWEEN after_xid AND last_xid
+          AND (f.xid > after_xid OR f.branch_id > after_branch_id)
+          AND f.updated_at >= since_us AND SUBSTRING_INDEX(f.action, '.', 1) = participant
+        ORDER BY f.xid, f.branch_id LIMIT 1000)
+    ) p ORDER BY p.xid, p.branch_id;
+  IF CONCAT(participant, since_us, given, JSON_LENGTH(body, '$.branches')) IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the request lacks a field of inspect; pass the body unchanged';
+  END IF;
+  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
+  UPDATE trypact_fence SET xid = xid WHERE FALSE;
+  IF JSON_LENGTH(body, '$.branches') = 0 THEN
+    SELECT COALESCE(MAX(k.xid), after_xid), IF(COUNT(*) = 10000, MAX(k.xid), NULL)
+      INTO last_xid, next_cursor
+      FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) k;
+  END IF;
+  OPEN selected;
+  BEGIN
+    DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+    LOOP
+      FETCH selected INTO row_key, row_json;
+      SET listed = CONCAT_WS(',', listed, row_json), listed_count = listed_count + 1;
+      SET next_cursor = IF(listed_count = 1000, row_key, next_cursor);
+    END LOOP;
+  END;
+  CLOSE selected;
+  -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
+  SELECT COALESCE(MAX(updated_at), 0) INTO cleaned_until_us FROM trypact_fence WHERE xid = '';
+  SET answer = CONCAT('{"rows": [', COALESCE(listed, ''), '], "now_us": ', now_us,
+    ', "cleaned_until_us": ', cleaned_until_us,
+    ', "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')), '}');
+END $$
+
 -- ---------------------------------------------------------------- calls, answers and results
 
 -- Parses only the fields before the metadata and the payload, because the server rejects some valid
@@ -415,11 +486,13 @@ BEGIN
   SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
     action = JSON_VALUE(head, '$.action'), operation = JSON_VALUE(head, '$.operation');
   SET kind = COALESCE(JSON_VALUE(head, '$.kind'), IF(operation = 'deliver', 'message', 'tcc'));
-  IF CONCAT(xid, branch_id, action, operation) IS NULL THEN
-    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
-      'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
+  IF NOT (operation <=> 'inspect') THEN
+    IF CONCAT(xid, branch_id, action, operation) IS NULL THEN
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+        'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
+    END IF;
+    CALL _trypact_pending_status(operation, pending);
   END IF;
-  CALL _trypact_pending_status(operation, pending);
   CALL _trypact_microseconds(JSON_VALUE(head, '$.not_after'), not_after);
 END $$
 

@@ -13,6 +13,7 @@
 --
 --   ROLLBACK; BEGIN; SELECT trypact_refuse(body, reason); COMMIT;
 --
+-- trypact_enter also answers the operation "inspect", for which no handler runs.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- Functions whose names begin with an underscore are internal.
 
@@ -42,9 +43,13 @@ CREATE TABLE IF NOT EXISTS trypact_fence (
 CREATE OR REPLACE FUNCTION trypact_enter(body text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   c record := _trypact_read_call(body);
-  pending text := _trypact_pending_status(c.operation);
+  pending text;
   answer text;
 BEGIN
+  IF c.operation = 'inspect' THEN
+    RETURN _trypact_inspect(body::jsonb);
+  END IF;
+  pending := _trypact_pending_status(c.operation);
   IF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, pending, '', 'running')
   THEN
     answer := _trypact_stored_answer(c.xid, c.branch_id, c.action, c.kind, c.operation);
@@ -320,6 +325,51 @@ BEGIN
   RETURN result;
 END $$;
 
+-- ---------------------------------------------------------------- inspection
+
+-- Returns the rows of the request's branches, or else the changed rows in the next range of keys.
+-- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+CREATE OR REPLACE FUNCTION _trypact_inspect(request jsonb) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  now_us bigint := _trypact_now();
+  participant text := request ->> 'participant';
+  since_us bigint := request ->> 'changed_since_us';
+  after_xid text := split_part(request ->> 'cursor', ' ', 1);
+  after_branch_id text := nullif(split_part(request ->> 'cursor', ' ', 2), '');
+  last_xid text;
+  next_cursor text;
+  listed json;
+BEGIN
+  IF participant || since_us || after_xid || (request ->> 'branches') IS NULL THEN
+    RAISE 'trypact: the request lacks a field of inspect; pass the body unchanged';
+  END IF;
+  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
+  UPDATE trypact_fence SET xid = xid WHERE false;
+  IF request -> 'branches' = '[]' THEN
+    SELECT coalesce(max(xid), after_xid), CASE count(*) WHEN 10000 THEN max(xid) END
+      INTO last_xid, next_cursor
+      FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) keys;
+  END IF;
+  SELECT coalesce(json_agg(page), '[]'), CASE count(*)
+      WHEN 1000 THEN (array_agg(xid || ' ' || branch_id ORDER BY xid, branch_id))[1000]
+      ELSE next_cursor END
+    INTO listed, next_cursor
+    FROM (
+      SELECT xid, branch_id, action, kind, status, updated_at AS changed_at_us
+        FROM jsonb_to_recordset(request -> 'branches') AS k (xid text, branch_id text)
+        JOIN trypact_fence USING (xid, branch_id)
+        WHERE split_part(action, '.', 1) = participant
+      UNION (SELECT xid, branch_id, action, kind, status, updated_at FROM trypact_fence
+        WHERE xid BETWEEN after_xid AND last_xid AND (xid > after_xid OR branch_id > after_branch_id)
+          AND updated_at >= since_us AND split_part(action, '.', 1) = participant
+        ORDER BY xid, branch_id LIMIT 1000)
+    ) page;
+  -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
+  RETURN json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
+    (SELECT coalesce(max(updated_at), 0) FROM trypact_fence WHERE xid = ''),
+    'next_cursor', coalesce(next_cursor, ''));
+END $$;
+
 -- ---------------------------------------------------------------- calls, answers and results
 
 -- Parses only the fields before the metadata and the payload, because PostgreSQL rejects some valid
@@ -338,7 +388,7 @@ BEGIN
   operation := fields ->> 'operation';
   kind := coalesce(fields ->> 'kind', CASE operation WHEN 'deliver' THEN 'message' ELSE 'tcc' END);
   not_after := coalesce(_trypact_microseconds(fields ->> 'not_after'), 0);
-  IF xid || branch_id || action || operation IS NULL THEN
+  IF operation IS DISTINCT FROM 'inspect' AND xid || branch_id || action || operation IS NULL THEN
     RAISE 'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
   END IF;
 END $$;
