@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -11,11 +12,13 @@ from trypact.call import Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import SqlAlchemyFence
+from trypact.fence.rules import InspectQuery
 
 from tests.conformance.fence.conftest import Shop
 from tests.conformance.fence.databases import SqlAlchemyStock
 from tests.conformance.fence.test_lost_commits import ProxyThread
 from tests.servers.galera import GaleraCluster
+from tests.servers.redis import wait_until
 
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera]
 
@@ -136,3 +139,22 @@ def test_galera_fence_commits_one_of_concurrent_confirms(shops: tuple[Shop, Shop
 
     assert first.result(20) == second == Ok()
     assert here.stock == there.stock == (8, 0, 2)
+
+
+def test_galera_node_that_lags_returns_no_outdated_rows(shops: tuple[Shop, Shop]) -> None:
+    first, second = shops
+    query = InspectQuery("inventory", [("x", "b")])
+    wait_until(lambda: second.fence.inspect(query))
+    with second.engine.connect() as blocker, ThreadPoolExecutor(1) as thread:
+        # The node cannot apply the Try until the global read lock ends.
+        blocker.exec_driver_sql("FLUSH TABLES WITH READ LOCK")
+        try:
+            first.run("try")
+            page = thread.submit(second.fence.inspect, query)
+            waits = "SELECT 1 FROM information_schema.processlist WHERE info = 'SELECT 1'"
+            wait_until(lambda: page.done() or blocker.exec_driver_sql(waits).all())
+            assert not page.done()
+        finally:
+            blocker.exec_driver_sql("UNLOCK TABLES")
+
+        assert [row.status for row in page.result().rows] == ["TRIED"]

@@ -13,10 +13,11 @@ from trypact.call import PENDING, Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import RedisFence
+from trypact.fence.rules import InspectQuery
 
 from tests.conformance.fence.conftest import Gate, Shop, open_store
 from tests.conformance.fence.databases import REDIS_STOCK, RedisStock
-from tests.servers.redis import DEPLOYMENTS, RedisServer
+from tests.servers.redis import DEPLOYMENTS, RedisSentinel, RedisServer
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
@@ -281,6 +282,11 @@ def test_redis_fence_runs_branches_of_one_transaction_concurrently(shop: Shop) -
     assert all(isinstance(future.result(10), Ok) for future in futures)
     assert shop.stock == (2, 8, 0)
     assert len(shop.ran) == 4
+
+
+def test_redis_fence_inspects_no_replica(redis_sentinel: RedisSentinel) -> None:
+    with redis_sentinel.replica.client() as replica, pytest.raises(FenceUnavailable, match="read"):
+        RedisFence(replica).inspect(InspectQuery("inventory", [("x", "b")]))
 
 
 def test_redis_fence_rejects_async_client() -> None:

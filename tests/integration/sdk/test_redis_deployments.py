@@ -15,6 +15,7 @@ from trypact.enums import Decision, Kind, Operation
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import CleanupResult, FenceCleaner, RedisFence
 from trypact.fence import cleanup as cleanup_module
+from trypact.fence.rules import InspectQuery
 from trypact.outbox import Delivered, Failed, Message, RedisPublisher, RedisSubscription, Unknown
 from trypact.outbox.redis_streams import stream_of
 
@@ -277,6 +278,46 @@ async def test_redis_cluster_loses_and_repeats_nothing_when_slot_moves(
                 finally:
                     finish()
             await load.successes()
+
+
+def test_redis_cluster_inspection_misses_no_row_and_no_deletion(
+    cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trypact.fence.redis._PAGE_ROWS", 1)
+    monkeypatch.setattr("trypact.fence.redis._LISTED_ROWS", 1)
+    clock, client = Clock(), cluster.shared_client
+    fence = RedisFence(client, prefix="inspected", hash_tag=by_branch, now=clock)
+    keys = [("x", tag) for tag in TAGS]
+    for tag in TAGS:
+        call(fence, "cancel", "x", nothing, tag)
+    named, first = InspectQuery("inventory", keys), fence.inspect(InspectQuery("inventory"))
+
+    # A row moves to the node that the list has already passed.
+    listed, moved = first.rows[0].branch_id, next(t for t in TAGS if t != first.rows[0].branch_id)
+    key, source = f"inspected:{{{moved}}}:x {moved}", cluster.owner(moved)
+    finish = cluster.begin_migration(key, cluster.owner(listed))
+    query = InspectQuery("inventory", cursor=first.next_cursor)
+    for each in (named, query):
+        with pytest.raises(FenceUnavailable):
+            fence.inspect(each)
+    finish()
+    found = {listed}
+    while query.cursor:
+        page = fence.inspect(query)
+        found |= {row.branch_id for row in page.rows}
+        query = query._replace(cursor=page.next_cursor)
+    assert found == set(TAGS)
+    cluster.begin_migration(key, source)()
+
+    clock.us += 120_000_000
+    closed = Decisions({"x": DecisionStatus(Decision.CANCEL, settled=True, closed=True)})
+    wait_until(lambda: FenceCleaner(closed, fence, older_than=60).run().removed == 3)
+    # The node of the first slot is restored from a backup before the cleanup.
+    (first_marker,) = [k for k in client.scan_iter("inspected:*") if client.keyslot(k) == 0]
+    client.delete(first_marker)
+    for each in keys:
+        page = fence.inspect(InspectQuery("inventory", [each]))
+        assert (page.rows, page.cleaned_until_us) == ([], clock.us - 60_000_000)
 
 
 @pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hangs", "is down"])
