@@ -13,6 +13,7 @@ from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.clock import now_us
 from trypact.enums import Operation
 from trypact.errors import Refuse, TryTooLate
+from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 
 Handler = Callable[[Any], "bytes | PendingType"]
 TRY, CANCEL, DELIVER = Operation.TRY, Operation.CANCEL, Operation.DELIVER
@@ -396,6 +397,25 @@ class CommitsEachStatementOfConfirm(CommitsEachStatement):
 
 class CommitsEachStatementOfDelivery(CommitsEachStatement):
     failing_case = "crash-during-delivery"
+
+
+class InspectsNothing(CorrectFence):
+    failing_case = "inspect-branches"
+
+    def inspect(self, query: InspectQuery) -> InspectedPage:
+        return InspectedPage([], now_us(), 0, "")
+
+
+class ListsNoChanges(CorrectFence):
+    failing_case = "inspect-changes"
+
+    def inspect(self, query: InspectQuery) -> InspectedPage:
+        rows = [
+            InspectedRow(*key, "stock.reserve", "tcc", self.status(key), now_us())
+            for key in query.branches
+            if key in self.rows
+        ]
+        return InspectedPage(rows, now_us(), 0, "")
 
 
 class _Rendezvous:

@@ -71,8 +71,10 @@ async def test_correct_fence_passes_every_conformance_case(action: str) -> None:
         probe=lambda: dict(+fence.ledger),
     )
 
-    assert {result.status for result in report.results} == {CaseStatus.PASSED}
-    assert str(report).startswith(f"{action}: {len(report.results)} passed\n")
+    assert str(report).startswith(f"{action}: {len(report.results) - 2} passed, 2 skipped\n")
+    assert report.skipped == (
+        "skipped, requires a participant that serves Inspect: inspect-branches, inspect-changes",
+    )
 
 
 @pytest.mark.parametrize("verb", ["reserve", "move", "notify", "hint"])
@@ -256,7 +258,7 @@ async def test_conformance_report_names_what_skipped_cases_require(warehouse: Wa
     text = str(report)
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in text
     assert "skipped, requires a way to restart the participant: crash-between-calls" in text
-    assert text.splitlines()[0] == "warehouse.reserve: 16 passed, 6 skipped"
+    assert text.splitlines()[0] == "warehouse.reserve: 18 passed, 6 skipped"
 
 
 async def test_conformance_logs_a_repeated_traceback_once(
@@ -272,7 +274,7 @@ async def test_conformance_logs_a_repeated_traceback_once(
 
     _, failed, *_, last = str(raised.value).splitlines()
     assert failed.startswith("failed  duplicate-delivery")
-    assert last.startswith("skipped, duplicate-delivery failed: concurrent-deliveries, crash")
+    assert last.startswith("skipped, duplicate-delivery failed: concurrent-deliveries, inspect")
     assert len(caplog.records) > 1
     assert [bool(record.exc_info) for record in caplog.records].count(True) == 1
 

@@ -140,7 +140,7 @@ async def test_conformance_command_exits_0_when_every_case_passes(address: str) 
     assert header.split() == ["STATUS", "CASE", "DESCRIPTION"]
     assert rows[0].split()[:2] == ["passed", "try-and-cancel"]
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in rows
-    assert rows[-1] == "warehouse.reserve: 16 passed, 6 skipped"
+    assert rows[-1] == "warehouse.reserve: 18 passed, 6 skipped"
 
 
 async def test_conformance_command_shows_failed_calls_and_exits_1(address: str) -> None:
@@ -160,6 +160,8 @@ async def test_conformance_command_prints_json(address: str) -> None:
     assert [(row["case"], row["status"]) for row in json.loads(ran.out)] == [
         ("duplicate-delivery", "passed"),
         ("concurrent-deliveries", "passed"),
+        ("inspect-branches", "passed"),
+        ("inspect-changes", "passed"),
         ("crash-during-delivery", "skipped"),
         ("crash-after-delivery", "skipped"),
     ]
@@ -239,7 +241,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
 
     assert ran.code == 0, ran.out + ran.err
     # The handlers are fast, so a case is skipped if every kill came after the reply.
-    assert re.search(r"kiosk\.sell: (19|20|21|22) passed", ran.out), ran.out
+    assert re.search(r"kiosk\.sell: (21|22|23|24) passed", ran.out), ran.out
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,8 @@ async def mail_service(check: Check) -> AsyncIterator[str]:
             check({name.lower(): value for name, value in headers.items()}, await request.read())
         except (signatures.InvalidSignature, standardwebhooks.WebhookVerificationError):
             return web.Response(status=401)
+        if (await request.json())["operation"] == "inspect":
+            return web.json_response({"error": "no_handler"}, status=500)
         return web.json_response({"ok": None})
 
     application = web.Application()
@@ -70,6 +72,7 @@ async def test_conformance_finds_a_faulty_signature_check(check: Check, failing:
     rows = json.loads(result.out)
     assert [row["case"] for row in rows if row["status"] == "failed"] == failing
     assert result.code == bool(failing)
+    assert {row["status"] for row in rows if row["case"].startswith("inspect")} == {"skipped"}
 
 
 @pytest.mark.parametrize(

@@ -10,13 +10,11 @@ import asyncio
 import contextlib
 import os
 import random
-import secrets
 import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 import aiohttp
 import structlog
@@ -24,7 +22,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from trypact.protocol import limits
 from trypact.protocol.certificate import ClientTls
 from trypact.protocol.connection_faults import HTTP_PARTICIPANT, Fault, describe
-from trypact.protocol.signatures import key_of, signed_headers
+from trypact.protocol.signatures import key_of
 from yarl import URL
 
 from trypact_coordinator.core.errors import InvalidArgument
@@ -168,17 +166,12 @@ class HttpTransport:
         host, most = self._host(endpoint.address), limits.INSPECT_ANSWER_BYTES_MAX
         body = inspection.body_of(query, timeout_ms)
         try:
-            # Each request has a new id, so that no gateway returns an earlier answer.
-            keys, message_id = map(key_of, endpoint.call_keys), secrets.token_hex(16)
-            headers = signed_headers(keys, message_id, int(self._now_s()), body)
-            headers["content-type"] = http_wire.JSON
+            headers = inspection.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
             async with asyncio.timeout(timeout_ms / 1000), host.connector(most) as connector:
                 response = await host.exchange(connector, body, headers, most)
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
             return host.answer_of(error)
-        if response.status == 200 and http_wire.is_json_type(response.content_type):
-            return inspection.page_of_body(query, response.body)
-        return inspection.failure_of(http_wire.answer_of(*response, self._now_s()))
+        return inspection.page_of_response(query, response, self._now_s())
 
     async def close(self) -> None:
         """Close all connections; pending calls are answered with Unknown."""
@@ -330,13 +323,6 @@ class _Pool:
             return host.answer_of(error)
 
 
-class _Response(NamedTuple):
-    status: int
-    content_type: str
-    retry_after: str
-    body: bytes
-
-
 class _Host(AbstractResolver):
     """Sends requests to a URL, and connects only to its permitted addresses."""
 
@@ -379,7 +365,7 @@ class _Host(AbstractResolver):
 
     async def exchange(
         self, connector: LimitedConnector, body: bytes, headers: dict[str, str], body_bytes_max: int
-    ) -> "_Response":
+    ) -> http_wire.Response:
         """Send a request, and read its response until it exceeds a size. Raises as `post` does."""
         if not (self.has_responded or (self._parsed and self._parsed.name)):
             # aiohttp passes only host names to its resolver.
@@ -392,7 +378,7 @@ class _Host(AbstractResolver):
                 content += await response.content.readany()
             content_type = response.headers.get("content-type", "")
             retry_after = response.headers.get("retry-after", "")
-            return _Response(response.status, content_type, retry_after, bytes(content))
+            return http_wire.Response(response.status, content_type, retry_after, bytes(content))
         finally:
             response.release()
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from trypact.protocol import limits
@@ -66,6 +66,15 @@ _ESCAPE = re.compile(r"(?i)(\\\\|\\ud[89ab]..\\ud[c-f]..)|\\ud[89a-f][0-9a-f]{2}
 
 class NotJson(ValueError):
     """A payload cannot be part of the body of a call."""
+
+
+class Response(NamedTuple):
+    """The parts of a response that `answer_of` takes."""
+
+    status: int
+    content_type: str
+    retry_after: str
+    body: bytes
 
 
 class _Body(msgspec.Struct, gc=False):

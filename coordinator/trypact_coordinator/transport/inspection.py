@@ -4,18 +4,20 @@ The coordinator repeats the operations of a branch that has no row. So an answer
 any part becomes Unknown, and never a page with fewer rows.
 """
 
-from collections.abc import Sequence
+import secrets
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Any
 
 import msgspec
 from google.protobuf.message import DecodeError
 from trypact.protocol import limits
+from trypact.protocol.signatures import signed_headers
 from trypact.v1 import participant_pb2
 
 from trypact_coordinator.core.events import Retry, Unknown
 from trypact_coordinator.core.transaction import Failure, FenceStatus, Kind
 from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow
-from trypact_coordinator.transport import wire
+from trypact_coordinator.transport import http_wire, wire
 
 PATH = f"/{wire.SERVICE}/Inspect"
 
@@ -74,6 +76,12 @@ def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
     )
 
 
+def headers_of(body: bytes, keys: Iterable[bytes], now_s: float) -> dict[str, str]:
+    """Return the headers of a request. Its id is new, so that no gateway repeats an old answer."""
+    headers = signed_headers(keys, secrets.token_hex(16), int(now_s), body)
+    return {**headers, "content-type": http_wire.JSON}
+
+
 def page_of_message(query: FenceQuery, data: bytes) -> FencePage | Unknown:
     """Convert an encoded InspectResponse."""
     try:
@@ -99,8 +107,13 @@ def page_of_body(query: FenceQuery, body: bytes) -> FencePage | Unknown:
         return wire.invalid_answer("HTTP 200: the body is not a page of fence rows")
 
 
-def failure_of(answer: object) -> Unknown:
-    """Return the error for an HTTP response that is the answer to a call instead of a page."""
+def page_of_response(
+    query: FenceQuery, response: http_wire.Response, now_s: float
+) -> FencePage | Unknown:
+    """Convert an HTTP response. Its errors are those of a call."""
+    if response.status == 200 and http_wire.is_json_type(response.content_type):
+        return page_of_body(query, response.body)
+    answer = http_wire.answer_of(*response, now_s)
     if isinstance(answer, Retry):
         return Unknown(answer.reason, Failure.PARTICIPANT_ERROR)
     if isinstance(answer, Unknown):

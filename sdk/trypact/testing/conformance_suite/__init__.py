@@ -15,7 +15,13 @@ from trypact.enums import Kind
 from trypact.errors import InvalidRequest
 from trypact.participant.participant import Participant
 from trypact.payload import encode
-from trypact.testing.conformance_suite.case_run import ActionUnderTest, CaseRun, Failed, NotServed
+from trypact.testing.conformance_suite.case_run import (
+    ActionUnderTest,
+    CaseRun,
+    Failed,
+    NotServed,
+    Skipped,
+)
 from trypact.testing.conformance_suite.cases import CASES, Case
 from trypact.testing.conformance_suite.log_filter import tracebacks_once
 from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
@@ -130,6 +136,8 @@ async def _run(
     run = CaseRun(target, subject)
     try:
         await case.run(run)
+    except Skipped as reason:
+        return _skipped(case, subject, str(reason))
     except Failed as failure:
         # The very first call was not served, so no case can run.
         if isinstance(failure, NotServed) and is_first and len(run.trace) == 1:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.ports import FencePage, FenceQuery
 
 from trypact import clock
 from trypact.enums import Kind, Operation
@@ -51,6 +52,10 @@ class Failed(Exception):
 
 class NotServed(Failed):
     """The participant has no handler for the call. The message lists its actions."""
+
+
+class Skipped(Exception):
+    """The case does not apply to the participant. The message has the reason."""
 
 
 class TraceLine(NamedTuple):
@@ -186,6 +191,22 @@ class CaseRun:
                     f"{self.subject.request_timeout:g} s."
                 )
             await asyncio.sleep(delay)
+
+    async def inspect(self, *branches: Branch, since_us: int = 0, cursor: str = "") -> FencePage:
+        """Return the rows of branches, or else a page of the changed rows. Raises Skipped."""
+        keys = tuple((branch.xid, branch.branch_id) for branch in branches)
+        query = FenceQuery(self.subject.action.partition(".")[0], keys, since_us, cursor)
+        match await self.target.inspect(query):
+            case Unknown(failure=Failure.NO_HANDLER):
+                raise Skipped("requires a participant that serves Inspect")
+            case Unknown(error):
+                self.trace.append(f"Inspect failed: {error}")
+                raise Failed(
+                    "Inspect must return a valid page. A participant without it must answer "
+                    "UNIMPLEMENTED over gRPC, and the error no_handler over HTTP."
+                )
+            case FencePage() as page:
+                return page
 
     # ------------------------------------------------------------ checks
 

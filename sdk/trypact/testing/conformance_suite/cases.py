@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
 from trypact_coordinator.core.events import Refused
+from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import clock
 from trypact.enums import Kind, Operation
@@ -32,6 +33,9 @@ _EXPIRED_FOR_US = 60_000_000
 # An operation that is retried until it succeeds may change the business state twice; see
 # `_repeat_with_crashes`.
 _CHANGES_MAX = 2
+# Bounds for the instants of Inspect: against this machine's clock, and between two instances.
+_RECENT_US, _CLOCK_DIFFERENCE_US = 600_000_000, 1_000_000
+_PAGES_MAX = 10_000
 
 # Why an operation must succeed; shown when it is refused.
 TRY_MUST = "Pass a payload that this action accepts."
@@ -386,6 +390,77 @@ async def crash_after_delivery(case: CaseRun) -> None:
     await case.expect_state(delivered, "The repeated delivery had an effect after the crash.")
 
 
+# ---------------------------------------------------------------- inspection
+
+
+async def inspect_branches(case: CaseRun) -> None:
+    """Inspect returns the current status of each requested branch that has a row."""
+    branch, untouched = case.branch(), case.branch()
+
+    async def expect(*statuses: FenceStatus) -> None:
+        before = await case.business_state()
+        page = await case.inspect(branch, untouched, branch._replace(branch_id="B"))
+        rows = [
+            (row.xid, row.branch_id, row.action, row.kind.name, row.status) for row in page.rows
+        ]
+        columns = (branch.xid, branch.branch_id, case.subject.action, case.subject.kind.name)
+        if rows != [(*columns, status) for status in statuses]:
+            found = ", ".join(
+                f"{row.kind.name} {row.action} {row.status.name}" for row in page.rows
+            )
+            case.trace.append(f"Inspect returned {found or 'no row'}")
+            wanted = "".join(f"one row, in {status.name}" for status in statuses) or "no row"
+            raise Failed(f"Inspect must return {wanted}: the coordinator repairs what differs.")
+        instants = (page.now, *(row.changed_at for row in page.rows))
+        if max(abs(each - clock.now_us()) for each in instants) > _RECENT_US:
+            raise Failed("now_us and changed_at_us must be the current time, in microseconds.")
+        await case.expect_state(before, "Inspect had an effect.")
+
+    await expect()
+    if case.subject.kind in _DELIVERIES:
+        await case.expect_ok(DELIVER, branch, DELIVER_MUST)
+        await expect(FenceStatus.DELIVERED)
+        return
+    await case.expect_ok(TRY, branch, TRY_MUST)
+    await expect(FenceStatus.TRIED)
+    await case.expect_ok(CANCEL, branch, CANCEL_MUST)
+    await expect(FenceStatus.CANCELLED)
+    branch = case.branch()
+    await case.expect_ok(CANCEL, branch, EMPTY_CANCEL_MUST)
+    await expect(FenceStatus.CANCELLED)
+    if case.subject.kind is Kind.TCC:
+        branch = await _tried(case)
+        await case.expect_ok(CONFIRM, branch, CONFIRM_MUST)
+        await expect(FenceStatus.CONFIRMED)
+
+
+async def inspect_changes(case: CaseRun) -> None:
+    """Inspect lists a branch that has changed at the given instant or later."""
+    has_try = case.subject.kind in _WITH_TRY
+    # A row that was created before the instant counts too.
+    branch = await _tried(case) if has_try else case.branch()
+    try:
+        before = await case.inspect(branch)
+    finally:
+        await case.expect_ok(
+            CANCEL if has_try else DELIVER, branch, CANCEL_MUST if has_try else DELIVER_MUST
+        )
+    rows = (await case.inspect(branch)).rows
+    if not rows or rows[0].changed_at < before.now - _CLOCK_DIFFERENCE_US:
+        raise Failed("Inspect must return the row, with the time of its last change.")
+    cursor, is_listed = "", False
+    for _ in range(_PAGES_MAX):
+        page = await case.inspect(since_us=rows[0].changed_at, cursor=cursor)
+        cursor, is_listed = page.next_cursor, is_listed or rows[0] in page.rows
+        if not cursor:
+            break
+    if cursor or not is_listed:
+        raise Failed(
+            f"The list of changed rows must contain the branch, and end within {_PAGES_MAX} pages. "
+            "Otherwise the coordinator cannot find a transaction that its journal has lost."
+        )
+
+
 async def _tried(case: CaseRun) -> Branch:
     branch = case.branch()
     await case.expect_ok(TRY, branch, TRY_MUST)
@@ -437,6 +512,8 @@ CASES: tuple[Case, ...] = (
     ),
     Case(duplicate_delivery, _DELIVERIES),
     Case(concurrent_deliveries, _DELIVERIES),
+    Case(inspect_branches, frozenset(Kind)),
+    Case(inspect_changes, frozenset(Kind)),
     Case(crash_between_calls, _WITH_TRY, _RESTART, _can_restart),
     Case(crash_during_try, _WITH_TRY, _RESTART, _can_restart),
     Case(crash_during_confirm, _TCC, _RESTART, _can_restart),

@@ -9,11 +9,13 @@ from trypact_coordinator.core import transaction
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import BranchSpec, Failure
-from trypact_coordinator.transport import http_wire
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import http_wire, inspection
 from yarl import URL
 
 from trypact.clock import now_us
 from trypact.enums import Operation
+from trypact.protocol.limits import INSPECT_ANSWER_BYTES_MAX
 from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, ProcessTarget, Unreachable
 from trypact.v1 import participant_pb2
 
@@ -66,13 +68,30 @@ class HttpTarget(ProcessTarget):
         )
         data = http_wire.body_of(call)
         headers = self._sign(call, data, self._key, now_us() / 1e6)
+        response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return response
+        return http_wire.answer_of(*response, now_us() / 1e6)
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the fence. Never raises: errors become Unknown."""
+        data = inspection.body_of(query, round(CALL_TIMEOUT_S * 1000))
+        headers = inspection.headers_of(data, [self._key], now_us() / 1e6)
+        response = await self._post(data, headers, INSPECT_ANSWER_BYTES_MAX)
+        if isinstance(response, Unknown):
+            return response
+        return inspection.page_of_response(query, response, now_us() / 1e6)
+
+    async def _post(
+        self, data: bytes, headers: dict[str, str], body_bytes_max: int
+    ) -> http_wire.Response | Unknown:
         try:
             request = self._session.post(
                 self._url, data=data, headers=headers, allow_redirects=False
             )
             async with request as response:
                 try:
-                    content = await response.content.readexactly(http_wire.ANSWER_BYTES_MAX + 1)
+                    content = await response.content.readexactly(body_bytes_max + 1)
                 except asyncio.IncompleteReadError as complete:
                     content = complete.partial
         except TimeoutError:
@@ -82,9 +101,7 @@ class HttpTarget(ProcessTarget):
         content_type, retry_after = (
             response.headers.get(name, "") for name in ("content-type", "retry-after")
         )
-        return http_wire.answer_of(
-            response.status, content_type, retry_after, content, now_us() / 1e6
-        )
+        return http_wire.Response(response.status, content_type, retry_after, content)
 
     async def _disconnected(self) -> None:
         with contextlib.suppress(OSError):

@@ -10,7 +10,8 @@ import grpc
 import grpc.aio
 from trypact_coordinator.core.events import Answer, Ok, Unknown
 from trypact_coordinator.core.transaction import Failure
-from trypact_coordinator.transport import wire
+from trypact_coordinator.ports import FencePage, FenceQuery
+from trypact_coordinator.transport import inspection, wire
 
 from trypact.enums import Decision, Operation
 from trypact.errors import TrypactError
@@ -47,6 +48,10 @@ class Target(Protocol):
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         """Send one call. Never raises: errors become Unknown."""
+        ...
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the fence. Never raises: errors become Unknown."""
         ...
 
     async def call_and_crash(
@@ -158,6 +163,14 @@ class RemoteTarget(ProcessTarget):
             return wire.from_exception(error)
         return wire.decode(reply.answer)
 
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        method: Any = self._channel.unary_unary(inspection.PATH, None, None)
+        request = inspection.request_of(query).SerializeToString()
+        try:
+            return inspection.page_of_message(query, await method(request, timeout=CALL_TIMEOUT_S))
+        except grpc.aio.AioRpcError as error:
+            return wire.from_exception(error)
+
     async def _disconnected(self) -> None:
         await self._channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
 
@@ -197,6 +210,10 @@ class LocalTarget:
 
     async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
         return await self._call(operation, body, crash=False)
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        response = await self._process.inspector.answer(inspection.request_of(query))
+        return inspection.page_of_message(query, response.SerializeToString())
 
     async def call_and_crash(
         self,
