@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"math"
 	"net/http"
+	"strings"
 	"time"
 )
 
@@ -57,7 +58,8 @@ func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	var envelope struct {
 		rawCall
-		Payload json.RawMessage
+		Participant string // of an inspection
+		Payload     json.RawMessage
 	}
 	body, err := io.ReadAll(io.LimitReader(r.Body, bodyBytesMax+1))
 	if err != nil {
@@ -73,16 +75,28 @@ func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else {
 		call := envelope.rawCall
 		call.Payload, call.TraceParent = envelope.Payload, r.Header.Get("traceparent")
-		answer, err := p.answer(r.Context(), call, string(body))
+		answer, err := p.answer(r.Context(), call, envelope.Participant, string(body))
 		p.respond(w, call, answer, err)
 	}
 }
 
 var errNoHandler = errors.New("no handler serves this action, kind and operation")
 
-func (p *Participant) answer(request context.Context, call rawCall, body string) (string, error) {
+func (p *Participant) serves(participant string) bool {
+	for at := range p.handlers {
+		if strings.HasPrefix(at.action, participant+".") {
+			return true
+		}
+	}
+	return false
+}
+
+func (p *Participant) answer(
+	request context.Context, call rawCall, participant, body string,
+) (string, error) {
 	handler := p.handlers[route{call.Action, call.Kind, call.Operation}]
-	if handler == nil {
+	// trypact_enter answers an inspection, so that needs no handler.
+	if handler == nil && !(call.Operation == "inspect" && p.serves(participant)) {
 		return "", errNoHandler
 	}
 	// A disconnect ends the wait for a connection or a lock, but not the handler. Otherwise a

@@ -225,7 +225,7 @@ export class Participant<C> {
       return reject(400, "the body is not a call");
     }
     const route = `${call.action} ${call.kind} ${call.operation}`;
-    const handler = this.#handlers.get(route);
+    const handler = this.#handlers.get(route) ?? this.#inspection(call);
     try {
       if (!handler) throw new Error("no handler serves this action, kind and operation");
       return replyWith(await this.#answer(handler, call, body, closed));
@@ -237,6 +237,13 @@ export class Participant<C> {
       const code = error instanceof DatabaseUnavailable ? "database_unavailable" : "handler_failed";
       return replyWith(stringify({ error: handler ? code : "no_handler" }));
     }
+  }
+
+  /** Accepts an inspection of a served participant, which trypact_enter answers. */
+  #inspection(call: { operation: string; participant?: string }): Handler<C, unknown> | undefined {
+    const isServed = [...this.#handlers.keys()].some((at) => at.startsWith(`${call.participant}.`));
+    if (call.operation !== "inspect" || !isServed) return undefined;
+    return () => Promise.reject(new Error("trypact_enter has not answered an inspection"));
   }
 
   async #answer(

@@ -121,7 +121,7 @@ public final class Participant {
     }
     var key = Stream.of("action", "kind", "operation").map(n -> fields.path(n).asText()).toList();
     String subject = String.join(" ", key) + " of " + fields.path("xid").asText();
-    if (!routes.containsKey(key)) {
+    if (!routes.containsKey(key) && !isInspection(fields)) {
       LOG.log(ERROR, "no handler for " + subject);
       return error(500, "no_handler");
     }
@@ -209,6 +209,13 @@ public final class Participant {
       transactions.flush();
       statement.execute("RELEASE SAVEPOINT trypact_effect");
     }
+  }
+
+  /** Whether a call inspects a served participant. It needs no route: `trypact_enter` answers. */
+  private boolean isInspection(JsonNode fields) {
+    String prefix = fields.path("participant").asText() + ".";
+    return fields.path("operation").asText().equals("inspect")
+        && routes.keySet().stream().anyMatch(key -> key.get(0).startsWith(prefix));
   }
 
   private static Response error(int status, String code) {
