@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
@@ -141,18 +142,22 @@ def test_galera_fence_commits_one_of_concurrent_confirms(shops: tuple[Shop, Shop
     assert here.stock == there.stock == (8, 0, 2)
 
 
+@pytest.mark.soak
 def test_galera_node_that_lags_returns_no_outdated_rows(shops: tuple[Shop, Shop]) -> None:
     first, second = shops
     query = InspectQuery("inventory", [("x", "b")])
-    wait_until(lambda: second.fence.inspect(query))
     with second.engine.connect() as blocker, ThreadPoolExecutor(1) as thread:
+        # The fence's connection gets Galera's default, with which a read does not wait.
+        with second.engine.connect() as connection:
+            connection.exec_driver_sql("SET wsrep_sync_wait = 0")
+        assert second.fence.inspect(query).rows == []
         # The node cannot apply the Try until the global read lock ends.
         blocker.exec_driver_sql("FLUSH TABLES WITH READ LOCK")
         try:
             first.run("try")
             page = thread.submit(second.fence.inspect, query)
-            waits = "SELECT 1 FROM information_schema.processlist WHERE info = 'SELECT 1'"
-            wait_until(lambda: page.done() or blocker.exec_driver_sql(waits).all())
+            running = partial(blocker.exec_driver_sql, "SHOW PROCESSLIST")
+            wait_until(lambda: page.done() or "SELECT 1" in [row.Info for row in running()])
             assert not page.done()
         finally:
             blocker.exec_driver_sql("UNLOCK TABLES")
