@@ -167,7 +167,8 @@ class HttpTransport:
         body = inspection.body_of(query, timeout_ms)
         try:
             headers = inspection.headers_of(body, map(key_of, endpoint.call_keys), self._now_s())
-            async with asyncio.timeout(timeout_ms / 1000), host.connector(most) as connector:
+            connector = host.connector(most)
+            async with asyncio.timeout(timeout_ms / 1000), connector:
                 response = await host.exchange(connector, body, headers, most)
         except Exception as error:  # a fault of the connection, or an unreadable file of TLS
             return host.answer_of(error)
