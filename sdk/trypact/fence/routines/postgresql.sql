@@ -360,7 +360,8 @@ BEGIN
         JOIN trypact_fence USING (xid, branch_id)
         WHERE split_part(action, '.', 1) = participant
       UNION (SELECT xid, branch_id, action, kind, status, updated_at FROM trypact_fence
-        WHERE xid BETWEEN after_xid AND last_xid AND (xid > after_xid OR branch_id > after_branch_id)
+        WHERE xid BETWEEN after_xid AND last_xid
+          AND (xid > after_xid OR branch_id > after_branch_id)
           AND updated_at >= since_us AND split_part(action, '.', 1) = participant
         ORDER BY xid, branch_id LIMIT 1000)
     ) page;
