@@ -23,7 +23,7 @@ from trypact_coordinator.core.errors import (
     CoordinatorError,
     InvalidArgument,
     JournalUnavailable,
-    NotReady,
+    permits_new_term,
 )
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.durations import in_words
@@ -313,8 +313,9 @@ async def serve(
 ) -> None:
     """Serve until SIGTERM or SIGINT; a second signal ends the process at once.
 
-    A coordinator that hands its transactions over is replaced by a new one, which has a new lease
-    and nothing in memory. It waits for the same journal, even if the URL leads to another one.
+    A coordinator that hands its transactions over, or whose journal has lost history, is replaced
+    by a new one, which has a new lease and nothing in memory. It waits for the same journal, even
+    if the URL leads to another one.
 
     Args:
         settings: of the coordinator.
@@ -351,7 +352,7 @@ async def _run_terms(
             log.warning("the next term cannot begin; will retry", error=str(error))
         else:
             fatal = server.coordinator.fatal
-            if fatal.done() and not isinstance(fatal.result(), NotReady):
+            if fatal.done() and not permits_new_term(fatal.result()):
                 raise fatal.result()
             unreachable = server.coordinator.readiness.health().unreachable
         await asyncio.wait([stop], timeout=(settings.runtime.lease_ms + _HANDOVER_MS) / 1000)

@@ -77,8 +77,10 @@ class Term(msgspec.Struct, frozen=True, gc=False):
     batch: int
     # The shards whose transactions this coordinator drives.
     shards: tuple[int, ...] = ()
-    # How a coordinator has detected that the journal lost history; "" for no loss.
+    # How a coordinator has detected that the journal lost history; "" once that is accepted.
     loss: str = ""
+    # The last epoch whose records may be lost; 0 if the journal has never lost history.
+    lost_epoch: int = 0
 
 
 class Health(msgspec.Struct, frozen=True, gc=False):
@@ -134,6 +136,8 @@ class DatabaseStatus(msgspec.Struct, frozen=True, gc=False):
     time: int
     # The names of its standbys if commits wait for none of them, so that a failover can lose some.
     asynchronous_standbys: tuple[str, ...] = ()
+    # The current value of `Term.loss`.
+    loss: str = ""
 
 
 class DueTransaction(msgspec.Struct, frozen=True, gc=False):
@@ -159,6 +163,8 @@ class StoredDecision(NamedTuple):
     status: DecisionStatus
     initiator: str
     participants: tuple[str, ...]
+    # 0 for an outcome.
+    created_at: int
 
 
 # A search converts this number of rows in one turn of the event loop, which takes about 1 ms.
@@ -629,19 +635,19 @@ class Journal(Protocol):
         """
         ...
 
-    async def share_loss(self, found: str) -> str:
-        """Return how a coordinator has detected that the journal lost history; "" for no loss.
+    async def report_loss(self, found: str) -> None:
+        """Record that the journal has lost history, and end all leases.
+
+        Later terms have the latest epoch as `lost_epoch`, and a new incarnation, so that positions
+        of the old one are ignored. The journal must be closed afterwards.
 
         Args:
-            found: the loss that this coordinator has detected, to be stored; "" for none.
+            found: how the loss was detected.
         """
         ...
 
-    async def accept_loss(self) -> None:
-        """Give the journal a new incarnation, so that positions of the old one are ignored.
-
-        The journal must be closed afterwards.
-        """
+    async def accept_loss(self, audit: AuditEntry) -> None:
+        """Clear `Term.loss`, because an operator has repaired what the loss has caused."""
         ...
 
 

@@ -60,8 +60,17 @@ groups:
         annotations:
           summary: "The journal of {{ $labels.instance }} has lost history."
           description: >-
-            An older backup was restored. Deadlines of older transactions are suspended until an
-            operator runs `trypact journal accept-loss`.
+            An older backup was restored, or a failover may have lost commits. Transactions may be
+            missing: `trypact reconcile` finds them, and its option `--apply` ends this alert.
+
+      - alert: TrypactFenceDiffers
+        expr: trypact_fence_differences > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The fence of {{ $labels.participant }} differs from the journal."
+          description: >-
+            Its database may have lost commits, in a restore or a failover. `trypact reconcile`
+            lists all differences, and its option `--apply` replays the lost operations.
 
       - alert: TrypactCertificateExpires
         expr: trypact_tls_certificate_remaining_seconds < 7 * 86400

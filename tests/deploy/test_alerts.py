@@ -32,6 +32,7 @@ HEALTHY: Series = {
     # Another participant's branches became stuck earlier.
     "trypact_branches_stuck_total{participant=coupon}": "3+0x90",
     "trypact_journal_lost_history": "0+0x90",
+    "trypact_fence_differences{participant=inventory}": None,
     "trypact_tls_certificate_remaining_seconds": "2592000-60x90",
     # Taken over in time.
     "trypact_shards_without_coordinator": "0 16 0+0x88",
@@ -86,6 +87,10 @@ FAULTS: dict[str, tuple[Series, str]] = {
     "TrypactJournalLostHistory": (
         {"trypact_journal_lost_history": "1+0x90"},
         "The journal of c:7080 has lost history.",
+    ),
+    "TrypactFenceDiffers": (
+        {"trypact_fence_differences{participant=inventory}": "20+0x90"},
+        "The fence of inventory differs from the journal.",
     ),
     "TrypactCertificateExpires": (
         {"trypact_tls_certificate_remaining_seconds": "86400-60x90"},
@@ -160,6 +165,7 @@ INSTANCE = {"instance": "c:7080"}
 ALERT_LABELS = {
     "TrypactParticipantStuck": {"participant": "inventory"},
     "TrypactTransactionsFailing": {"participant": "inventory"},
+    "TrypactFenceDiffers": {"participant": "inventory"},
     "TrypactBreakerOpen": {"participant": "inventory"},
     "TrypactOrphanedReservations": {"participant": "inventory"},
     "TrypactFenceCleanupLags": {"participant": "inventory"},

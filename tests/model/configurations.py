@@ -2,6 +2,7 @@
 
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 
+from tests.model.lost_history import LostHistoryModel
 from tests.model.ownership import OwnershipModel, Standby
 from tests.model.world import Config
 
@@ -92,6 +93,18 @@ def configurations(branches: int) -> dict[str, Config]:
         "reservations that expire": Config((tcc("a"), tcc("b")), faults=2, expires=True),
         "many faults": Config((tcc("a"), notice("b", "a", delay_ms=1)), faults=3, pending=True),
     }
+
+
+def lost_history_models() -> dict[str, LostHistoryModel]:
+    """Return the models with a failover that loses records, by name."""
+    configs = {
+        "in parallel": Config((tcc("a"), saga("b")), faults=0),
+        "a budget": Config((saga("a", attempts=1),), faults=1),
+        "a message": Config((tcc("a"), message("c", on=DeliverOn.CANCEL)), faults=0, pending=True),
+        "a pivot": Config((tcc("a"), pivot("p", "a"), saga("f", "p")), faults=0, pending=True),
+        "interactive": Config((tcc("a"), saga("b")), faults=0, interactive=True),
+    }
+    return {f"lost history, {name}": LostHistoryModel(each) for name, each in configs.items()}
 
 
 def ownership_models(branches: int) -> dict[str, OwnershipModel]:

@@ -431,15 +431,18 @@ class Model:
         """Whether the transaction closes if no more faults occur."""
         world = world._replace(faults=0)
         for _ in range(200):
-            # Lazy records become durable soon, so the state in memory counts.
-            tx = world.tx or world.durable
-            if tx.settled and all(b.state in SETTLED for b in tx.branches):
+            if self.is_final(world):
                 return True
             following = next(self._without_faults(world), None)
             if following is None:
                 return False
             world = following
         return False
+
+    def is_final(self, world: World) -> bool:
+        # Lazy records become durable soon, so the state in memory counts.
+        tx = world.tx or world.durable
+        return tx.settled and all(b.state in SETTLED for b in tx.branches)
 
     def _without_faults(self, world: World) -> Iterator[World]:
         if world.tx is None:

@@ -85,6 +85,9 @@ class World(NamedTuple):
     decision: Decision
     # The initiator or an operator requested Cancel.
     cancel_requested: bool
+    # For `LostHistoryModel`: the record that a failover restores, and whether it has happened.
+    standby: Transaction | None = None
+    has_failed_over: bool = False
 
 
 class Violation(Exception):

@@ -1,4 +1,4 @@
-"""`python -m tests.sim --seed N [--count K] [--cluster | --lost-commits] [--verbose]`: run seeds.
+"""`python -m tests.sim --seed N [--count K] [OPTION] [--verbose]`: run seeds.
 
 Prints the traces of failed ones.
 """
@@ -11,6 +11,7 @@ import time
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.lost_commits import LostCommits
 from tests.sim.oracle import OracleFailed
+from tests.sim.restores import RestoredParticipant
 from tests.sim.simulation import Simulation
 
 
@@ -21,10 +22,13 @@ def main() -> int:
     parser.add_argument("--verbose", action="store_true", help="print the trace of every run")
     parser.add_argument("--cluster", action="store_true", help="run several coordinators")
     parser.add_argument("--lost-commits", action="store_true", help="fail over with a loss")
+    parser.add_argument("--restore", action="store_true", help="restore a participant's backup")
     arguments = parser.parse_args()
     kind = ClusterSimulation if arguments.cluster else Simulation
     if arguments.lost_commits:
         kind = LostCommits
+    if arguments.restore:
+        kind = RestoredParticipant
     began = time.monotonic()
     failed = []
     virtual_us = transactions = 0

@@ -165,8 +165,9 @@ class ClusterProcess(Process):
         )
         self._unreachable = run.unreachable.pop(host, ())
         self._damping = run.damping[host]
+        inspectors = {site: each.inspect for site, each in run.networks.items()}
         super().__init__(
-            name, run.loop, journal, networks, run.rng, run.note, run.sent, run.settings
+            name, run.loop, journal, networks, run.rng, run.note, run.sent, run.settings, inspectors
         )
 
     async def start(self) -> bool:

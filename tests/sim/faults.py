@@ -10,7 +10,14 @@ from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry,
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Operation, Transaction
 from trypact_coordinator.journal.row import check_batch
-from trypact_coordinator.ports import AppendResult, DueTransaction, Write, WriteStatus
+from trypact_coordinator.ports import (
+    AppendResult,
+    DueTransaction,
+    FencePage,
+    FenceQuery,
+    Write,
+    WriteStatus,
+)
 
 from tests.sim.oracle import Oracle
 from tests.sim.participants import Site
@@ -127,6 +134,15 @@ class Network:
         if type(answer) is Pending:
             self._spawn(self._complete(call))
         return answer
+
+    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        """Read rows of the site's fence. Calls can arrive before the answer does."""
+        await self.faults.pause()
+        if not self.site.up or self.faults.happens(0.2):
+            return Unknown("no answer to Inspect")
+        page = self.site.inspect(query)
+        await self.faults.pause()
+        return page
 
     def _later(self, call: Call) -> None:
         async def arrive_late() -> None:

@@ -1,14 +1,15 @@
 """A failover of the database that loses the latest commits, which the coordinators detect.
 
 The decisions that were lost may have reached callers and participants. The restarted coordinators
-must not decide otherwise.
+must not decide otherwise. In the end each transaction is atomic, or stuck for an operator.
 """
 
-from trypact_coordinator.core.transaction import Decision, Operation, Transaction
+from trypact_coordinator.core.transaction import Decision, Doubt, Operation, Transaction
 from trypact_coordinator.ports import Write
 
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.oracle import Key, Oracle
+from tests.sim.restores import reconcile
 
 # The commits of this time are lost, at most.
 _LOST_US_MAX = 300_000
@@ -75,8 +76,7 @@ class LostCommits(ClusterSimulation):
         await self.faults.pause(_LOST_US_MAX)
         written = store.transactions
         store.transactions, store.shard_of, store.shards = standby
-        store.members.clear()
-        store.loss = "the standby lacked the latest commits"
+        store.report_loss("the standby lacked the latest commits")
         changed = [xid for xid, row in written.items() if store.transactions.get(xid) != row]
         self.oracle.lost = frozenset(changed)
         self.oracle.suspended = frozenset(tx.xid for tx in self.rows() if not tx.decided)
@@ -86,8 +86,22 @@ class LostCommits(ClusterSimulation):
 
     def _is_stuck_on_poisoned_site(self, xid: str) -> bool:
         """Whether an operator has to decide a transaction."""
-        return xid in self.oracle.suspended or super()._is_stuck_on_poisoned_site(xid)
+        tx = self.oracle.durable(xid)
+        needs_operator = tx is not None and tx.doubt is Doubt.NO_EVIDENCE
+        return needs_operator or super()._is_stuck_on_poisoned_site(xid)
 
-    def _check_stuck(self, blocked: set[str]) -> None:
-        self.exempt |= self.oracle.suspended | self.oracle.lost
-        super()._check_stuck(blocked - self.exempt)
+    async def _check_closed_reported(self) -> None:
+        await super()._check_closed_reported()
+        await reconcile(self)
+        rows = {tx.xid: tx for tx in self.rows()}
+        for xid in sorted(self.oracle.lost):
+            if xid not in rows:
+                self._check_complete_without_journal(xid)
+            if xid not in rows or rows[xid].stuck:
+                self.exempt.add(xid)
+
+    def _check_complete_without_journal(self, xid: str) -> None:
+        effects = [key for key, count in self.oracle.effects.items() if count and key[0][0] == xid]
+        operations = [operation for _, operation in effects]
+        is_undone = operations.count(Operation.TRY) == operations.count(Operation.CANCEL)
+        self.oracle.check(is_undone or Operation.CONFIRM in operations, "I2", f"{xid} is half done")

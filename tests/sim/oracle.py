@@ -20,6 +20,7 @@ from trypact_coordinator.core.transaction import (
     BranchSpec,
     BranchState,
     CancelCause,
+    Cancellation,
     Decision,
     DeliverOn,
     Kind,
@@ -185,7 +186,7 @@ class Oracle:
         )
         is_open = not tx.settled or any(b.state not in SETTLED for b in tx.branches)
         self.check((tx.due_at is None) != is_open, "L5", f"{tx.xid} has no due time")
-        lost = tx.due_at == NO_TIMER and not (tx.paused or tx.frozen)
+        lost = tx.due_at == NO_TIMER and not (tx.paused or tx.frozen or tx.is_in_doubt)
         self.check(not lost, "L5", f"{tx.xid} has no timer")
         self.check(not tx.frozen, "bug", f"{tx.xid} is frozen: {tx.frozen}")
         if before is not None:
@@ -258,7 +259,8 @@ class Oracle:
         given_up = tx.cancellation is not None and tx.cancellation.cause is CancelCause.GIVEN_UP
         spent = given_up and any(b.spec.attempts_max or b.spec.retry_for_ms for b in tx.branches)
         self.note(f"journal: {tx.xid} is cancelled: {cancel_reason(tx)}")
-        has_cause = refused or requested or late or spent
+        lost = tx.cancellation == Cancellation(CancelCause.LOST_HISTORY) and self.store.lost_epoch
+        has_cause = refused or requested or late or spent or bool(lost)
         self.check(has_cause, "decision", f"{tx.xid} cancelled without a cause")
 
     # ------------------------------------------------------------ callers

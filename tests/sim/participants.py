@@ -10,7 +10,8 @@ from trypact.fence import rules
 from trypact.fence.rules import CallOutcome, Key, Row, Status
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, Kind, Operation
+from trypact_coordinator.core.transaction import Decision, FenceStatus, Kind, Operation
+from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow
 
 from tests.sim.oracle import Oracle
 
@@ -88,6 +89,15 @@ class Site:
             return None
         result = self._reserve(key, call)
         return self._commit(key, rules.outcome_of_handler(request, result, is_done=False))
+
+    def inspect(self, query: FenceQuery) -> FencePage:
+        """Return the rows of the query's branches, or else all rows."""
+        rows = tuple(
+            FenceRow(*key, row.action, Kind[row.kind.upper()], FenceStatus[row.status], 0)
+            for key, row in self.fence.items()
+            if key in query.branches or not query.branches
+        )
+        return FencePage(rows, self.oracle.store.now_us())
 
     def _commit(self, key: Key, outcome: CallOutcome) -> Answer:
         """Update the fence row, and return the answer as the coordinator receives it."""

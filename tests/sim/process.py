@@ -7,7 +7,7 @@ from trypact.testing.crashable_coordinator import CrashableCoordinator
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.transport.loopback import EndpointHandler
+from trypact_coordinator.transport.loopback import EndpointHandler, Inspector
 
 from tests.sim.faults import FaultyJournal
 
@@ -33,6 +33,7 @@ SETTINGS = RuntimeSettings(
     breaker_failures=4,
     breaker_open_ms=200,
     heartbeat_timeout_ms=1 << 40,
+    inspect_in_doubt_every_ms=300,
     records_in_flight_max=6,
     records_in_batch_max=3,
 )
@@ -53,6 +54,9 @@ class Process(CrashableCoordinator):
         note: Callable[[str], None],
         sent: Callable[[CrashableCoordinator], None],
         settings: RuntimeSettings = SETTINGS,
+        inspectors: Mapping[str, Inspector] | None = None,
     ) -> None:
         origin_us = rng.randint(0, 1 << 40)
-        super().__init__(name, loop, journal, networks, POLICY, settings, note, sent, origin_us)
+        super().__init__(
+            name, loop, journal, networks, POLICY, settings, note, sent, origin_us, inspectors
+        )

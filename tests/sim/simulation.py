@@ -200,6 +200,7 @@ class Simulation:
             self.rng,
             self.note,
             self.sent,
+            inspectors={site: network.inspect for site, network in self.networks.items()},
         )
         self.processes.append(process)
         await process.start()

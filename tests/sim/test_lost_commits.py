@@ -1,21 +1,43 @@
-"""After a failover that loses commits, no transaction is decided otherwise than before."""
+"""After a loss of commits, in the journal or at a participant, no transaction stays half done."""
 
 import pytest
-from trypact_coordinator.core.draft import Draft
+from trypact_coordinator.core import reconciliation, step
+from trypact_coordinator.core.transaction import Operation
+from trypact_coordinator.runtime.reconciliation import repair
 
 from tests.sim.lost_commits import LostCommits
 from tests.sim.mutants import assert_detected
-from tests.sim.simulation import run_seed
+from tests.sim.restores import RestoredParticipant
+from tests.sim.simulation import Simulation, run_seed
 from tests.sim.test_cluster import CHUNK, SEEDS
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))
+@pytest.mark.parametrize("simulation", [LostCommits, RestoredParticipant])
 @pytest.mark.long
-def test_lost_decisions_are_not_contradicted(first: int):
+def test_lost_commits_are_repaired_or_stuck(simulation: type[Simulation], first: int):
     for seed in range(first, first + CHUNK):
-        run_seed(seed, LostCommits)
+        run_seed(seed, simulation)
 
 
-def test_simulator_detects_cancellation_of_a_lost_confirm(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Draft, "may_have_lost_decision", False)
-    assert_detected("R9: .* is CANCEL after CONFIRM", simulation=LostCommits)
+def test_simulator_detects_a_decision_from_the_journal_alone(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(step, "_begin_doubt", lambda draft: None)
+    assert_detected("R9: ", simulation=LostCommits)
+
+
+def test_simulator_detects_a_lost_transaction_that_is_ignored(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(repair, "is_half_done", lambda rows: False)
+    assert_detected("I2: .* is half done", simulation=LostCommits)
+
+
+@pytest.mark.parametrize("omitted", Operation, ids=lambda operation: operation.name)
+def test_simulator_detects_an_operation_that_is_not_replayed(
+    monkeypatch: pytest.MonkeyPatch, omitted: Operation
+):
+    correct = reconciliation._lost_operations
+
+    def without_one(*arguments) -> list[Operation]:
+        return [operation for operation in correct(*arguments) if operation is not omitted]
+
+    monkeypatch.setattr(reconciliation, "_lost_operations", without_one)
+    assert_detected("restore: ", simulation=RestoredParticipant)

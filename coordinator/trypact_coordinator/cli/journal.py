@@ -95,20 +95,19 @@ def copy(source: str, target: str) -> None:
     )
 
 
-@journal.command("accept-loss")
+@journal.command("mark-restored")
 @_journal_option
-def accept_loss(url: str) -> None:
-    """Continue with a journal that was restored from an older backup.
+def mark_restored(url: str) -> None:
+    """Record that a journal is a restored backup or a copy, before a coordinator uses it.
 
-    Participants report that the journal has lost history, and the coordinator then suspends the
-    deadlines of older transactions. Decide those transactions first: after this command and a
-    restart, their deadlines cancel them. Fails while a coordinator runs on the journal.
+    The coordinators then read the participants' fences before they decide an older transaction.
+    The journal also accepts its new location, and gets a new key for its positions. Fails while a
+    coordinator runs on the journal.
     """
     from trypact_coordinator.journal import maintenance
 
-    owner = f"trypact journal accept-loss, process {os.getpid()}"
-    _run(maintenance.accept_loss(url, owner))
-    click.echo("The loss is accepted. Start the coordinator.", err=True)
+    _run(maintenance.mark_restored(url, f"trypact journal mark-restored, process {os.getpid()}"))
+    click.echo("The journal is marked. Start a coordinator, and run `trypact reconcile`.", err=True)
 
 
 @journal.command()

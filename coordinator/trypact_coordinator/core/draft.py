@@ -45,6 +45,7 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Cancellation,
     Decision,
+    Doubt,
     Entry,
     EntryKind,
     Operation,
@@ -149,6 +150,11 @@ class Draft:
         self.entries.append(entry)
         self.write_forced()
 
+    def audit_changes(self, audit: AuditEntry | None) -> None:
+        """Write an entry of the audit log with the record, if this step has one."""
+        if self._writes:
+            self._audit = audit
+
     def write_forced(self, *, admits: bool = False) -> None:
         """Write a record that must be durable before this step's calls are sent."""
         self._writes = self._forced = True
@@ -181,7 +187,9 @@ class Draft:
     @property
     def may_have_lost_decision(self) -> bool:
         """Whether only a refusal may cancel; see `Policy.deadlines_suspended_before`."""
-        return self.tx.created_at < self.policy.deadlines_suspended_before and not self.tx.decided
+        tx = self.tx
+        is_unconfirmed = tx.created_at < self.policy.deadlines_suspended_before and not tx.decided
+        return is_unconfirmed or tx.doubt is not None
 
     def decide(self, decision: Decision, cancellation: Cancellation | None = None) -> None:
         """Make the decision, and settle the branches that need no call for it."""
@@ -189,7 +197,9 @@ class Draft:
         invariant(not confirm or self.all_tried(), "Confirm was decided before every Try was OK")
         trigger = Trigger.DECIDE_CONFIRM if confirm else Trigger.DECIDE_CANCEL
         state = next_state(self.tx.state, trigger)
-        self.tx = tx = replace(self.tx, state=state, decided_at=self.now, cancellation=cancellation)
+        self.tx = tx = replace(
+            self.tx, state=state, decided_at=self.now, cancellation=cancellation, doubt=None
+        )
         branch_id = "" if confirm else tx.refused_branch_id or tx.failed_branch_id
         self.log(_STATE_ENTRY[state], branch_id)
         for index, branch in enumerate(self.branches):
@@ -223,7 +233,10 @@ class Draft:
 
     def advance(self) -> StepResult:
         """Decide, send the calls that are due, and settle, each if the protocol allows it now."""
-        if self.tx.frozen:
+        if self.tx.doubt is Doubt.NO_CANCEL_DUE and self.now >= self.tx.deadline_at:
+            self.update(doubt=Doubt.NO_EVIDENCE)
+            self.write_lazily()
+        if self.tx.frozen or (self.tx.doubt and self.tx.is_in_doubt):
             return self._result(wake_at=NEVER)
         if not self.tx.decided:
             self._decide_if_due()
@@ -294,7 +307,7 @@ class Draft:
         if decision is not UNDECIDED:
             return wake_at
         deadline_at = self.tx.deadline_at
-        if self.may_have_lost_decision:
+        if self.tx.created_at < self.policy.deadlines_suspended_before:
             deadline_at = max(deadline_at, now + _SUSPENDED_DEADLINE_CHECK_US)
         return min(wake_at, deadline_at)
 

@@ -325,6 +325,11 @@ class OwnershipLost(JournalError):
 
     reason = "OWNERSHIP_LOST"
 
+    def __init__(self, message: str = "", *, after_loss: bool = False) -> None:
+        # Whether a loss of history has ended all leases, so that a new term can begin at once.
+        self.after_loss = after_loss
+        super().__init__(message)
+
 
 class RecordRejected(JournalError):
     """The journal's database rejected this record. Nothing of it was written."""
@@ -375,6 +380,11 @@ class InvariantViolated(CoordinatorError):
 
 class IllegalTransition(InvariantViolated):
     """The transition tables have no entry for this state and trigger."""
+
+
+def permits_new_term(error: CoordinatorError) -> bool:
+    """Return whether a coordinator that stops with this error is replaced in its process."""
+    return isinstance(error, NotReady) or (isinstance(error, OwnershipLost) and error.after_loss)
 
 
 def invariant(holds: bool, message: str) -> None:

@@ -8,9 +8,11 @@ import msgspec
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.transaction import (
     CONNECTION_FAULTS,
+    Branch,
     BranchSpec,
     Decision,
     Failure,
+    FenceStatus,
     Operation,
 )
 
@@ -156,6 +158,18 @@ class _Audited(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     audit: AuditEntry | None = None
 
 
+class Inspected(_Audited, frozen=True, gc=False):
+    """The fences of a transaction's branches were read."""
+
+    # By branch id. A branch is absent if its participant has not answered, or if cleanup may have
+    # deleted its row.
+    fences: tuple[tuple[str, FenceStatus], ...]
+    # The stored results of Tries, by branch id.
+    results: tuple[tuple[str, bytes], ...] = ()
+    # Branches that only their fences have.
+    lost_branches: tuple[Branch, ...] = ()
+
+
 class OperatorCommand(_Audited, frozen=True, gc=False):
     """An operator's command. Actor and reason are written to the timeline."""
 
@@ -205,5 +219,6 @@ Event = (
     | TimerFired
     | Idle
     | Recovered
+    | Inspected
     | OperatorCommand
 )

@@ -54,8 +54,10 @@ class Policy(msgspec.Struct, frozen=True):
     # The interval before the first retry of a PENDING operation; see `pending_poll_us`.
     pending_poll_interval_ms: int = 5_000
     # Transactions that began before this instant get no Try and no decision after their deadline.
-    # Neither failed calls nor a spent budget cancel them. Set while decisions may be lost.
+    # Neither failed calls nor a spent budget cancel them. Set until a loss of history is excluded.
     deadlines_suspended_before: int = 0
+    # The journal may have lost the decisions of this epoch and of earlier ones; see `Doubt`.
+    lost_epoch: int = 0
     # The latest step that this coordinator has observed.
     clock_step: ClockStep = NO_CLOCK_STEP
 

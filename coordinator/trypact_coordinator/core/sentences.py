@@ -12,10 +12,13 @@ from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
     AnswerKind,
     Branch,
+    BranchState,
     CancelCause,
+    Doubt,
     Entry,
     EntryKind,
     Failure,
+    FenceStatus,
     Transaction,
 )
 
@@ -32,6 +35,12 @@ _SHOWN_FAILURES = frozenset(
         Failure.QUEUE_FULL,
     }
 )
+_DOUBTS = {
+    Doubt.NOT_INSPECTED: "the journal may have lost the decision, and a fence cannot be read",
+    Doubt.NO_EVIDENCE: "the journal may have lost the decision, and no fence shows one",
+    Doubt.CONTRADICTION: "the journal has lost the decision, and the fences contradict each other",
+    Doubt.PAYLOADS_LOST: "the journal has lost this transaction with its payloads",
+}
 CONCEALED = "no valid answer; `trypact tx show` names the cause, with the scope viewer"
 
 
@@ -62,6 +71,8 @@ def cancel_reason(tx: Transaction, *, conceals: bool = False) -> str:
             return f"{caller} cancelled it before it was started"
         case CancelCause.CLOCK_STEP:
             return "the journal's clock was set forward beyond the deadline"
+        case CancelCause.LOST_HISTORY:
+            return "the journal has lost history, and the participants' fences exclude a Confirm"
         case CancelCause.GIVEN_UP:
             calls = "1 call" if why.calls == 1 else f"{why.calls} calls"
             last_error = why.detail or "the participant returned RETRY"
@@ -85,11 +96,35 @@ def stuck_reason(tx: Transaction) -> str:
     """Return why an operator is needed; "" if the transaction is not stuck."""
     if tx.frozen:
         return f"frozen: {tx.frozen}"
+    if disagreement := dispute(tx):
+        return shorten(f"{disagreement}: {both_sides(tx)}", REASON_BYTES_MAX)
     for branch in tx.branches:
         if branch.stuck:
             name = operation_name(tx, branch)
             return f"{branch.spec.participant}: {name} of {branch.spec.id}: {branch.reason}"
     return ""
+
+
+def dispute(tx: Transaction) -> str:
+    """Return why the fences make a transaction stuck, without its details; "" if they do not."""
+    if tx.doubt in _DOUBTS:
+        return _DOUBTS[tx.doubt]
+    if any(branch.is_contradicted for branch in tx.branches):
+        return "a participant's fence contradicts the journal"
+    return ""
+
+
+def both_sides(tx: Transaction) -> str:
+    """Return the state of each disputed branch in the journal and in its fence."""
+    sides = []
+    for branch in tx.branches:
+        if tx.is_in_doubt or branch.is_contradicted:
+            is_lost = tx.doubt is Doubt.PAYLOADS_LOST or branch.state is BranchState.SKIPPED
+            journal = "MISSING" if is_lost else branch.state.name
+            fence = branch.fence.name if branch.fence else "not known"
+            spec = branch.spec
+            sides.append(f"{spec.id} is {journal} in the journal and {fence} at {spec.participant}")
+    return "; ".join(sides)
 
 
 def operation_name(tx: Transaction, branch: Branch) -> str:
@@ -130,6 +165,8 @@ def entry_detail(tx: Transaction, entry: Entry) -> str:
             return cancel_reason(tx)
         case EntryKind.RECOVERED:
             return f"epoch {entry.number}"
+        case EntryKind.INSPECTED:
+            return f"the fence shows {FenceStatus(entry.number).name}"
         case EntryKind.OMITTED:
             return f"{entry.number} entries"
     return f"{entry.actor}: {entry.detail}" if entry.actor else entry.detail

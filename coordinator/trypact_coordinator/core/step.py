@@ -9,6 +9,7 @@ from typing import Any
 
 from trypact.protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX
 
+from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.answers import answered, reported
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.draft import Draft
@@ -32,6 +33,7 @@ from trypact_coordinator.core.events import (
     DecideCommand,
     Event,
     Idle,
+    Inspected,
     OperatorCommand,
     PauseCommand,
     Reconnected,
@@ -45,18 +47,22 @@ from trypact_coordinator.core.events import (
     TimerFired,
 )
 from trypact_coordinator.core.policy import Policy, deadline
+from trypact_coordinator.core.reconciliation import assume_tried, inspected, mark_contradictions
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.topics import as_submitted, not_yet_admitted
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
+    LOST_FINGERPRINT,
     SETTLED,
+    Branch,
     BranchSpec,
     BranchState,
     CancelCause,
     Cancellation,
     Decision,
+    Doubt,
     EntryKind,
     Spec,
     State,
@@ -110,6 +116,22 @@ def tombstone(xid: str, now: int, epoch: int, policy: Policy, actor: str = "") -
     return draft.advance()
 
 
+def lost_transaction(
+    xid: str, branches: Sequence[Branch], now: int, epoch: int, policy: Policy, audit: AuditEntry
+) -> StepResult:
+    """Record a transaction that only fences have, so that it is stuck until an operator decides."""
+    spec = Spec(xid=xid, name="", timeout_ms=0, fingerprint=LOST_FINGERPRINT)
+    transaction = Transaction(
+        spec, tuple(branches), now, now, epoch=epoch, doubt=Doubt.PAYLOADS_LOST
+    )
+    draft = Draft(transaction, now, policy)
+    for branch in branches:
+        draft.log(EntryKind.INSPECTED, branch.spec.id, number=branch.fence or 0)
+    draft.write_forced(admits=True)
+    draft.audit_changes(audit)
+    return draft.advance()
+
+
 def freeze(transaction: Transaction, why: str, now: int, policy: Policy) -> StepResult:
     """Stop a transaction after an invariant was violated. `why` names the invariant."""
     draft = Draft(transaction, now, policy)
@@ -147,6 +169,8 @@ def step_together(
         if transaction.created_at <= policy.clock_step.before:
             draft.extend_deadline_by_clock_step()
         for event in events:
+            if draft.tx.doubt and draft.tx.is_in_doubt and isinstance(event, _OF_INITIATORS):
+                raise TryUnsettled(f"the journal may have lost the decision on {transaction.xid}")
             _HANDLERS[type(event)](draft, event)
     return draft.advance()
 
@@ -308,7 +332,9 @@ def _recovered(draft: Draft, event: Recovered) -> None:
     """
     undecided = draft.tx.state is State.TRYING
     new_epoch = event.epoch != draft.tx.epoch
-    in_doubt = undecided and any(
+    if undecided and draft.tx.epoch <= draft.policy.lost_epoch:
+        _begin_doubt(draft)
+    lacks_answer = undecided and any(
         branch.state in _TRY_OUTSTANDING for branch in draft.branches if branch.role in CANCELLABLE
     )
     for index, branch in enumerate(draft.branches):
@@ -325,10 +351,19 @@ def _recovered(draft: Draft, event: Recovered) -> None:
         if undecided and branch.state is BranchState.TRYING:
             draft.update_branch(index, try_may_run_until=try_timeout_at)
     # A waiting transaction is often loaded many times within one epoch.
-    first_in_doubt = in_doubt and not draft.tx.recovered
-    draft.update(epoch=event.epoch, recovered=draft.tx.recovered or in_doubt)
-    if (new_epoch or first_in_doubt) and not draft.tx.settled:
+    is_first = lacks_answer and not draft.tx.recovered
+    draft.update(epoch=event.epoch, recovered=draft.tx.recovered or lacks_answer)
+    if (new_epoch or is_first) and not draft.tx.settled:
         draft.log(EntryKind.RECOVERED, number=event.epoch)
+
+
+def _begin_doubt(draft: Draft) -> None:
+    """Wait for an inspection of the fences. One from before the loss is out of date."""
+    if draft.tx.doubt is not Doubt.PAYLOADS_LOST:
+        draft.update(doubt=Doubt.NOT_INSPECTED)
+        for index in range(len(draft.branches)):
+            draft.update_branch(index, fence=None)
+        draft.write_lazily()
 
 
 # ---------------------------------------------------------------- operators
@@ -379,15 +414,23 @@ def _decide_command(draft: Draft, event: DecideCommand) -> None:
         raise InvalidArgument("branch_ids", "is set, but Cancel applies to all branches", "none")
     if draft.tx.decided:
         raise NothingToChange
-    if event.decision is Decision.CONFIRM and not draft.all_tried():
+    doubt = draft.tx.doubt
+    if event.decision is Decision.CONFIRM and draft.tx.is_in_doubt:
+        assume_tried(draft, {})
+    elif event.decision is Decision.CONFIRM and not draft.all_tried():
         raise TryUnsettled
-    _require_cancellable(draft.tx)
+    else:
+        _require_cancellable(draft.tx)
     if event.decision is Decision.CONFIRM:
         draft.log_command(EntryKind.CONFIRM_BY_OPERATOR, event)
         draft.decide(Decision.CONFIRM)
     else:
         draft.log_command(EntryKind.CANCEL_BY_OPERATOR, event)
         draft.decide(Decision.CANCEL, Cancellation(CancelCause.OPERATOR, event.reason, event.actor))
+    if doubt is Doubt.PAYLOADS_LOST:
+        for index in range(len(draft.branches)):
+            draft.update_branch(index, state=BranchState.SKIPPED)
+    mark_contradictions(draft, {branch.spec.id: branch.fence for branch in draft.branches})
 
 
 def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
@@ -415,13 +458,17 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
 
 def _skip_command(draft: Draft, event: SkipCommand) -> None:
     index, branch = draft.find(event.branch_id)
-    if branch.state is BranchState.SKIPPED:
+    if branch.is_contradicted:
+        # The only change of a settled branch: the operator has corrected its effect by hand.
+        draft.update_branch(index, state=BranchState.SKIPPED, stuck=False)
+    elif branch.state is BranchState.SKIPPED:
         raise NothingToChange
-    if not draft.tx.decided:
+    elif not draft.tx.decided:
         raise NotDecided
-    if branch.state in SETTLED:
+    elif branch.state in SETTLED:
         raise BranchSettled
-    draft.move_branch(index, BranchTrigger.SKIP, in_flight=False, stuck=False)
+    else:
+        draft.move_branch(index, BranchTrigger.SKIP, in_flight=False, stuck=False)
     draft.log_command(EntryKind.SKIPPED, event, event.branch_id)
 
 
@@ -435,6 +482,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     TimerFired: _timer_fired,
     Idle: _idle,
     Recovered: _recovered,
+    Inspected: inspected,
     RetryCommand: _retry_command,
     Reconnected: _reconnected,
     PauseCommand: _pause_command,
@@ -444,6 +492,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
 }
 
 # Events with a caller. The caller gets an error if the state does not allow them.
-_REQUESTS = (Registered, CallEnded, CommitRequested, RollbackRequested, OperatorCommand)
+_OF_INITIATORS = (Registered, CallEnded, CommitRequested, RollbackRequested)
+_REQUESTS = (*_OF_INITIATORS, OperatorCommand)
 
-__all__ = ["begin", "freeze", "step", "step_together", "tombstone"]
+__all__ = ["begin", "freeze", "lost_transaction", "step", "step_together", "tombstone"]

@@ -125,6 +125,22 @@ class FenceStatus(IntEnum):
     MISSING = 10
 
 
+class Doubt(IntEnum):
+    """What the fences show of an undecided transaction whose decision the journal may have lost."""
+
+    # A fence could not be read yet.
+    NOT_INSPECTED = 1
+    # They show no decision, and neither the deadline nor a budget can have cancelled it. It
+    # continues, but only its initiator, a refusal or an operator can cancel it.
+    NO_CANCEL_DUE = 2
+    # They show no decision, and either one is possible.
+    NO_EVIDENCE = 3
+    # They show both decisions.
+    CONTRADICTION = 4
+    # The journal has lost all its records. The branches are from the fences, and get no calls.
+    PAYLOADS_LOST = 5
+
+
 class AnswerKind(IntEnum):
     """How a call ended. The wire and the journal use the same numbers."""
 
@@ -242,6 +258,8 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
     tried: bool = False
     # The end of the delay that the participant requested in its last answer; 0 without one.
     retry_after_at: int = 0
+    # The status of its fence row, if that was read because of a doubt or a contradiction.
+    fence: FenceStatus | None = None
 
     @property
     def pending(self) -> bool:
@@ -249,11 +267,20 @@ class Branch(msgspec.Struct, frozen=True, gc=False):
         return self.last_answer is AnswerKind.PENDING
 
     @property
+    def is_contradicted(self) -> bool:
+        """Whether the branch is settled, but an operator must resolve what its fence shows."""
+        return self.stuck and self.state in SETTLED
+
+    @property
     def in_backoff(self) -> bool:
         """Whether the next call waits for longer than the participant has requested."""
         is_waiting = not self.in_flight and self.state not in SETTLED
         is_retry = self.attempt > 0 and self.last_answer is not None
         return is_waiting and is_retry and self.due_at > self.retry_after_at
+
+
+# The fingerprint of a transaction with `Doubt.PAYLOADS_LOST`. No request has it.
+LOST_FINGERPRINT = b"lost"
 
 
 class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -300,6 +327,7 @@ class EntryKind(IntEnum):
     CONFIRM_BY_OPERATOR = 18
     CANCEL_BY_OPERATOR = 19
     SKIPPED = 20
+    INSPECTED = 21
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -316,7 +344,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     detail: str = ""
     # The operator of a command, or the joined service that registered a branch.
     actor: str = ""
-    # Milliseconds for RETRY and DEADLINE_SHORTENED, the epoch for RECOVERED, entries for OMITTED.
+    # Milliseconds for RETRY and DEADLINE_SHORTENED, the epoch for RECOVERED, entries for OMITTED,
+    # the FenceStatus for INSPECTED.
     number: int = 0
 
 
@@ -331,6 +360,7 @@ class CancelCause(IntEnum):
     OPERATOR = 6
     NEVER_STARTED = 7
     CLOCK_STEP = 8
+    LOST_HISTORY = 9
 
 
 class Cancellation(
@@ -402,6 +432,8 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
     timeline: tuple[Entry, ...] = ()
     # For an outcome: the participants of the branches that were removed.
     former_participants: tuple[str, ...] = ()
+    # Set from a loss of the journal's history until the decision.
+    doubt: Doubt | None = None
 
     @property
     def xid(self) -> str:
@@ -429,6 +461,11 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         return self.state in _SETTLED_STATES
 
     @property
+    def is_in_doubt(self) -> bool:
+        """Whether nothing is sent or decided, because another decision may have been lost."""
+        return self.doubt is not None and self.doubt is not Doubt.NO_CANCEL_DUE
+
+    @property
     def pruned(self) -> bool:
         """Whether the retention has ended, so that the journal has only the outcome."""
         return not self.branches and not self.timeline
@@ -439,7 +476,7 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         for branch in self.branches:
             if branch.stuck:
                 return True
-        return bool(self.frozen)
+        return bool(self.frozen) or self.is_in_doubt
 
     @property
     def refused_branch_id(self) -> str:

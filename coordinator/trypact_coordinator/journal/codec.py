@@ -22,8 +22,10 @@ from trypact_coordinator.core.transaction import (
     BranchSpec,
     BranchState,
     Cancellation,
+    Doubt,
     Entry,
     Failure,
+    FenceStatus,
     Spec,
     State,
     Transaction,
@@ -54,6 +56,7 @@ class _BranchProgress(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     failure: Failure | None
     tried: bool
     retry_after_at: int
+    fence: FenceStatus | None
 
 
 class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -72,6 +75,7 @@ class _ProgressBlob(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     ended_calls: tuple[str, ...]
     timeline: tuple[Entry, ...]
     deadline_at: int
+    doubt: Doubt | None
 
 
 _FORMAT = b"\x01"
@@ -104,6 +108,7 @@ def encode_progress(tx: Transaction) -> bytes:
             b.failure,
             b.tried,
             b.retry_after_at,
+            b.fence,
         )
         for b in tx.branches
     ]
@@ -124,6 +129,7 @@ def encode_progress(tx: Transaction) -> bytes:
             tx.ended_calls,
             tx.timeline,
             tx.deadline_at,
+            tx.doubt,
         )
     )
 
@@ -160,6 +166,7 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
             b.failure,
             b.tried,
             b.retry_after_at,
+            b.fence,
         )
         for spec, role, b in zip(
             request.branches, roles_of(request.branches), progress.branches, strict=True
@@ -184,4 +191,5 @@ def _join(request: _SpecBlob, progress: _ProgressBlob) -> Transaction:
         ended_calls=progress.ended_calls,
         timeline=progress.timeline,
         former_participants=request.former_participants,
+        doubt=progress.doubt,
     )

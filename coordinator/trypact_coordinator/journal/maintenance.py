@@ -133,18 +133,18 @@ async def prune(url: str, owner: str, older_than_us: int) -> int:
         return total
 
 
-async def accept_loss(url: str, owner: str) -> None:
-    """Continue with a journal that has lost history; see `Journal.accept_loss`.
+async def mark_restored(url: str, owner: str) -> None:
+    """Record that a journal lacks history, even at a new location; see `Journal.report_loss`.
 
     Raises the errors of `prune`.
     """
-    async with opened(url, owner) as (journal, _):
-        await journal.accept_loss()
+    async with opened(url, owner, moved=True) as (journal, _):
+        await journal.report_loss("the journal has lost history: it was restored from a backup")
 
 
 @asynccontextmanager
 async def opened(
-    url: str, owner: str, *, create: bool = False
+    url: str, owner: str, *, create: bool = False, moved: bool = False
 ) -> AsyncIterator[tuple[Journal, Term]]:
     """Exclude coordinators from a journal for the duration of the block.
 
@@ -157,7 +157,7 @@ async def opened(
             require_journal(urls.sqlite_path(url))
     elif not urls.is_postgres(url):
         raise urls.not_persistent(url)
-    journal = open_journal(url, exclusive=True)
+    journal = open_journal(url, moved=moved, exclusive=True)
     term = await journal.open(owner)
     try:
         yield journal, term

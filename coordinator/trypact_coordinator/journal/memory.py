@@ -79,6 +79,7 @@ class MemoryStore:
         self.batch = 0
         # How a coordinator has found that history was lost.
         self.loss = ""
+        self.lost_epoch = 0
         # xid -> (transaction, write id)
         self.transactions: dict[str, tuple[Transaction, int]] = {}
         self.outcomes: dict[str, Transaction] = {}
@@ -115,6 +116,12 @@ class MemoryStore:
         """Insert an object, or replace the object with its key."""
         self.objects[type(new)][new.key] = new
 
+    def report_loss(self, found: str) -> None:
+        """Record a loss of history; see `Journal.report_loss`."""
+        self.loss, self.lost_epoch = found, self.epoch
+        self.incarnation += "+"
+        self.members.clear()
+
     def crash(self) -> None:
         """End all leases, as some seconds after all coordinators have failed. The data stays."""
         self.members.clear()
@@ -147,21 +154,19 @@ class MemoryJournal:
         store.take_over(epoch, len(store.shards))
         shards = tuple(store.shards_of(epoch))
         self.held_shards = set(shards)
-        now_us, batch = store.now_us(), store.batch
-        return Term(owner, epoch, store.incarnation, now_us, batch, shards, store.loss)
+        now_us, batch, loss = store.now_us(), store.batch, store.loss
+        return Term(owner, epoch, store.incarnation, now_us, batch, shards, loss, store.lost_epoch)
 
-    async def share_loss(self, found: str) -> str:
+    async def report_loss(self, found: str) -> None:
         self.require_lease()
-        self.store.loss = self.store.loss or found
-        return self.store.loss
+        self.store.report_loss(found)
 
     async def last_batch(self) -> int:
         self.require_open()
         return self.store.batch
 
-    async def accept_loss(self) -> None:
-        self.require_lease()
-        self.store.incarnation += "+"
+    async def accept_loss(self, audit: AuditEntry) -> None:
+        await self.audit.write(audit)
         self.store.loss = ""
 
     async def close(self) -> None:
@@ -228,7 +233,10 @@ class MemoryJournal:
         found = [transactions[xid][0] if xid in transactions else outcomes.get(xid) for xid in xids]
         return {
             tx.xid: StoredDecision(
-                decision_status(tx.state, tx.due_at is None), tx.spec.initiator, participants_of(tx)
+                decision_status(tx.state, tx.due_at is None),
+                tx.spec.initiator,
+                participants_of(tx),
+                tx.created_at if tx.xid in transactions else 0,
             )
             for tx in found
             if tx
@@ -291,6 +299,7 @@ class MemoryJournal:
             tx
             for tx in self.transactions()
             if tx.due_at is None
+            and not tx.stuck
             and tx.settled_at < settled_before
             and _is_in_scope(tx.created_at, scope)
         ]
@@ -355,7 +364,7 @@ class MemoryCluster:
         return [replace(each, shards=len(store.shards_of(each.epoch))) for each in members]
 
     async def read_status(self) -> DatabaseStatus:
-        return DatabaseStatus(self._store.now_us())
+        return DatabaseStatus(self._store.now_us(), loss=self._store.loss)
 
     async def confirm_history(self) -> None:
         self._journal.require_lease()

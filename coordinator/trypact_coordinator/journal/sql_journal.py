@@ -105,8 +105,8 @@ class SqlJournal(ABC):
     async def decisions(self, xids: Sequence[str]) -> Mapping[str, StoredDecision]:
         rows = await self._read_flushed("decisions", _json_xids(xids))
         return {
-            xid: StoredDecision(decision_status(state, is_closed), initiator, tuple(names.split()))
-            for xid, state, is_closed, initiator, names in rows
+            xid: StoredDecision(decision_status(state, closed), initiator, tuple(names.split()), at)
+            for xid, state, closed, initiator, names, at in rows
         }
 
     async def _read_flushed(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
@@ -195,6 +195,12 @@ class SqlJournal(ABC):
             tuple(tx for tx in transactions if tx is not None),
             write_cursor(last[3], last[0]) if last else "",
         )
+
+    async def report_loss(self, found: str) -> None:
+        await self.commit([("report_loss", {"loss": found})])
+
+    async def accept_loss(self, audit: AuditEntry) -> None:
+        await self.commit([("accept_loss", {})], audit)
 
     async def backlog(self) -> Backlog:
         rows = await self.fetch("count_open", {})

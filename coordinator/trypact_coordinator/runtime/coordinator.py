@@ -58,6 +58,7 @@ from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.topics import not_yet_admitted
 from trypact_coordinator.core.transaction import (
     CONNECTION_FAULTS,
+    NEVER,
     Branch,
     BranchSpec,
     Decision,
@@ -103,6 +104,8 @@ from trypact_coordinator.runtime.group_commit import GroupCommit
 from trypact_coordinator.runtime.instance_names import with_free_name
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.pruner import Pruner
+from trypact_coordinator.runtime.reconciliation.fences import Fences
+from trypact_coordinator.runtime.reconciliation.reconciler import Reconciler
 from trypact_coordinator.runtime.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
@@ -154,8 +157,8 @@ class Coordinator:
         starter: starts transactions.
         asynchronous_standbys: of the journal, as of the last exchange; see `DatabaseStatus`.
         readiness: whether requests may be served; the server of the requests runs it.
-        fatal: set to the error with which this coordinator must stop. After NotReady, a new
-            coordinator can replace it.
+        fatal: set to the error with which this coordinator must stop. A new coordinator can
+            replace it if the error `permits_new_term`.
     """
 
     def __init__(
@@ -204,13 +207,14 @@ class Coordinator:
         self.membership = self._create_membership()
         self.pruner = Pruner(journal, self.audit, clock, settings, self.membership.position)
         self._sweeper = self._create_sweeper(settings)
+        self.reconciler = self._create_reconciler(settings)
         self.readiness = self._create_readiness()
         # When registrations were last exchanged, and the longest usual time between exchanges.
         self._exchanged_at = clock.elapsed()
         self._exchange_gap_s = settings.heartbeat_timeout_ms / 1000 / 3
         self._renewing: asyncio.Task[None] | None = None
-        self._exchanging: asyncio.Task[None] | None = None
-        self._sweeping: asyncio.Task[None] | None = None
+        # The other background tasks, which end first.
+        self._tasks: list[asyncio.Task[None]] = []
         self._callbacks: set[asyncio.Task[str]] = set()
         self.starter = self._create_starter()
 
@@ -316,6 +320,11 @@ class Coordinator:
             self._on_fatal,
         )
 
+    def _create_reconciler(self, settings: RuntimeSettings) -> Reconciler:
+        clock, policy, position = self.clock, self.policy, self.membership.position
+        fences = Fences(self._transport, self.registry, clock, policy)
+        return Reconciler(self._journal, self._driver, fences, clock, policy, settings, position)
+
     # ------------------------------------------------------------ lifecycle
 
     async def start(self, owner: str, address: str = "") -> Term:
@@ -333,7 +342,7 @@ class Coordinator:
         self.clock.observe(term.database_time)
         await self.membership.start(term, term_id, address)
         self._follow_clocks(self.membership.members)
-        self._driver.start_term(term.epoch)
+        self._driver.start_term(term.epoch, term.lost_epoch)
         self._sweeper.add_shards(term.shards)
         self.pruner.start()
         instances = await self.registry.load()
@@ -344,8 +353,12 @@ class Coordinator:
         self.history.start(term, term_id, instances)
         self.writer.start()
         self._renewing = asyncio.create_task(self.membership.run(), name="membership")
-        self._exchanging = asyncio.create_task(self._registry_exchange.run(), name="registry")
-        self._sweeping = asyncio.create_task(self._sweeper.run(), name="sweeper")
+        reconciling = self.reconciler.run(term.lost_epoch > 0, self._on_fatal)
+        self._tasks = [
+            asyncio.create_task(self._registry_exchange.run(), name="registry"),
+            asyncio.create_task(self._sweeper.run(), name="sweeper"),
+            asyncio.create_task(reconciling, name="reconciler"),
+        ]
         log.info("coordinator started", name=owner, epoch=term.epoch)
         return term
 
@@ -360,8 +373,8 @@ class Coordinator:
         self.starter.is_stopping = True
         self.history.stop()
         self.membership.is_stopping = True
-        await _cancel(self._sweeping)
-        await _cancel(self._exchanging)
+        for task in reversed(self._tasks):
+            await _cancel(task)
         if not self.fatal.done():
             await self._save_heartbeats()
             with contextlib.suppress(TimeoutError):
@@ -409,6 +422,7 @@ class Coordinator:
 
     def _on_taken_over(self, shards: Sequence[int]) -> None:
         self._sweeper.add_shards(shards)
+        self.reconciler.on_taken_over()
         self._url_probe.reset()
         # Their holder may have acknowledged heartbeats that it could not save.
         self._postpone_expiry(self._lease.duration_s)
@@ -487,6 +501,7 @@ class Coordinator:
                 remedy="set synchronous_standby_names; see docs/how-to/postgresql-standby.md",
             )
         self.asynchronous_standbys = status.asynchronous_standbys
+        self.history.loss = status.loss
 
     async def exchange(self) -> bool:
         """Load the participants and tokens that other coordinators have changed.
@@ -585,7 +600,9 @@ class Coordinator:
         if is_new:
             await self._check_registered(lambda: self.registry.check((branch,)))
         new = await self._new_deliveries(xid, deliveries, rights)
-        await self._driver.request(xid, Registered(branch, new, rights.name if call else ""))
+        await self._driver.initiator_request(
+            xid, Registered(branch, new, rights.name if call else "")
+        )
         tx = await self._driver.wait(xid, lambda tx: tx.decided or tried(tx, branch.id))
         registered = tx.branch(branch.id)
         if registered is None:
@@ -601,13 +618,13 @@ class Coordinator:
     ) -> None:
         """Record that a call is complete. Raises XidConflict if it has other branches."""
         await self._authorize(xid, rights, JoinedCall(ended.call_id, secret))
-        await self._driver.request(xid, ended)
+        await self._driver.initiator_request(xid, ended)
 
     async def fail_call(self, xid: str, call: JoinedCall, reason: str, rights: Rights) -> None:
         """Decide Cancel, because a joined service has failed. Raises AlreadyConfirmed."""
         check_size("failure", reason, REASON_BYTES_MAX)
         await self._authorize(xid, rights, call)
-        await self._driver.request(xid, RollbackRequested(reason, actor=rights.name))
+        await self._driver.initiator_request(xid, RollbackRequested(reason, actor=rights.name))
 
     async def commit(
         self, xid: str, run: CommitRequested, until: WaitUntil, rights: Rights = UNRESTRICTED
@@ -620,7 +637,7 @@ class Coordinator:
         await self._authorize(xid, rights)
         new = await self._new_deliveries(xid, run.deliveries, rights)
         branch_ids = (*run.branch_ids, *(delivery.id for delivery in run.deliveries))
-        await self._driver.request(xid, CommitRequested(new, branch_ids, run.call_ids))
+        await self._driver.initiator_request(xid, CommitRequested(new, branch_ids, run.call_ids))
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
     async def rollback(
@@ -635,7 +652,7 @@ class Coordinator:
         check_size("reason", reason, REASON_BYTES_MAX)
         await self._authorize(xid, rights)
         new = await self._new_deliveries(xid, deliveries, rights)
-        await self._driver.request(xid, RollbackRequested(reason, new))
+        await self._driver.initiator_request(xid, RollbackRequested(reason, new))
         return await self._driver.wait(xid, CONDITION_FOR[until])
 
     async def get(
@@ -701,12 +718,13 @@ class Coordinator:
         return decision_status(tx, stored)
 
     async def decisions(
-        self, xids: Sequence[str], rights: Rights = UNRESTRICTED
+        self, xids: Sequence[str], rights: Rights = UNRESTRICTED, began_until: int = NEVER
     ) -> list[DecisionStatus]:
         """Return the durable status of each xid. Raises InvalidArgument or LimitExceeded.
 
         A status that the caller may not read is WITHHELD. An error would end the cleanup of a fence
-        that several participants share.
+        that several participants share. A transaction that began after `began_until` is reported
+        as not settled.
         """
         if len(xids) > PAGE_SIZE_MAX:
             raise LimitExceeded("xids", f"has {len(xids)}", f"at most {PAGE_SIZE_MAX}")
@@ -715,13 +733,15 @@ class Coordinator:
         unknown, withheld = DecisionStatus(Decision.UNKNOWN), DecisionStatus(Decision.WITHHELD)
         # Most transactions have the same initiator and participants.
         may_read = cache(rights.may_read_decision)
-        stored = {
-            xid: status if may_read(initiator, participants) else withheld
-            for xid, (status, initiator, participants) in (
-                await self._journal.decisions(xids)
-            ).items()
-        }
-        return [stored.get(xid, unknown) for xid in xids]
+        found: dict[str, DecisionStatus] = {}
+        for xid, stored in (await self._journal.decisions(xids)).items():
+            if not may_read(stored.initiator, stored.participants):
+                found[xid] = withheld
+            elif stored.created_at > began_until:
+                found[xid] = DecisionStatus(stored.status.decision)
+            else:
+                found[xid] = stored.status
+        return [found.get(xid, unknown) for xid in xids]
 
     async def report(
         self,

@@ -120,9 +120,10 @@ class Driver:
         # Set when a transaction leaves memory.
         self.freed = asyncio.Event()
 
-    def start_term(self, epoch: int) -> None:
-        """Set the epoch of this coordinator."""
+    def start_term(self, epoch: int, lost_epoch: int = 0) -> None:
+        """Set the epoch of this coordinator, and `Policy.lost_epoch`."""
         self.epoch = epoch
+        self._policy = replace(self._policy, lost_epoch=lost_epoch)
 
     def suspend_deadlines(self, before: int) -> None:
         """Do not cancel transactions by deadline that began before an instant; 0 ends this."""
@@ -177,6 +178,16 @@ class Driver:
             active.inbox.append((event, future))
             self._activate(active, loaded)
         return await future
+
+    async def initiator_request(self, xid: str, event: Event) -> Transaction:
+        """Process an initiator's request like `request`, after any doubt has ended."""
+        if self._policy.lost_epoch:
+            await self.wait(xid, self.is_certain)
+        return await self.request(xid, event)
+
+    def is_certain(self, tx: Transaction) -> bool:
+        """Whether a transaction is neither in doubt, nor will be when it is loaded."""
+        return tx.decided or not (tx.is_in_doubt or tx.epoch <= self._policy.lost_epoch)
 
     def watch(self, xid: str, condition: Condition, callback: Watcher) -> None:
         """Call `callback` once when a condition holds, possibly before this returns.

@@ -17,6 +17,10 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     sweep_page_size: int = 256
     # How often the sweeper looks for transactions with lost calls, which have no timer.
     recovery_scan_interval_ms: int = 60_000
+    # How often a sample of recent transactions is compared with the fences, and how often the
+    # fences of transactions in doubt are read again.
+    reconcile_every_ms: int = 300_000
+    inspect_in_doubt_every_ms: int = 2_000
     # How long a closed transaction is kept.
     retention_ms: int = 7 * 24 * 3600 * 1000
     # How long its outcome is kept after that.

@@ -8,6 +8,7 @@ from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
+    LOST_FINGERPRINT,
     SETTLED,
     BranchSpec,
     BranchState,
@@ -75,6 +76,11 @@ def require_same_content(
     existing = tx.spec
     if not existing.fingerprint:
         raise AlreadyCancelled(f"transaction {requested.xid} was cancelled before it was started")
+    if existing.fingerprint == LOST_FINGERPRINT:
+        raise XidConflict(
+            f"the journal has lost transaction {requested.xid}, and an operator completes it by "
+            "hand. Do not start it again with another xid"
+        )
     if (
         existing.interactive != requested.interactive
         or existing.fingerprint != requested.fingerprint

@@ -68,6 +68,9 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "DecideTransaction": (OPERATOR,),
         "SkipBranch": (OPERATOR,),
         "RemoveParticipant": (OPERATOR,),
+        "CompareFences": (OPERATOR,),
+        "RepairTransaction": (OPERATOR,),
+        "AcceptLoss": (OPERATOR,),
     },
     "trypact.v1.AccessService": {
         "CreateToken": (ADMIN,),

@@ -11,7 +11,7 @@ from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
 from trypact_coordinator.core.errors import NotAllowed
 from trypact_coordinator.core.scopes import Rights
-from trypact_coordinator.core.transaction import Spec
+from trypact_coordinator.core.transaction import NEVER, Spec
 from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server import wire
@@ -184,7 +184,8 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.GetDecisionsRequest, context: object
     ) -> initiator_pb2.GetDecisionsResponse:
         """Return the decisions for many xids."""
-        statuses = await self._coordinator.decisions(list(request.xids), _rights())
+        xids, began_until = list(request.xids), request.began_until_us or NEVER
+        statuses = await self._coordinator.decisions(xids, _rights(), began_until)
         return initiator_pb2.GetDecisionsResponse(decisions=map(_decision, statuses))
 
     async def ReportBranch(

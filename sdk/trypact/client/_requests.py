@@ -123,7 +123,9 @@ def decision(rpc_client: RpcClient, xid: str, cancel_if_unknown: bool) -> RpcSte
     return _decision_status((yield from rpc_client.call(_rpc.GET_DECISION, request)))
 
 
-def decisions(rpc_client: RpcClient, xids: Sequence[str]) -> RpcSteps[list[DecisionStatus]]:
+def decisions(
+    rpc_client: RpcClient, xids: Sequence[str], began_until_us: int
+) -> RpcSteps[list[DecisionStatus]]:
     """Return the decision for each xid."""
     if isinstance(xids, str):
         raise errors.InvalidRequest("xids: is a string; allowed: a list of strings")
@@ -131,7 +133,8 @@ def decisions(rpc_client: RpcClient, xids: Sequence[str]) -> RpcSteps[list[Decis
         require_text("xids", xid)
     statuses: list[DecisionStatus] = []
     for first in range(0, len(xids), PAGE_SIZE_MAX):
-        request = initiator_pb2.GetDecisionsRequest(xids=xids[first : first + PAGE_SIZE_MAX])
+        page = xids[first : first + PAGE_SIZE_MAX]
+        request = initiator_pb2.GetDecisionsRequest(xids=page, began_until_us=began_until_us)
         reply = yield from rpc_client.call(_rpc.GET_DECISIONS, request)
         statuses += map(_decision_status, reply.decisions)
     return statuses

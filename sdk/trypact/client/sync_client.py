@@ -158,9 +158,9 @@ class SyncClient:
         """Return the decision for an xid; see `Client.decision`."""
         return self._run(_requests.decision(self._rpc_client, xid, cancel_if_unknown))
 
-    def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+    def decisions(self, xids: Sequence[str], *, began_until_us: int = 0) -> list[DecisionStatus]:
         """Return the decision for each xid, in the same order; see `Client.decisions`."""
-        return self._run(_requests.decisions(self._rpc_client, xids))
+        return self._run(_requests.decisions(self._rpc_client, xids, began_until_us))
 
     def attempt(self, key: str) -> Attempt:
         """Return the xid for an operation that may be tried again after it was cancelled."""

@@ -223,9 +223,11 @@ class _SyncClientInGreenlet(NamedTuple):
 
     client: Client
 
-    def decisions(self, xids: Sequence[str]) -> Sequence[DecisionStatus]:
+    def decisions(
+        self, xids: Sequence[str], *, began_until_us: int = 0
+    ) -> Sequence[DecisionStatus]:
         """Return the decision for each transaction."""
-        return await_only(self.client.decisions(xids))
+        return await_only(self.client.decisions(xids, began_until_us=began_until_us))
 
 
 def _sleep(seconds: float) -> None:

@@ -65,7 +65,9 @@ class CleanupResult(NamedTuple):
 class DecisionSource(Protocol):
     """The part of a client that cleanup uses."""
 
-    def decisions(self, xids: Sequence[str]) -> Sequence[DecisionStatus]:
+    def decisions(
+        self, xids: Sequence[str], *, began_until_us: int = 0
+    ) -> Sequence[DecisionStatus]:
         """Return the decision for each transaction, and whether it is settled and closed."""
         ...
 
@@ -127,7 +129,8 @@ def delete_expired(
     while True:
         page = rows.expired_rows(after, before_us, READ_ROWS_MAX)
         xids = list(dict.fromkeys([row.xid for row in page.rows]))
-        statuses = dict(zip(xids, client.decisions(xids), strict=True))
+        # Reconciliation relies on the rows of every transaction that began after the cutoff.
+        statuses = dict(zip(xids, client.decisions(xids, began_until_us=before_us), strict=True))
         removable, suspects = _classify(page.rows, statuses, participant)
         for rule, matching in removable.items():
             for first in range(0, len(matching), DELETED_ROWS_MAX):

@@ -57,8 +57,10 @@ class _DecisionsWithProgress:
         self._client = client
         self._checked = 0
 
-    def decisions(self, xids: Sequence[str]) -> Sequence[DecisionStatus]:
-        statuses = self._client.decisions(xids)
+    def decisions(
+        self, xids: Sequence[str], *, began_until_us: int = 0
+    ) -> Sequence[DecisionStatus]:
+        statuses = self._client.decisions(xids, began_until_us=began_until_us)
         self._checked += len(xids)
         if self._checked % _PROGRESS_EVERY < len(xids):
             click.echo(f"{self._checked} transactions checked", err=True)

@@ -75,9 +75,9 @@ class CrashableJournal(MemoryJournal):
         super().__init__(store)
         self.crashed = False
 
-    async def share_loss(self, found: str) -> str:
+    async def report_loss(self, found: str) -> None:
         await self.check_alive()
-        return await super().share_loss(found)
+        await super().report_loss(found)
 
     async def append(self, batch: Sequence[Write]) -> AppendResult:
         await self.check_alive()

@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from trypact.v1 import participant_pb2 as _participant_pb2
 from trypact.v1 import transaction_pb2 as _transaction_pb2
 import builtins as _builtins
 import sys
@@ -127,6 +128,8 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     ENTRY_KIND_CONFIRM_BY_OPERATOR: _EntryKind.ValueType  # 18
     ENTRY_KIND_CANCEL_BY_OPERATOR: _EntryKind.ValueType  # 19
     ENTRY_KIND_SKIPPED: _EntryKind.ValueType  # 20
+    ENTRY_KIND_INSPECTED: _EntryKind.ValueType  # 21
+    """The branch's fence was read, because of lost history or a contradiction."""
 
 class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
     """What an entry of a timeline records."""
@@ -153,6 +156,8 @@ ENTRY_KIND_RESUMED: EntryKind.ValueType  # 17
 ENTRY_KIND_CONFIRM_BY_OPERATOR: EntryKind.ValueType  # 18
 ENTRY_KIND_CANCEL_BY_OPERATOR: EntryKind.ValueType  # 19
 ENTRY_KIND_SKIPPED: EntryKind.ValueType  # 20
+ENTRY_KIND_INSPECTED: EntryKind.ValueType  # 21
+"""The branch's fence was read, because of lost history or a contradiction."""
 Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
 
 class _CancelCause:
@@ -176,6 +181,8 @@ class _CancelCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CancelCau
     """GetDecision cancelled its xid before any request started it."""
     CANCEL_CAUSE_CLOCK_STEP: _CancelCause.ValueType  # 8
     """The journal's clock was set forward beyond the deadline."""
+    CANCEL_CAUSE_LOST_HISTORY: _CancelCause.ValueType  # 9
+    """The journal has lost history, and the fences show a Cancel or lack a successful Try."""
 
 class CancelCause(_CancelCause, metaclass=_CancelCauseEnumTypeWrapper):
     """Why a transaction was cancelled."""
@@ -195,6 +202,8 @@ CANCEL_CAUSE_NEVER_STARTED: CancelCause.ValueType  # 7
 """GetDecision cancelled its xid before any request started it."""
 CANCEL_CAUSE_CLOCK_STEP: CancelCause.ValueType  # 8
 """The journal's clock was set forward beyond the deadline."""
+CANCEL_CAUSE_LOST_HISTORY: CancelCause.ValueType  # 9
+"""The journal has lost history, and the fences show a Cancel or lack a successful Try."""
 Global___CancelCause: _TypeAlias = CancelCause  # noqa: Y015
 
 class _CommandKind:
@@ -219,6 +228,71 @@ COMMAND_KIND_RESUME: CommandKind.ValueType  # 3
 COMMAND_KIND_CANCEL: CommandKind.ValueType  # 4
 COMMAND_KIND_SKIP_BRANCH: CommandKind.ValueType  # 5
 Global___CommandKind: _TypeAlias = CommandKind  # noqa: Y015
+
+class _DifferenceKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DifferenceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DifferenceKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DIFFERENCE_KIND_UNSPECIFIED: _DifferenceKind.ValueType  # 0
+    DIFFERENCE_KIND_LOST_OPERATIONS: _DifferenceKind.ValueType  # 1
+    """The fence lacks operations that its participant has acknowledged."""
+    DIFFERENCE_KIND_CONTRADICTION: _DifferenceKind.ValueType  # 2
+    """The fence shows the other decision."""
+    DIFFERENCE_KIND_LOST_DECISION: _DifferenceKind.ValueType  # 3
+    """The fence shows a decision, and the transaction is undecided."""
+    DIFFERENCE_KIND_LOST_BRANCH: _DifferenceKind.ValueType  # 4
+    """A settled transaction lacks this branch, whose row does not fit the decision."""
+    DIFFERENCE_KIND_LOST_TRANSACTION: _DifferenceKind.ValueType  # 5
+    """The journal lacks the transaction."""
+
+class DifferenceKind(_DifferenceKind, metaclass=_DifferenceKindEnumTypeWrapper):
+    """How a fence differs from the journal."""
+
+DIFFERENCE_KIND_UNSPECIFIED: DifferenceKind.ValueType  # 0
+DIFFERENCE_KIND_LOST_OPERATIONS: DifferenceKind.ValueType  # 1
+"""The fence lacks operations that its participant has acknowledged."""
+DIFFERENCE_KIND_CONTRADICTION: DifferenceKind.ValueType  # 2
+"""The fence shows the other decision."""
+DIFFERENCE_KIND_LOST_DECISION: DifferenceKind.ValueType  # 3
+"""The fence shows a decision, and the transaction is undecided."""
+DIFFERENCE_KIND_LOST_BRANCH: DifferenceKind.ValueType  # 4
+"""A settled transaction lacks this branch, whose row does not fit the decision."""
+DIFFERENCE_KIND_LOST_TRANSACTION: DifferenceKind.ValueType  # 5
+"""The journal lacks the transaction."""
+Global___DifferenceKind: _TypeAlias = DifferenceKind  # noqa: Y015
+
+class _RepairOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RepairOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RepairOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    REPAIR_OUTCOME_UNSPECIFIED: _RepairOutcome.ValueType  # 0
+    REPAIR_OUTCOME_REPAIRED: _RepairOutcome.ValueType  # 1
+    REPAIR_OUTCOME_UNCHANGED: _RepairOutcome.ValueType  # 2
+    """The difference does not exist, or an earlier operation is missing."""
+    REPAIR_OUTCOME_STUCK: _RepairOutcome.ValueType  # 3
+    """An operator is needed, for example because the participant has refused a replayed Try."""
+    REPAIR_OUTCOME_PENDING: _RepairOutcome.ValueType  # 4
+    """The participant completes the operation later."""
+    REPAIR_OUTCOME_FAILED: _RepairOutcome.ValueType  # 5
+    """The participant has not answered, or has failed. The repair can be repeated."""
+
+class RepairOutcome(_RepairOutcome, metaclass=_RepairOutcomeEnumTypeWrapper): ...
+
+REPAIR_OUTCOME_UNSPECIFIED: RepairOutcome.ValueType  # 0
+REPAIR_OUTCOME_REPAIRED: RepairOutcome.ValueType  # 1
+REPAIR_OUTCOME_UNCHANGED: RepairOutcome.ValueType  # 2
+"""The difference does not exist, or an earlier operation is missing."""
+REPAIR_OUTCOME_STUCK: RepairOutcome.ValueType  # 3
+"""An operator is needed, for example because the participant has refused a replayed Try."""
+REPAIR_OUTCOME_PENDING: RepairOutcome.ValueType  # 4
+"""The participant completes the operation later."""
+REPAIR_OUTCOME_FAILED: RepairOutcome.ValueType  # 5
+"""The participant has not answered, or has failed. The repair can be repeated."""
+Global___RepairOutcome: _TypeAlias = RepairOutcome  # noqa: Y015
 
 @_typing.final
 class ListTransactionsRequest(_message.Message):
@@ -1130,6 +1204,331 @@ class SkipBranchResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SkipBranchResponse: _TypeAlias = SkipBranchResponse  # noqa: Y015
+
+@_typing.final
+class CompareFencesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_FIELD_NUMBER: _builtins.int
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    FROM_FENCE_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    """Only the branches of this participant. Required with `from_fence`."""
+    from_fence: _builtins.bool
+    """Finds the branches that the journal lacks, and differences of older transactions."""
+    cursor: _builtins.str
+    """From the previous response; empty for the first page."""
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp:
+        """Selects the transactions that began later. With `from_fence`, the rows that changed later."""
+
+    @_builtins.property
+    def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Participants that are not called, because they have failed for an earlier page."""
+
+    def __init__(
+        self,
+        *,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        participant: _builtins.str = ...,
+        from_fence: _builtins.bool = ...,
+        cursor: _builtins.str = ...,
+        skipped: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "from_fence", b"from_fence", "participant", b"participant", "since", b"since", "skipped", b"skipped"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompareFencesRequest: _TypeAlias = CompareFencesRequest  # noqa: Y015
+
+@_typing.final
+class CompareFencesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CleanedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
+    COMPARED_FIELD_NUMBER: _builtins.int
+    UNCHECKED_FIELD_NUMBER: _builtins.int
+    CLEANED_FIELD_NUMBER: _builtins.int
+    NEXT_CURSOR_FIELD_NUMBER: _builtins.int
+    OLDEST_AT_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
+    compared: _builtins.int
+    """The number of transactions or rows in this page."""
+    next_cursor: _builtins.str
+    """Empty on the last page."""
+    loss: _builtins.str
+    """How a loss of the journal's history was detected; empty after AcceptLoss, and without a loss."""
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Difference]: ...
+    @_builtins.property
+    def unchecked(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncheckedFence]: ...
+    @_builtins.property
+    def cleaned(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For each participant, the branches that were not checked because cleanup may have deleted
+        their rows.
+        """
+
+    @_builtins.property
+    def oldest_at(self) -> _timestamp_pb2.Timestamp:
+        """When the oldest transaction of this page began."""
+
+    def __init__(
+        self,
+        *,
+        differences: _abc.Iterable[Global___Difference] | None = ...,
+        compared: _builtins.int = ...,
+        unchecked: _abc.Iterable[Global___UncheckedFence] | None = ...,
+        cleaned: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        next_cursor: _builtins.str = ...,
+        oldest_at: _timestamp_pb2.Timestamp | None = ...,
+        loss: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_at", b"oldest_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "unchecked", b"unchecked"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompareFencesResponse: _TypeAlias = CompareFencesResponse  # noqa: Y015
+
+@_typing.final
+class UncheckedFence(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    failure: _transaction_pb2.Failure.ValueType
+    """NO_HANDLER if the participant does not serve Inspect."""
+    error: _builtins.str
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        failure: _transaction_pb2.Failure.ValueType = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failure", b"failure", "participant", b"participant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UncheckedFence: _TypeAlias = UncheckedFence  # noqa: Y015
+
+@_typing.final
+class Difference(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    XID_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    BRANCH_KIND_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    FENCE_FIELD_NUMBER: _builtins.int
+    REPLAYS_FIELD_NUMBER: _builtins.int
+    kind: Global___DifferenceKind.ValueType
+    xid: _builtins.str
+    branch_id: _builtins.str
+    branch_kind: _transaction_pb2.BranchKind.ValueType
+    action: _builtins.str
+    state: _transaction_pb2.BranchState.ValueType
+    """Unspecified if the journal lacks the branch."""
+    fence: _participant_pb2.FenceStatus.ValueType
+    @_builtins.property
+    def replays(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replay]:
+        """For LOST_OPERATIONS. Replay those of all transactions in the order of their times."""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___DifferenceKind.ValueType = ...,
+        xid: _builtins.str = ...,
+        branch_id: _builtins.str = ...,
+        branch_kind: _transaction_pb2.BranchKind.ValueType = ...,
+        action: _builtins.str = ...,
+        state: _transaction_pb2.BranchState.ValueType = ...,
+        fence: _participant_pb2.FenceStatus.ValueType = ...,
+        replays: _abc.Iterable[Global___Replay] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "branch_id", b"branch_id", "branch_kind", b"branch_kind", "fence", b"fence", "kind", b"kind", "replays", b"replays", "state", b"state", "xid", b"xid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Difference: _TypeAlias = Difference  # noqa: Y015
+
+@_typing.final
+class Replay(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    operation: _transaction_pb2.Operation.ValueType
+    @_builtins.property
+    def at(self) -> _timestamp_pb2.Timestamp:
+        """When the participant had acknowledged it."""
+
+    def __init__(
+        self,
+        *,
+        operation: _transaction_pb2.Operation.ValueType = ...,
+        at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "operation", b"operation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Replay: _TypeAlias = Replay  # noqa: Y015
+
+@_typing.final
+class RepairTransactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LostBranch(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PARTICIPANT_FIELD_NUMBER: _builtins.int
+        BRANCH_ID_FIELD_NUMBER: _builtins.int
+        participant: _builtins.str
+        branch_id: _builtins.str
+        def __init__(
+            self,
+            *,
+            participant: _builtins.str = ...,
+            branch_id: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "participant", b"participant"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    XID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    LOST_BRANCHES_FIELD_NUMBER: _builtins.int
+    xid: _builtins.str
+    reason: _builtins.str
+    actor: _builtins.str
+    branch_id: _builtins.str
+    """The operation to replay. Without a branch, the transaction follows a decision that its fences
+    show, or becomes stuck.
+    """
+    operation: _transaction_pb2.Operation.ValueType
+    @_builtins.property
+    def lost_branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairTransactionRequest.LostBranch]:
+        """Without `branch_id`: the rows that the journal lacks."""
+
+    def __init__(
+        self,
+        *,
+        xid: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        branch_id: _builtins.str = ...,
+        operation: _transaction_pb2.Operation.ValueType = ...,
+        lost_branches: _abc.Iterable[Global___RepairTransactionRequest.LostBranch] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_id", b"branch_id", "lost_branches", b"lost_branches", "operation", b"operation", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepairTransactionRequest: _TypeAlias = RepairTransactionRequest  # noqa: Y015
+
+@_typing.final
+class RepairTransactionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    outcome: Global___RepairOutcome.ValueType
+    reason: _builtins.str
+    """The participant's reason or error."""
+    def __init__(
+        self,
+        *,
+        outcome: Global___RepairOutcome.ValueType = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepairTransactionResponse: _TypeAlias = RepairTransactionResponse  # noqa: Y015
+
+@_typing.final
+class AcceptLossRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    actor: _builtins.str
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptLossRequest: _TypeAlias = AcceptLossRequest  # noqa: Y015
+
+@_typing.final
+class AcceptLossResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptLossResponse: _TypeAlias = AcceptLossResponse  # noqa: Y015
 
 @_typing.final
 class ListCoordinatorsRequest(_message.Message):

@@ -96,6 +96,21 @@ class AdminServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantResponse.FromString,
                 _registered_method=True)
+        self.CompareFences = channel.unary_unary(
+                '/trypact.v1.AdminService/CompareFences',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.CompareFencesRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.CompareFencesResponse.FromString,
+                _registered_method=True)
+        self.RepairTransaction = channel.unary_unary(
+                '/trypact.v1.AdminService/RepairTransaction',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionResponse.FromString,
+                _registered_method=True)
+        self.AcceptLoss = channel.unary_unary(
+                '/trypact.v1.AdminService/AcceptLoss',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.AcceptLossResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -186,6 +201,28 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CompareFences(self, request, context):
+        """Compares one page of transactions with the fences of their participants, or one page of a
+        fence's rows with the journal. It changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RepairTransaction(self, request, context):
+        """Reads the fences of a transaction again, and repairs a difference if it still exists.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptLoss(self, request, context):
+        """Ends the alert for lost history. Transactions in doubt stay so.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -248,6 +285,21 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RemoveParticipant,
                     request_deserializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantResponse.SerializeToString,
+            ),
+            'CompareFences': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompareFences,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.CompareFencesRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.CompareFencesResponse.SerializeToString,
+            ),
+            'RepairTransaction': grpc.unary_unary_rpc_method_handler(
+                    servicer.RepairTransaction,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionResponse.SerializeToString,
+            ),
+            'AcceptLoss': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptLoss,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.AcceptLossResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -576,6 +628,87 @@ class AdminService(object):
             '/trypact.v1.AdminService/RemoveParticipant',
             trypact_dot_v1_dot_admin__pb2.RemoveParticipantRequest.SerializeToString,
             trypact_dot_v1_dot_admin__pb2.RemoveParticipantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CompareFences(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/CompareFences',
+            trypact_dot_v1_dot_admin__pb2.CompareFencesRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.CompareFencesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RepairTransaction(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/RepairTransaction',
+            trypact_dot_v1_dot_admin__pb2.RepairTransactionRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.RepairTransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptLoss(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/AcceptLoss',
+            trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.AcceptLossResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,14 @@ class AdminServiceStub:
     """Removes a participant that has neither live instances nor open transactions. Its subscriptions
     end. It can register again.
     """
+    CompareFences: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CompareFencesRequest, _admin_pb2.CompareFencesResponse]
+    """Compares one page of transactions with the fences of their participants, or one page of a
+    fence's rows with the journal. It changes nothing.
+    """
+    RepairTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RepairTransactionRequest, _admin_pb2.RepairTransactionResponse]
+    """Reads the fences of a transaction again, and repairs a difference if it still exists."""
+    AcceptLoss: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AcceptLossRequest, _admin_pb2.AcceptLossResponse]
+    """Ends the alert for lost history. Transactions in doubt stay so."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -91,6 +99,14 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Removes a participant that has neither live instances nor open transactions. Its subscriptions
     end. It can register again.
     """
+    CompareFences: _aio.UnaryUnaryMultiCallable[_admin_pb2.CompareFencesRequest, _admin_pb2.CompareFencesResponse]  # type: ignore[assignment]
+    """Compares one page of transactions with the fences of their participants, or one page of a
+    fence's rows with the journal. It changes nothing.
+    """
+    RepairTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.RepairTransactionRequest, _admin_pb2.RepairTransactionResponse]  # type: ignore[assignment]
+    """Reads the fences of a transaction again, and repairs a difference if it still exists."""
+    AcceptLoss: _aio.UnaryUnaryMultiCallable[_admin_pb2.AcceptLossRequest, _admin_pb2.AcceptLossResponse]  # type: ignore[assignment]
+    """Ends the alert for lost history. Transactions in doubt stay so."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """No method can reverse a decision. Methods that change a transaction require a reason, which is
@@ -192,5 +208,31 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Removes a participant that has neither live instances nor open transactions. Its subscriptions
         end. It can register again.
         """
+
+    @_abc_1.abstractmethod
+    def CompareFences(
+        self,
+        request: _admin_pb2.CompareFencesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CompareFencesResponse, _abc.Awaitable[_admin_pb2.CompareFencesResponse]]:
+        """Compares one page of transactions with the fences of their participants, or one page of a
+        fence's rows with the journal. It changes nothing.
+        """
+
+    @_abc_1.abstractmethod
+    def RepairTransaction(
+        self,
+        request: _admin_pb2.RepairTransactionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RepairTransactionResponse, _abc.Awaitable[_admin_pb2.RepairTransactionResponse]]:
+        """Reads the fences of a transaction again, and repairs a difference if it still exists."""
+
+    @_abc_1.abstractmethod
+    def AcceptLoss(
+        self,
+        request: _admin_pb2.AcceptLossRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.AcceptLossResponse, _abc.Awaitable[_admin_pb2.AcceptLossResponse]]:
+        """Ends the alert for lost history. Transactions in doubt stay so."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -766,16 +766,23 @@ class GetDecisionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     XIDS_FIELD_NUMBER: _builtins.int
+    BEGAN_UNTIL_US_FIELD_NUMBER: _builtins.int
+    began_until_us: _builtins.int
+    """If it is set, a transaction that began later is reported as neither settled nor closed. Fence
+    cleanup sends its `InspectResponse.cleaned_until_us`, because a transaction that the journal
+    had lost and that was run again is younger than its rows.
+    """
     @_builtins.property
     def xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         xids: _abc.Iterable[_builtins.str] | None = ...,
+        began_until_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["xids", b"xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_until_us", b"began_until_us", "xids", b"xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

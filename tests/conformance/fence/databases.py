@@ -99,7 +99,7 @@ class Decisions(NamedTuple):
 
     statuses: Mapping[str, DecisionStatus]
 
-    def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+    def decisions(self, xids: Sequence[str], *, began_until_us: int = 0) -> list[DecisionStatus]:
         unknown = DecisionStatus(Decision.UNKNOWN, settled=False, closed=False)
         return [self.statuses.get(xid, unknown) for xid in xids]
 
@@ -107,7 +107,9 @@ class Decisions(NamedTuple):
 class AsyncDecisions(NamedTuple):
     source: Decisions
 
-    async def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+    async def decisions(
+        self, xids: Sequence[str], *, began_until_us: int = 0
+    ) -> list[DecisionStatus]:
         return self.source.decisions(xids)
 
 

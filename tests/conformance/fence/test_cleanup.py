@@ -266,7 +266,9 @@ def test_cleanup_reports_no_reservation_that_is_confirmed_during_the_run(shop: S
     shop.clock_us += HOUR_US
 
     class ConfirmedMeanwhile:
-        def decisions(self, xids: Sequence[str]) -> list[DecisionStatus]:
+        def decisions(
+            self, xids: Sequence[str], *, began_until_us: int = 0
+        ) -> list[DecisionStatus]:
             shop.run("confirm")
             return [CLOSED]
 

@@ -15,9 +15,11 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Cancellation,
     DeliverOn,
+    Doubt,
     Entry,
     EntryKind,
     Failure,
+    FenceStatus,
     Kind,
     Operation,
     Role,
@@ -145,6 +147,7 @@ def full_branches() -> tuple[Branch, ...]:
             failure=Failure.TIMED_OUT,
             tried=True,
             retry_after_at=T0 + 7,
+            fence=FenceStatus.CONFIRMED,
         ),
         Branch(
             spec=BranchSpec(
@@ -200,6 +203,7 @@ def full_transaction(xid: str = "everything", epoch: int = 1) -> Transaction:
         cancellation=Cancellation(CancelCause.GIVEN_UP, "gone", "ann", "a", 3, *unreachable),
         ended_calls=("pay", "pay/fee"),
         former_participants=("mail",),
+        doubt=Doubt.NO_EVIDENCE,
         timeline=(
             Entry(T0, EntryKind.BEGUN, detail="order.submit"),
             Entry(T0 + 4, EntryKind.ANSWERED, "a", Operation.TRY, *unreachable, "gone", "ann", 7),

@@ -3,8 +3,9 @@
 from collections.abc import Callable
 
 import pytest
-from msgspec.structs import fields
+from msgspec.structs import fields, replace
 from msgspec.structs import replace as with_fields
+from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
     InvariantViolated,
     JournalUnavailable,
@@ -436,7 +437,13 @@ async def test_decisions_describe_transactions_and_outcomes(journal: Journal) ->
     assert await journal.decisions(["unknown"]) == {}
     participants = tuple(dict.fromkeys(b.spec.participant for b in first.transaction.branches))
     assert await journal.decisions([*expected, "unknown"]) == {
-        xid: (status, '"shop"', participants) for xid, status in expected.items()
+        xid: (
+            status,
+            '"shop"',
+            participants,
+            0 if xid == "outcome" else first.transaction.created_at,
+        )
+        for xid, status in expected.items()
     }
 
 
@@ -487,7 +494,7 @@ async def test_next_term_starts_with_the_last_batch(open_another: Opener) -> Non
     journal = open_another()
     after = await journal.open("second")
     assert (after.batch, after.incarnation) == (last, before.incarnation)
-    await journal.accept_loss()
+    await journal.report_loss("restored")
     await journal.close()
     journal = open_another()
     assert (await journal.open("third")).incarnation != before.incarnation
@@ -496,18 +503,30 @@ async def test_next_term_starts_with_the_last_batch(open_another: Opener) -> Non
 
 async def test_loss_is_kept_until_it_is_accepted(open_another: Opener) -> None:
     journal = open_another()
-    assert (await journal.open("first")).loss == ""
-    assert await journal.share_loss("") == ""
-    assert await journal.share_loss("batch 7 is missing") == "batch 7 is missing"
-    assert await journal.share_loss("batch 8 is missing") == "batch 7 is missing"
+    first = await journal.open("first")
+    assert (first.loss, first.lost_epoch) == ("", 0)
+    await journal.report_loss("batch 7 is missing")
     await journal.close()
     journal = open_another()
     assert (await journal.open("second")).loss == "batch 7 is missing"
-    await journal.accept_loss()
+    await journal.accept_loss(AuditEntry(1, "ada", "accept loss"))
     await journal.close()
     journal = open_another()
-    assert (await journal.open("third")).loss == ""
+    third = await journal.open("third")
+    assert (third.loss, third.lost_epoch) == ("", first.epoch)
+    (row,) = await journal.audit.rows_before((9, 9), 9)
+    assert row.entry.command == "accept loss"
     await journal.close()
+
+
+async def test_prune_keeps_a_closed_transaction_that_is_stuck(journal: Journal) -> None:
+    last = closed(decided(created("x")))
+    branches = tuple(replace(branch, stuck=True) for branch in last.transaction.branches)
+    stuck = replace(last, transaction=replace(last.transaction, branches=branches))
+    for record in (created("x"), decided(created("x")), stuck):
+        await store(journal, record)
+
+    assert (await journal.prune(last.transaction.settled_at + 1, 10)).count == 0
 
 
 # ---------------------------------------------------------------- the registry

@@ -90,10 +90,38 @@ async def test_lost_takeover_is_detected(database: Database) -> None:
     )
 
     assert [type(error) for error in errors] == [OwnershipLost] * 3
+    assert all(error.after_loss for error in errors)
     assert "lost history" in (await failed.open("failed")).loss
     assert await failed.load("x") == created("x").transaction
     assert await failed.existing_xids(["y", "z"]) == frozenset()
     await failed.close()
+
+
+@pytest.mark.parametrize("survivor", ["running", "started later"])
+@pytest.mark.soak_with("running")
+async def test_loss_is_assumed_if_a_coordinator_stops_with_the_primary(
+    database: Database, survivor: str
+) -> None:
+    """No coordinator knows of the lost commit, so only the new timeline shows the risk."""
+    stopped, other = PostgresJournal(database.url), PostgresJournal(database.url)
+    epoch = (await stopped.open("stopped")).epoch
+    if survivor == "running":
+        await other.open("other")
+    await stopped.append([write(created("x"))])
+    await asyncio.to_thread(database.stop_replication)
+    await stopped.append([write(decided(created("x")))])
+    await asyncio.to_thread(database.fail_over)
+
+    if survivor == "running":
+        with pytest.raises(OwnershipLost):
+            await other.append([write(created("y"))])
+        await other.close()
+    term = await other.open("other")
+
+    assert "'stopped' has stopped together with a primary" in term.loss
+    assert term.lost_epoch >= epoch
+    for journal in (stopped, other):
+        await journal.close()
 
 
 async def test_coordinators_continue_after_a_failover_without_loss(database: Database) -> None:

@@ -18,7 +18,7 @@ from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import Kind, State
 from trypact_coordinator.journal import open_journal, schema
 from trypact_coordinator.journal.copying import copy
-from trypact_coordinator.journal.maintenance import accept_loss, migrate, prune, verify
+from trypact_coordinator.journal.maintenance import mark_restored, migrate, prune, verify
 from trypact_coordinator.journal.schema import Migration, NotAJournal, migrations
 from trypact_coordinator.ports import Alert, Instance, Query, Token, WriteStatus
 
@@ -90,7 +90,7 @@ async def test_journal_of_a_development_version_is_rejected_and_not_changed(
         migrate(url),
         verify(url),
         prune(url, "me", 0),
-        accept_loss(url, "me"),
+        mark_restored(url, "me"),
         copy(url, other, "me"),
         copy(other, url, "me"),
     ):
@@ -193,7 +193,7 @@ async def content(url: str) -> list[Any]:
     ]
     found.append(await journal.audit.rows_before((9, 9), 9))
     await journal.close()
-    return [*found, term.incarnation, term.loss]
+    return [*found, term.incarnation, term.loss, term.lost_epoch]
 
 
 async def test_copy_has_same_content_as_journal(
@@ -211,7 +211,6 @@ async def test_copy_has_same_content_as_journal(
         await journal.audit.write(AuditEntry(at, "ada", "pause"))
     await journal.audit.prune(1, 10, 3)
     await journal.objects.compare_and_set(None, Alert("bank.pay", "bank.pay fails", 1))
-    await journal.share_loss("batch 7 is missing")
     # One transaction is reduced to its outcome.
     old = closed(decided(created("old")))
     await journal.append([write(created("old"))])
@@ -219,6 +218,7 @@ async def test_copy_has_same_content_as_journal(
     await journal.append([write(old)])
     assert old.transaction.settled_at is not None
     await journal.prune(old.transaction.settled_at + 1, 1)
+    await journal.report_loss("batch 7 is missing")
     await journal.close()
     expected = await content(url)
 

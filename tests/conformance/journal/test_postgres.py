@@ -18,7 +18,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import BranchSpec, Kind
-from trypact_coordinator.journal.maintenance import accept_loss, prune
+from trypact_coordinator.journal.maintenance import mark_restored, prune
 from trypact_coordinator.journal.postgres.connection import WriterConnection
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
 from trypact_coordinator.journal.postgres.prepared_statement import PreparedStatement
@@ -384,8 +384,8 @@ async def test_restored_older_database_is_detected(
     assert "transaction y had version 1" in (await journal.open("me")).loss
     await journal.close()
     proxy.close_connections()
-    await accept_loss(postgres_url, "me")
-    assert (await journal.open("me")).loss == ""
+    await mark_restored(postgres_url, "me")
+    assert "restored from a backup" in (await journal.open("me")).loss
 
 
 async def test_shards_are_known_when_the_reply_of_their_takeover_is_lost(

@@ -139,18 +139,19 @@ async def test_members_show_confirmation_of_the_history(
     assert [each.is_confirmed for each in await b.journal.cluster.renew()] == [True, False, False]
 
 
-async def test_loss_is_shared_until_it_is_accepted(
+async def test_loss_ends_all_leases_and_is_shown_until_it_is_accepted(
     coordinators: list[Coordinator], open_another: Opener
 ) -> None:
-    a, b, c = coordinators
-    assert await a.journal.share_loss("") == ""
-    assert await a.journal.share_loss("a batch is missing") == "a batch is missing"
-    assert await b.journal.share_loss("") == "a batch is missing"
-    assert await b.journal.share_loss("another one") == "a batch is missing"
+    await coordinators[0].journal.report_loss("a batch is missing")
+
+    for each in coordinators:
+        with pytest.raises(OwnershipLost):
+            await each.journal.cluster.renew()
     again = open_another()
-    assert (await again.open("d")).loss == "a batch is missing"
-    await c.journal.accept_loss()
-    assert await b.journal.share_loss("") == ""
+    await again.open("d")
+    assert (await again.cluster.read_status()).loss == "a batch is missing"
+    await again.accept_loss(AuditEntry(1, "ada", "accept loss"))
+    assert (await again.cluster.read_status()).loss == ""
     await again.close()
 
 

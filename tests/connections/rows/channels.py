@@ -16,7 +16,7 @@ import structlog
 import trypact
 from msgspec.structs import replace
 from sqlalchemy import text
-from trypact.fence import sqlite_engine
+from trypact.fence import cleanup, sqlite_engine
 from trypact.participant import _fence_cleanup
 from trypact.participant.server import ParticipantServicer
 from trypact.protocol.certificate import ServerCertificate
@@ -235,7 +235,8 @@ async def fence_cleanup(scene: Scene) -> Work:
     # The registration has the same fault, and must not expire.
     own, address = await scene.named_coordinator(with_bank=False, heartbeat_timeout_ms=600_000)
     bank = scene.bank()
-    bank.participant.fence_retention = 60.0
+    # Cleanup keeps the rows of transactions that are younger than the retention.
+    bank.participant.fence_retention = cleanup.OLDER_THAN_MIN_S = 0.001
     # The regular pause between two runs is no property of the connection.
     _fence_cleanup.INTERVAL_S, _fence_cleanup.IDLE_FACTOR = 0.5, 0.0
     await scene.serve_bank(bank, address)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from trypact import Client
-from trypact.fence import cli, routines
+from trypact.clock import now_us
+from trypact.fence import SqlAlchemyFence, cli, routines
 
 from tests.conformance.fence.routines import Session, body
 from tests.integration.cli.process import run, serving
@@ -44,8 +45,14 @@ async def test_fence_clean_removes_the_rows_of_the_routines(
             session.answer(body("try", "ended", branch_id="c"), lambda: ("refuse", "no"))
             session.answer(body("deliver", "ended", branch_id="d"))
             session.answer(body("try", "orphan"))
-            session.execute("UPDATE trypact_fence SET updated_at = updated_at - 300000000")
             session.answer(body("cancel", "recent"))
+            # Five minutes pass for the command, but the last row stays recent.
+            defaults = SqlAlchemyFence.__init__.__kwdefaults__
+            monkeypatch.setitem(defaults, "now", lambda: now_us() + 301_000_000)
+            session.execute(
+                "UPDATE trypact_fence SET updated_at = 2 * updated_at WHERE xid = 'recent'"
+            )
+            session.execute("COMMIT")
 
             denied = await run("fence", "clean", url, "--older-than", "5m", server=server)
             early = await run("fence", "clean", url, server=server, token=token)

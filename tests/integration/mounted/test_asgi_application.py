@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import trypact
-from sqlalchemy import text
 from trypact.clock import now_us
 from trypact.errors import InvalidRequest
 from trypact.fence import SqlAlchemyFence, sqlite_engine
@@ -21,6 +20,7 @@ from trypact.testing.virtual_loop import VirtualLoop
 
 from tests.integration.mounted.calls import SECRET, body_of, new_xid, signed
 from tests.integration.sdk.conftest import World
+from tests.integration.sdk.test_fence_cleanup import rows
 
 NOTE = {"action": "fees.note", "kind": "message"}
 DAYS_US = 2 * 24 * 3600 * 1_000_000
@@ -92,16 +92,12 @@ async def test_application_runs_fence_cleanup(
     await world.start()
     application = world.bank.participant.asgi(secret=SECRET, coordinator=world.endpoint)
 
-    def age_rows() -> int:
-        with world.bank.engine.begin() as connection:
-            update = text("UPDATE trypact_fence SET updated_at = :old WHERE xid <> ''")
-            return connection.execute(update, {"old": now_us() - DAYS_US}).rowcount
-
     async with asyncio.timeout(30), trypact.Client(world.endpoint) as client:
         await client.decision("x", cancel_if_unknown=True)
         cancel = body_of("x", "cancel", action="bank.freeze")
         assert await post(application, cancel) == (200, {"ok": None})
-        while await asyncio.to_thread(age_rows):
+        world.bank.fence.now = lambda: now_us() + DAYS_US
+        while await asyncio.to_thread(rows, world):
             pass
     await world.stop()
     world.bank.engine.dispose()

@@ -85,7 +85,6 @@ async def test_participant_reports_time_without_complete_fence_cleanup(tmp_path:
 
 
 ORPHANS = ("participant", "orphans", "bank")
-AGE = text("UPDATE trypact_fence SET updated_at = updated_at - :days, not_after = 0")
 
 
 async def test_participant_runs_fence_cleanup_in_background(
@@ -106,10 +105,8 @@ async def test_participant_runs_fence_cleanup_in_background(
         await client.execute("order", branches)
         # The transaction is closed, but its rows are not old enough.
         assert len(rows(world)) == len(await rows_of(till)) == 1
-        with world.bank.engine.begin() as connection:
-            connection.execute(AGE, {"days": DAYS_US})
-        async with till.engine.begin() as awaited:
-            await awaited.execute(AGE, {"days": DAYS_US})
+        for participant in (world.bank.participant, till.participant):
+            participant.fence.local.now = lambda: now_us() + DAYS_US
         while await rows_of(till) or rows(world):
             pass
     await world.stop()

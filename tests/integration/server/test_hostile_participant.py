@@ -243,10 +243,11 @@ async def test_forged_position_declares_no_lost_history(attacker: Attacker) -> N
     history = attacker.harness.coordinator.history
 
     await attacker.renew(journal_position=position)
+    # A loss would raise OwnershipLost.
     for _ in range(2):
         await history.on_members(())
 
-    assert history.loss == ""
+    assert not attacker.harness.coordinator.fatal.done()
 
 
 async def observe(attacker: Attacker, endpoint: str, xid: str) -> list[Any]:

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from trypact_coordinator.core.errors import OwnershipLost
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import Instance, Member, Term
 from trypact_coordinator.runtime.cluster.history_check import (
@@ -25,6 +26,14 @@ class Fixture:
         self.check = HistoryCheck(RuntimeSettings(), self.suspended.append, journal)
         self.check.start(TERM, "this", INSTANCES)
 
+    async def loss(self, *members: Member) -> str:
+        """Return the loss that the next heartbeat records. It must end the term."""
+        with pytest.raises(OwnershipLost) as ended:
+            await self.check.on_members(members)
+        assert ended.value.after_loss
+        assert 0 not in self.suspended
+        return self.journal.store.loss
+
 
 @pytest.fixture
 async def fixture() -> Fixture:
@@ -45,10 +54,9 @@ async def test_later_batch_of_another_term_is_a_loss(fixture: Fixture) -> None:
     fixture.check.on_report("bank", "b", JournalPosition())
     await fixture.check.on_members(())
     assert fixture.suspended == [STARTED]
-    await fixture.check.on_members(())
-    assert fixture.suspended == [STARTED, STARTED]
-    assert "ended with batch 100" in fixture.check.loss
-    assert "bank a has received batch 101" in fixture.check.loss
+    loss = await fixture.loss()
+    assert "ended with batch 100" in loss
+    assert "bank a has received batch 101" in loss
 
 
 async def test_deadlines_are_suspended_until_a_later_batch_is_checked(fixture: Fixture) -> None:
@@ -59,8 +67,7 @@ async def test_deadlines_are_suspended_until_a_later_batch_is_checked(fixture: F
     await fixture.check.on_members(())
     fixture.check.on_report("bank", "a", signed_position("journal", "this", 103))
     assert fixture.suspended == [STARTED]
-    await fixture.check.on_members(())
-    assert "bank a has received batch 101" in fixture.check.loss
+    assert "bank a has received batch 101" in await fixture.loss()
 
 
 async def test_later_batch_of_a_coordinator_in_a_restored_backup_is_a_loss(
@@ -70,21 +77,8 @@ async def test_later_batch_of_a_coordinator_in_a_restored_backup_is_a_loss(
     stored = Member(5, "earlier", "other", "other:7000", 100, 16)
     await fixture.check.on_members([stored])
     fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
-    for _ in range(2):
-        await fixture.check.on_members([stored])
-    assert "bank a has received batch 101" in fixture.check.loss
-
-
-async def test_loss_is_shared_with_coordinators_without_participants(fixture: Fixture) -> None:
-    journal = MemoryJournal(fixture.journal.store)
-    await journal.open("other")
-    other = Fixture(journal)
-    fixture.check.on_report("bank", "a", signed_position("journal", "earlier", 101))
-    for _ in range(2):
-        await fixture.check.on_members(())
-    await other.check.on_members(())
-    assert other.check.loss == fixture.check.loss != ""
-    assert other.suspended == [STARTED, STARTED]
+    await fixture.check.on_members([stored])
+    assert "bank a has received batch 101" in await fixture.loss(stored)
 
 
 async def test_later_batch_is_reported_again_until_it_is_checked(fixture: Fixture) -> None:
@@ -92,8 +86,7 @@ async def test_later_batch_is_reported_again_until_it_is_checked(fixture: Fixtur
     assert await fixture.check.exchange_position("bank", "a", known) == known
     await fixture.check.on_members(())
     assert await fixture.check.exchange_position("bank", "a", known) == known
-    await fixture.check.on_members(())
-    assert fixture.check.loss
+    assert await fixture.loss()
 
 
 async def test_later_batch_of_a_running_coordinator_is_no_loss(fixture: Fixture) -> None:
@@ -101,7 +94,7 @@ async def test_later_batch_of_a_running_coordinator_is_no_loss(fixture: Fixture)
     fixture.check.on_report("bank", "a", signed_position("journal", "new", 101))
     await fixture.check.on_members(())
     await fixture.check.on_members([Member(7, "new", "new", "new:7000", 102, 16)])
-    assert fixture.check.loss == ""
+    assert fixture.journal.store.loss == ""
     assert fixture.suspended == [STARTED, 0]
 
 
@@ -123,7 +116,7 @@ async def test_own_term_other_journals_and_forged_positions_are_no_loss(
     fixture.check.on_report("bank", "a", known)
     for _ in range(2):
         await fixture.check.on_members(())
-    assert fixture.check.loss == ""
+    assert fixture.journal.store.loss == ""
 
 
 async def test_running_coordinator_that_has_confirmed_the_history_ends_the_wait(

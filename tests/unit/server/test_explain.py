@@ -143,21 +143,6 @@ def test_explain_describes_interactive_transaction_awaiting_commit() -> None:
     """)
 
 
-def test_explain_requires_evidence_for_a_confirm_when_history_is_lost() -> None:
-    scenario = Scenario(STOCK, interactive=True).confirmed_tries()
-
-    text = explain(scenario.tx, scenario.now, lost_history="the journal has lost history")
-
-    assert text.partition("\n\n")[2] == paragraphs("""
-        Its deadline does not cancel it, because the journal has lost history. It may have been
-        decided before. `trypact journal accept-loss` ends the suspension.
-
-        What to do: compare it with the records of the participants and the initiator. Only if they
-        show that it was confirmed, run `trypact tx confirm order-17 BRANCH... --reason ...` with
-        the branches that they show. Otherwise `trypact tx cancel order-17 --reason ...` cancels it.
-    """)
-
-
 def test_explain_describes_confirms_in_flight() -> None:
     scenario = Scenario(STOCK, MONEY).confirmed_tries().answers("money", Operation.CONFIRM, Ok(), 1)
 

@@ -12,8 +12,8 @@ FENCE_ERRORS = {
         "A Confirm arrived, but the participant's database has no Try of this branch.",
         ErrorHelp(
             "participant",
-            "Connect all the participant's instances to one database, or restore the fence table. "
-            "Then run `trypact tx retry XID`.",
+            "Connect all the participant's instances to one database, and run `trypact tx retry "
+            "XID`. If the database has lost commits, run `trypact reconcile`.",
             "The coordinator sends Confirm only after the Try returned OK, so the fence had stored "
             "a row for the Try. Either the participant's instances use different databases, or the "
             "database was restored from a backup, or a failover has promoted a replica that had "

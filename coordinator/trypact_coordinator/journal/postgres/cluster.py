@@ -55,8 +55,8 @@ class PostgresCluster:
         return [_member(row) for row in await self._fetch("read_members", {})]
 
     async def read_status(self) -> DatabaseStatus:
-        ((time, standbys),) = await self._fetch("read_status", {})
-        return DatabaseStatus(time, tuple(standbys))
+        ((time, standbys, loss),) = await self._fetch("read_status", {})
+        return DatabaseStatus(time, tuple(standbys), loss)
 
     async def confirm_history(self) -> None:
         await self._run_with_lease("confirm_history", {})

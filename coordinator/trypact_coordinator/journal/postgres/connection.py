@@ -44,6 +44,7 @@ _START_KEY = _LOCK_KEY + 1
 _LOCK_WAIT_MS = 300
 _CONFIRMATION_POLL_SECONDS = 0.1
 _CONFIRMATION_POLLS_MAX = 30
+_LOSS_REPORTED = "another coordinator has detected that the journal has lost history"
 # For a new connection that only ends the lease. Other coordinators end it after about this time.
 _LEAVE_CONNECT_TIMEOUT_S = 3
 # The number of shards for the new transactions of each coordinator.
@@ -130,7 +131,8 @@ class WriterConnection:
                 await check_records()
             self._timeline = connection.server.timeline
             # Before the lease begins, because no heartbeats are sent meanwhile.
-            await self._wait_for_confirmations(connection)
+            with suppress(OwnershipLost):
+                await self._wait_for_confirmations(connection)
             async with transaction(connection):
                 term = await self._join(connection, owner, address)
             await run(connection, SQL["release_lock"], {"key": _START_KEY})
@@ -143,7 +145,7 @@ class WriterConnection:
         """Begin a lease, and take over the shards of coordinators without one."""
         await run(connection, SQL["end_lease_of_name"], {"name": owner})
         rows = await run(connection, SQL["take_term"], {"owner": owner})
-        self.epoch, self._incarnation, self.batch, loss, time = rows[0]
+        self.epoch, self._incarnation, self.batch, *loss, time = rows[0]
         self.latest_batch = self.batch
         member = {
             "epoch": self.epoch,
@@ -160,7 +162,7 @@ class WriterConnection:
         everything = {"lease_epoch": self.epoch, "limit": None}
         taken = [shard for (shard,) in await run(connection, SQL["take_over_shards"], everything)]
         shards = (*self.new_shards, *taken)
-        return Term(owner, self.epoch, self._incarnation, time, self.batch, shards, loss)
+        return Term(owner, self.epoch, self._incarnation, time, self.batch, shards, *loss)
 
     def on_heartbeats(self, batch: int, members: Sequence[Member]) -> None:
         """Remember the numbers of a successful heartbeat and of those of all coordinators."""
@@ -183,14 +185,28 @@ class WriterConnection:
         await self._wait_for_confirmations(connection)
 
     async def _wait_for_confirmations(self, connection: Connection) -> None:
-        """Wait for a limited time, because a coordinator may have failed with the database."""
+        """Wait for a limited time, because a coordinator may have failed with the database.
+
+        Only that coordinator could show that the new primary has all its commits, so they count as
+        lost unless they have waited for a standby. Raises OwnershipLost then.
+        """
         for _ in range(_CONFIRMATION_POLLS_MAX):
-            if not await run(connection, SQL["unconfirmed"], {"timeline": self._timeline}):
+            others = await run(connection, SQL["unconfirmed"], {"timeline": self._timeline})
+            if not others:
                 return
             await asyncio.sleep(_CONFIRMATION_POLL_SECONDS)
+        for name, is_synchronous in others:
+            if not is_synchronous:
+                await self.report_loss(
+                    f"coordinator {name!r} has stopped together with a primary whose commits did "
+                    "not wait for a standby"
+                )
 
     async def lease_error(self) -> OwnershipLost:
         """Return the error for a lease that has ended, with the probable cause."""
+        lease = await self.run(SQL["read_lease"], {"lease_epoch": self.epoch, "id": self._id})
+        if lease and lease[0][-1] >= self.epoch:
+            return OwnershipLost(_LOSS_REPORTED, after_loss=True)
         others = await self.run(SQL["coordinator_named"], {"name": self._owner})
         if not others:
             return OwnershipLost()
@@ -200,7 +216,7 @@ class WriterConnection:
         )
 
     async def report_loss(self, found: str) -> NoReturn:
-        """Suspend decisions by deadline, and end all leases. Raises OwnershipLost.
+        """Record a loss of history, and end all leases. Raises OwnershipLost.
 
         Args:
             found: the difference between the journal and its history.
@@ -210,7 +226,7 @@ class WriterConnection:
             "an older copy?"
         )
         await self.run(SQL["report_loss"], {"loss": loss})
-        raise OwnershipLost(loss)
+        raise OwnershipLost(loss, after_loss=True)
 
     async def close(self) -> None:
         """End the lease, release the lock and close the connection."""
@@ -308,14 +324,16 @@ class WriterConnection:
     async def _check_history(self) -> bool:
         """Compare the journal with the last heartbeats; return whether the lease continues.
 
-        Raises OwnershipLost if the journal has lost history, or has begun another incarnation.
+        Raises OwnershipLost if the journal has lost history.
         """
         rows = await self.run(SQL["read_lease"], {"lease_epoch": self.epoch, "id": self._id})
         if not rows:
             raise OwnershipLost("the journal's database was emptied; this coordinator stops")
-        has_lease, incarnation, batch = rows[0]
+        has_lease, incarnation, batch, lost_epoch = rows[0]
         if incarnation != self._incarnation:
-            raise OwnershipLost
+            if lost_epoch < self.epoch:
+                await self.report_loss("it lacks the record of an earlier loss")
+            raise OwnershipLost(_LOSS_REPORTED, after_loss=True)
         if batch < self.latest_batch:
             await self.report_loss(
                 f"batch {self.latest_batch} was durable, and it now ends with batch {batch}"

@@ -331,14 +331,6 @@ class PostgresJournal(SqlJournal):
     async def last_batch(self) -> int:
         return self._writer.batch
 
-    async def share_loss(self, found: str) -> str:
-        rows = await self._run_with_lease("share_loss", {"loss": found})
-        return str(rows[0][0]) or found
-
-    async def accept_loss(self) -> None:
-        if not await self._run_with_lease("new_incarnation", {}):
-            raise await self._writer.lease_error()
-
     async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
         returned = 0
         async with self._connected_writer(), self._writer.transaction():

@@ -87,7 +87,8 @@ UPDATE term SET
     batch = greatest(batch, (SELECT max(number) FROM heartbeats))
 WHERE id = 1
 RETURNING
-    epoch, incarnation, batch, loss, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint;
+    epoch, incarnation, batch, loss, lost_epoch,
+    (extract(epoch FROM clock_timestamp()) * 1000000)::bigint;
 
 -- name: describe_server
 -- It reads no table of the journal, which may be locked. The last column has the sessions that
@@ -117,23 +118,20 @@ UPDATE coordinators SET timeline = %(timeline)s WHERE epoch = %(lease_epoch)s;
 
 -- name: unconfirmed
 -- The coordinators that have not compared their history with this timeline.
-SELECT name FROM coordinators WHERE timeline <> %(timeline)s;
+SELECT name, EXISTS (SELECT FROM heartbeats h WHERE h.epoch = c.epoch AND is_synchronous)
+FROM coordinators c WHERE timeline <> %(timeline)s;
 
 -- name: confirm_history
 UPDATE coordinators SET is_confirmed = true WHERE epoch = %(lease_epoch)s;
 
--- name: share_loss
-WITH lease AS (
-    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
-), saved AS (
-    UPDATE term SET loss = %(loss)s FROM lease WHERE id = 1 AND loss = '' AND %(loss)s <> ''
-)
-SELECT loss FROM term;
-
 -- name: report_loss
 -- Ends all leases, so that every coordinator starts again with the durable state.
 WITH ended AS (DELETE FROM coordinators)
-UPDATE term SET loss = %(loss)s WHERE id = 1 AND loss = '';
+UPDATE term SET incarnation = gen_random_uuid()::text, loss = %(loss)s, lost_epoch = epoch
+WHERE id = 1;
+
+-- name: accept_loss
+UPDATE term SET loss = '' WHERE id = 1;
 
 -- name: join
 -- Begins a lease, with a first heartbeat and shards for new transactions.
@@ -154,7 +152,8 @@ RETURNING id;
 WITH lease AS (
     SELECT epoch FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
 ), renewed AS (
-    UPDATE heartbeats h SET number = %(number)s, health = %(health)b FROM lease
+    UPDATE heartbeats h SET number = %(number)s, health = %(health)b, is_synchronous = DEFAULT
+    FROM lease
     WHERE h.epoch = lease.epoch
         AND h.number = (SELECT max(number) FROM heartbeats WHERE epoch = %(lease_epoch)s)
 ), held AS (
@@ -205,7 +204,7 @@ SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, ARRAY(
         AND s.slot_type IS DISTINCT FROM 'logical'
         AND coalesce(r.application_name, '') !~ '^(pg_basebackup|pg_receivewal|barman_)'
     ORDER BY 1
-);
+), (SELECT loss FROM term WHERE id = 1);
 
 -- name: end_lease
 -- A locked row has a batch that is being written.
@@ -252,15 +251,10 @@ WHERE s.holder = lease.epoch AND s.id <> ALL (%(new)s::bigint[])
     AND (SELECT min(due_at) FROM transactions WHERE shard = s.id) IS NULL
 RETURNING s.id;
 
--- name: new_incarnation
-UPDATE term SET incarnation = gen_random_uuid()::text, loss = ''
-WHERE id = 1 AND EXISTS (SELECT FROM coordinators WHERE epoch = %(lease_epoch)s)
-RETURNING 1;
-
 -- name: read_lease
 SELECT
     EXISTS (SELECT FROM coordinators WHERE epoch = %(lease_epoch)s AND id = %(id)s), incarnation,
-    greatest(batch, (SELECT max(number) FROM heartbeats))
+    greatest(batch, (SELECT max(number) FROM heartbeats)), lost_epoch
 FROM term WHERE id = 1;
 
 -- name: create_term
@@ -277,9 +271,9 @@ UNION ALL SELECT xid, spec, progress, NULL, NULL FROM outcomes WHERE xid = %(xid
 
 -- name: decisions
 WITH wanted AS (SELECT ARRAY(SELECT json_array_elements_text(%(xids)s::json)) AS xids)
-SELECT xid, state, due_at IS NULL, initiator, array_to_string(participants, ' ')
+SELECT xid, state, due_at IS NULL, initiator, array_to_string(participants, ' '), created_at
 FROM wanted, transactions WHERE xid = ANY (xids)
-UNION ALL SELECT xid, state, true, initiator, participants
+UNION ALL SELECT xid, state, true, initiator, participants, 0
 FROM wanted, outcomes WHERE xid = ANY (xids);
 
 -- name: read_flushed
@@ -389,6 +383,7 @@ SELECT created_at, xid, spec, progress FROM (
         FROM transactions
         WHERE due_at IS NULL AND created_at >= %(since)s AND created_at < %(before)s
             AND mod(created_at / %(slice)s, %(parts)s) = %(part)s AND settled_at < %(before)s
+            AND NOT stuck
         ORDER BY created_at, xid LIMIT %(limit)s
     ) AS old
 ) AS page WHERE bytes_before < %(bytes_max)s;
@@ -531,5 +526,5 @@ VALUES (
 WITH copied AS (INSERT INTO shards (id, holder) VALUES (0, 0) ON CONFLICT (id) DO NOTHING)
 UPDATE term SET
     epoch = greatest(epoch, %(epoch)s), incarnation = %(incarnation)s, batch = %(batch)s,
-    loss = %(loss)s
+    loss = %(loss)s, lost_epoch = %(lost_epoch)s
 WHERE id = 1;

@@ -66,14 +66,15 @@ WHERE xid IN (SELECT value FROM json_each(?));
 -- name: take_term
 UPDATE term SET owner = :owner, epoch = epoch + 1 WHERE id = 1;
 
--- name: new_incarnation
-UPDATE term SET incarnation = lower(hex(randomblob(16))), loss = '' WHERE id = 1;
+-- name: report_loss
+UPDATE term SET incarnation = lower(hex(randomblob(16))), loss = :loss, lost_epoch = epoch
+WHERE id = 1;
 
--- name: save_loss
-UPDATE term SET loss = :found WHERE id = 1 AND loss = '';
+-- name: accept_loss
+UPDATE term SET loss = '' WHERE id = 1;
 
 -- name: read_term
-SELECT owner, epoch, incarnation, batch, loss FROM term WHERE id = 1;
+SELECT owner, epoch, incarnation, batch, loss, lost_epoch FROM term WHERE id = 1;
 
 -- name: create_term
 INSERT INTO term (id, owner, epoch, incarnation, batch)
@@ -84,9 +85,9 @@ SELECT xid, spec, progress FROM transactions WHERE xid = :xid
 UNION ALL SELECT xid, spec, progress FROM outcomes WHERE xid = :xid;
 
 -- name: decisions
-SELECT xid, state, due_at IS NULL, initiator, participants FROM transactions
+SELECT xid, state, due_at IS NULL, initiator, participants, created_at FROM transactions
 WHERE xid IN (SELECT value FROM json_each(:xids))
-UNION ALL SELECT xid, state, true, initiator, participants FROM outcomes
+UNION ALL SELECT xid, state, true, initiator, participants, 0 FROM outcomes
 WHERE xid IN (SELECT value FROM json_each(:xids));
 
 -- name: in_flight
@@ -175,7 +176,7 @@ SELECT t.created_at, t.xid, t.spec, t.progress FROM (
         SELECT xid, created_at, length(spec) + length(progress) AS bytes
         FROM transactions INDEXED BY transactions_closed
         WHERE due_at IS NULL AND created_at >= :since AND created_at < :before
-            AND created_at / :slice % :parts = :part AND settled_at < :before
+            AND created_at / :slice % :parts = :part AND settled_at < :before AND NOT stuck
         ORDER BY created_at, xid LIMIT :limit
     )
 ) AS page CROSS JOIN transactions AS t ON t.xid = page.xid
@@ -239,7 +240,9 @@ INSERT INTO outcomes (xid, state, settled_at, initiator, participants, spec, pro
 VALUES (:xid, :state, :settled_at, :initiator, :participants, :spec, :progress);
 
 -- name: copy_term
-UPDATE term SET epoch = :epoch, incarnation = :incarnation, batch = :batch, loss = :loss
+UPDATE term SET
+    epoch = :epoch, incarnation = :incarnation, batch = :batch, loss = :loss,
+    lost_epoch = :lost_epoch
 WHERE id = 1;
 
 -- name: copy_labels

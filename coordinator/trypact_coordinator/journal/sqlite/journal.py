@@ -131,12 +131,12 @@ class SqliteJournal(SqlJournal):
             with commit(connection):
                 connection.execute(SQL["save_location"], asdict(location))
                 connection.execute(SQL["take_term"], {"owner": owner})
-            _, epoch, incarnation, batch, loss = connection.execute(SQL["read_term"]).fetchone()
+            _, epoch, incarnation, batch, *loss = connection.execute(SQL["read_term"]).fetchone()
             for pool in Pool:
                 self._readers[pool] = connect_to_read(self._path)
             create_triggers(connection)
             self._files = FileCheck(self._path, connection)
-        return Term(owner, epoch, incarnation, wall_clock_us(), batch, (0,), loss)
+        return Term(owner, epoch, incarnation, wall_clock_us(), batch, (0,), *loss)
 
     async def close(self) -> None:
         files, self._files = self._files, None
@@ -264,14 +264,6 @@ class SqliteJournal(SqlJournal):
 
     async def last_batch(self) -> int:
         return int((await self.fetch("read_term", {}))[0][3])
-
-    async def share_loss(self, found: str) -> str:
-        if found:
-            await self.commit([("save_loss", {"found": found})])
-        return str((await self.fetch("read_term", {}))[0][4])
-
-    async def accept_loss(self) -> None:
-        await self.commit([("new_incarnation", {})])
 
     async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
         return await self._run(self._write_thread, self._commit, statements, audit)

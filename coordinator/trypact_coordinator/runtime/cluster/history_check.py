@@ -15,6 +15,9 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 import structlog
 
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.errors import OwnershipLost
+from trypact_coordinator.core.transaction import NEVER
 from trypact_coordinator.ports import Instance, Journal, Member, Term
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -44,9 +47,9 @@ class HistoryCheck:
     """Suspends deadlines until participants have confirmed the journal's history.
 
     This concerns transactions of earlier epochs only. Each registered process has to report once;
-    after the heartbeat timeout the missing ones are ignored. If one reports a later batch, all
-    coordinators suspend deadlines until an operator accepts the loss. A running coordinator that
-    has confirmed the history ends the wait.
+    after the heartbeat timeout the missing ones are ignored. If one reports a later batch, the
+    journal records the loss, and all coordinators begin new terms. A running coordinator that has
+    confirmed the history ends the wait.
 
     Args:
         settings: the heartbeat timeout.
@@ -77,7 +80,9 @@ class HistoryCheck:
         self._timer: asyncio.TimerHandle | None = None
         # Whether the journal has the result of this check, for the other coordinators.
         self._is_shared = False
-        # Why deadlines are suspended until an operator accepts it; "" if no history was lost.
+        # A loss that the journal does not record yet.
+        self._found = ""
+        # The loss that the journal records; "" once an operator has accepted it.
         self.loss = ""
 
     def start(self, term: Term, term_id: str, instances: Iterable[Instance]) -> None:
@@ -87,9 +92,14 @@ class HistoryCheck:
         self._missing = {
             (i.participant, i.instance) for i in instances if not (i.draining or i.is_http)
         }
+        self.loss = term.loss
         if term.loss:
-            self._on_loss(term.loss)
-        elif self._missing:
+            log.critical(
+                "journal has lost history; older transactions are decided by their fences",
+                why=term.loss,
+                remedy="run `trypact reconcile`; see docs/how-to/back-up-and-restore.md",
+            )
+        if self._missing:
             self._suspend_deadlines(term.database_time)
             self._timer = asyncio.get_running_loop().call_later(self._timeout_s, self._finish)
 
@@ -116,7 +126,7 @@ class HistoryCheck:
     def on_report(self, participant: str, instance: str, known: JournalPosition) -> None:
         """Compare the position that an instance reports with the journal."""
         term = self._term
-        if term is None or self.loss:
+        if term is None:
             return
         is_later = known.term_id not in self._current_terms and known.batch > term.batch
         key = (participant, instance)
@@ -130,7 +140,10 @@ class HistoryCheck:
             self._confirm(participant, instance)
 
     async def on_members(self, members: Sequence[Member]) -> None:
-        """Process the coordinators that a heartbeat has returned. Raises JournalError."""
+        """Process the coordinators that a heartbeat has returned.
+
+        Raises OwnershipLost after a loss, and other JournalErrors.
+        """
         # A restored backup may contain coordinators, but they send no heartbeats.
         batch = self._term.batch if self._term is not None else 0
         running = [each for each in members if each.has_lease and each.heartbeat > batch]
@@ -139,22 +152,17 @@ class HistoryCheck:
         for (participant, instance), known in checked.items():
             if known.term_id in self._current_terms:
                 self._confirm(participant, instance)
-            elif self._term is not None and not self.loss:
-                self._on_loss(
-                    f"the journal has lost history: it ended with batch {self._term.batch} when "
-                    f"this coordinator started, and {participant} {instance} has received batch "
+            else:
+                self._found = (
+                    f"the journal has lost history: it ended with batch {batch} when this "
+                    f"coordinator started, and {participant} {instance} has received batch "
                     f"{known.batch}"
                 )
-
+        if self._found:
+            self._suspend_deadlines(NEVER)
+            await self._journal.report_loss(self._found)
+            raise OwnershipLost(self._found, after_loss=True)
         if self._term is None or self._is_shared:
-            return
-        if self.loss or self._missing:
-            # Participants that report a loss may be registered with another coordinator.
-            loss = await self._journal.share_loss(self.loss)
-            if loss and not self.loss:
-                self._on_loss(loss)
-        if self.loss:
-            self._is_shared = True
             return
         if self._missing and any(member.is_confirmed for member in running):
             self._finish()
@@ -163,24 +171,19 @@ class HistoryCheck:
                 await cluster.confirm_history()
             self._is_shared = True
 
+    async def accept_loss(self, audit: AuditEntry) -> None:
+        """Record that an operator has repaired the loss. Raises JournalError."""
+        await self._journal.accept_loss(audit)
+        self.loss = ""
+
     def _confirm(self, participant: str, instance: str) -> None:
         if self._missing:
             self._missing.discard((participant, instance))
             if not self._missing:
                 self._finish()
 
-    def _on_loss(self, loss: str) -> None:
-        self.loss, self._is_shared = loss, False
-        if self._term is not None:
-            self._suspend_deadlines(self._term.database_time)
-        log.critical(
-            "journal has lost history; deadlines of older transactions are suspended",
-            why=self.loss,
-            remedy="see docs/how-to/back-up-and-restore.md",
-        )
-
     def _finish(self) -> None:
         self.stop()
         self._missing.clear()
-        if not self.loss:
+        if not self._found:
             self._suspend_deadlines(0)

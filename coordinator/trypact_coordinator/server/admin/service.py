@@ -40,6 +40,7 @@ from trypact_coordinator.server.access import current_caller
 from trypact_coordinator.server.admin.coordinator_status import CoordinatorStatus
 from trypact_coordinator.server.admin.filter import parse_filter
 from trypact_coordinator.server.admin.label_keys import LabelKeys
+from trypact_coordinator.server.admin.reconciliation import ReconciliationMethods
 from trypact_coordinator.server.admin.redaction import redact
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
@@ -68,7 +69,7 @@ SEARCH_WAIT_S = 2.0
 BREAKER_DELAY_MS_MAX = 90_000
 
 
-class AdminService(admin_pb2_grpc.AdminServiceServicer):
+class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     """Converts requests, calls the coordinator and converts its results.
 
     Args:
@@ -179,7 +180,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 tx,
                 now,
                 self._coordinator.writer.stalled_for(),
-                self._lost_history(tx),
                 self._coordinator.registry.urls(),
             ),
             now=wire.timestamp(now),
@@ -218,12 +218,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             response.open_transactions = sum(group.count for group in backlog.open)
             response.stuck_transactions = backlog.stuck
         return response
-
-    def _lost_history(self, tx: Transaction) -> str:
-        """Return why the deadline does not cancel a transaction; "" if it does."""
-        term = self._coordinator.term
-        is_older = term is not None and tx.created_at < term.database_time
-        return self._coordinator.history.loss if is_older and not tx.decided else ""
 
     async def RetryTransaction(
         self, request: admin_pb2.RetryTransactionRequest, context: object

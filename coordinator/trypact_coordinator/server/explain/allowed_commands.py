@@ -26,6 +26,7 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchState,
     Decision,
+    Doubt,
     Transaction,
 )
 from trypact_coordinator.server.explain.progress import calls_in_backoff
@@ -65,7 +66,7 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
                 effect="Calls are made again. Those that are due are made immediately.",
             ),
         )
-    elif calls := calls_in_backoff(tx):
+    elif (calls := calls_in_backoff(tx)) and not tx.is_in_doubt:
         yield (
             RetryCommand(**_UNRECORDED),
             admin_pb2.AllowedCommand(
@@ -93,7 +94,7 @@ def _cancel(tx: Transaction) -> _Candidate:
         for branch in tx.branches
         if branch.role in CANCELLABLE and branch.state in _HOLDS_RESERVATION
     ]
-    released = ", ".join(held) or "none"
+    released = ", ".join(() if tx.doubt is Doubt.PAYLOADS_LOST else held) or "none"
     description = admin_pb2.AllowedCommand(
         kind=admin_pb2.COMMAND_KIND_CANCEL,
         effect=f"The decision is Cancel. Reservations that are released: {released}.",
@@ -104,11 +105,16 @@ def _cancel(tx: Transaction) -> _Candidate:
 
 def _skip(tx: Transaction, branch: Branch) -> _Candidate:
     branch_id, participant = branch.spec.id, branch.spec.participant
+    effect = (
+        f"Records that the contradiction of {branch_id} at {participant} is resolved."
+        if branch.is_contradicted
+        else f"{participant} is not called again for {operation_name(tx, branch)} of {branch_id}, "
+        "and the transaction continues without it."
+    )
     description = admin_pb2.AllowedCommand(
         kind=admin_pb2.COMMAND_KIND_SKIP_BRANCH,
         branch_id=branch_id,
-        effect=f"{participant} is not called again for {operation_name(tx, branch)} of "
-        f"{branch_id}, and the transaction continues without it. Correct the effect by hand first.",
+        effect=f"{effect} Correct the effect by hand first.",
         irreversible=True,
     )
     return SkipCommand(**_UNRECORDED, branch_id=branch_id), description

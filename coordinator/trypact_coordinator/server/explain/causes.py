@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.core.sentences import operation_name
+from trypact_coordinator.core.sentences import dispute, operation_name
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.explain.progress import first_failure_at
@@ -50,8 +50,8 @@ def cause_id(cause: admin_pb2.Cause) -> str:
 def _cause_of(tx: Transaction) -> tuple[admin_pb2.Cause, int]:
     """Return the call that needs an operator, and when it first failed."""
     branch = next((branch for branch in tx.branches if branch.stuck), None)
-    if tx.frozen or branch is None:
-        return admin_pb2.Cause(reason=tx.frozen), tx.created_at
+    if (reason := tx.frozen or dispute(tx)) or branch is None:
+        return admin_pb2.Cause(reason=reason), tx.created_at
     cause = admin_pb2.Cause(
         action=branch.spec.action,
         operation=operation_name(tx, branch),

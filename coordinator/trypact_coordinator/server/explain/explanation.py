@@ -9,7 +9,7 @@ from collections.abc import Container, Iterator
 from trypact.protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 
 from trypact_coordinator.core.policy import SECOND
-from trypact_coordinator.core.sentences import cancel_reason
+from trypact_coordinator.core.sentences import both_sides, cancel_reason, dispute
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
     CONNECTION_FAULTS,
@@ -20,6 +20,7 @@ from trypact_coordinator.core.transaction import (
     BranchState,
     CancelCause,
     Decision,
+    Doubt,
     Failure,
     Operation,
     Role,
@@ -86,21 +87,19 @@ def explain(
     tx: Transaction,
     now: int,
     stall: tuple[float, str] | None = None,
-    lost_history: str = "",
     over_http: Container[str] = (),
 ) -> str:
     """Describe a transaction at `now` (microseconds, the journal's clock).
 
     `stall` is set while the journal accepts no writes: for how many seconds, and the error.
-    `lost_history` is set if its deadline is suspended because the journal has lost history.
     `over_http` has the participants with a URL.
     Paragraphs are separated by empty lines. Each is one line, which the caller wraps.
     """
     paragraphs = [_headline(tx, now), *_suspension(tx)]
     if stall and _is_open(tx):
         paragraphs.append(_journal_stall(*stall))
-    elif lost_history and not (tx.frozen or tx.pivot_sent):
-        paragraphs += [*_blocking(tx, now), *_lost_decision(tx, lost_history)]
+    elif dispute(tx) and not tx.frozen:
+        paragraphs += _dispute(tx)
     else:
         advice = _advice(tx, _repair(tx, over_http))
         paragraphs += [*_blocking(tx, now), *_next(tx, now), *_incomplete(tx), advice]
@@ -112,6 +111,10 @@ def explain(
 
 def _headline(tx: Transaction, now: int) -> str:
     title = f"Transaction {tx.xid}" + (f" ({tx.spec.name})" if tx.spec.name else "")
+    if tx.doubt is Doubt.PAYLOADS_LOST:
+        return f"{title} was found in the fences {_ago(tx.created_at, now)}."
+    if tx.is_in_doubt:
+        return f"{title} started {_ago(tx.created_at, now)} and is in doubt."
     if tx.state is State.TRYING:
         return f"{title} started {_ago(tx.created_at, now)} and is undecided. {_tries(tx)}"
     if tx.settled:
@@ -408,21 +411,35 @@ def _advice_undecided(tx: Transaction, command: str, repair: str) -> str:
     return f"{repair} {cancel}."
 
 
-def _lost_decision(tx: Transaction, lost_history: str) -> Iterator[str]:
-    """Describe how to restore a decision that the journal may have lost.
-
-    A Confirm at a participant proves the decision, and the Commit that preceded it.
-    """
-    yield (
-        f"Its deadline does not cancel it, because {lost_history}. It may have been decided "
-        "before. `trypact journal accept-loss` ends the suspension."
+def _dispute(tx: Transaction) -> Iterator[str]:
+    """Describe how the fences differ from the journal, and how an operator resolves that."""
+    yield f"An operator is needed, because {dispute(tx)}. Branch {both_sides(tx)}."
+    voting = " ".join(branch.spec.id for branch in _voting_branches(tx))
+    decide = (
+        f"run `trypact tx confirm {tx.xid} {voting} --reason ...` or `trypact tx cancel {tx.xid} "
+        "--reason ...`"
     )
-    yield (
-        "What to do: compare it with the records of the participants and the initiator. Only if "
-        f"they show that it was confirmed, run `trypact tx confirm {tx.xid} BRANCH... --reason "
-        f"...` with the branches that they show. Otherwise `trypact tx cancel {tx.xid} --reason "
-        "...` cancels it."
-    )
+    match tx.doubt:
+        case Doubt.NOT_INSPECTED:
+            yield (
+                "What to do: start the participants whose state is not known. The transaction then "
+                "continues automatically. If a participant lacks Inspect, or has deleted the row, "
+                f"find the decision in its data and in that of the initiator, and {decide}."
+            )
+        case Doubt.NO_EVIDENCE | Doubt.CONTRADICTION:
+            yield f"What to do: find the outcome that the initiator has received, and {decide}."
+        case Doubt.PAYLOADS_LOST:
+            yield (
+                "What to do: complete or undo each branch by hand, including the status of its "
+                f"fence row. Then {decide} to record the outcome; no participant is called."
+            )
+        case _:
+            branch = next(branch for branch in tx.branches if branch.is_contradicted)
+            yield (
+                f"What to do: correct the data of {branch.spec.participant} by hand, then run "
+                f"`trypact tx skip-branch {tx.xid} {branch.spec.id} --reason ...`. The decision "
+                "cannot be changed."
+            )
 
 
 # ---------------------------------------------------------------- helpers

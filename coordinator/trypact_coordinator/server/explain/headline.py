@@ -5,7 +5,7 @@
 
 from collections.abc import Sequence
 
-from trypact_coordinator.core.sentences import cancel_reason, operation_name
+from trypact_coordinator.core.sentences import cancel_reason, dispute, operation_name
 from trypact_coordinator.core.transaction import (
     AnswerKind,
     Branch,
@@ -32,6 +32,8 @@ def headline(tx: Transaction, blocking: Sequence[Branch]) -> str:
     """
     if tx.frozen:
         return f"Frozen: {one_line(tx.frozen)}"
+    if disagreement := dispute(tx):
+        return disagreement.capitalize()
     if blocking and blocking[0].stuck:
         return _outstanding_call(tx, blocking[0])
     if tx.state is State.CONFIRMED:

@@ -26,7 +26,7 @@ from trypact_coordinator.core.transaction import (
 def next_attempt_at(tx: Transaction, branch: Branch) -> int:
     """Return the time of the next call; 0 while a call is in flight or none is scheduled."""
     operation = operation_of_branch(tx, branch)
-    if operation is None or branch.in_flight or tx.paused or tx.frozen:
+    if operation is None or branch.in_flight or tx.paused or tx.frozen or tx.is_in_doubt:
         return 0
     if operation is Operation.CANCEL and branch.state is BranchState.TRYING:
         return max(branch.due_at, branch.try_may_run_until)
@@ -51,7 +51,7 @@ def blocking_branches(tx: Transaction) -> list[Branch]:
     Excludes branches that wait for others (`after`). Deliveries are included once the transaction
     is settled.
     """
-    if tx.due_at is None:  # closed, like most transactions in a list
+    if tx.due_at is None or tx.is_in_doubt:  # most transactions in a list are closed
         return []
     blocking = [
         branch

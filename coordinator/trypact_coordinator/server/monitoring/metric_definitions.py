@@ -121,8 +121,14 @@ METRICS = {
     ),
     "trypact_journal_lost_history": Metric(
         MetricType.GAUGE,
-        "1 if a participant has received a later batch than the journal had when the coordinator "
-        "started, for example after a backup was restored; otherwise 0.",
+        "1 from the detection of a restored backup, or of a failover that may have lost commits, "
+        "until `trypact reconcile --apply`; otherwise 0.",
+    ),
+    "trypact_fence_differences": Metric(
+        MetricType.GAUGE,
+        "Branches whose fence differs from the journal, in a sample of recent transactions that "
+        "one coordinator compares every 5 minutes.",
+        ("participant",),
     ),
     "trypact_coordinator_epoch": Metric(
         MetricType.GAUGE, "Epoch of the coordinator; each start raises it by 1 or more."

@@ -4,6 +4,7 @@
 while transactions are processed. Labels must have few values, so an xid must not be one.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
@@ -85,6 +86,8 @@ class _RuntimeCollector(Collector):
         coordinator = self._coordinator
         yield _family("trypact_transactions_in_memory", {(): len(coordinator)})
         yield _family("trypact_journal_lost_history", {(): int(bool(coordinator.history.loss))})
+        differing = Counter(d.branch.participant for d in coordinator.reconciler.comparer.sampled)
+        yield _family("trypact_fence_differences", {(name,): n for name, n in differing.items()})
         yield _family(
             "trypact_journal_pruning_lag_seconds",
             {(table,): us / SECOND for table, us in coordinator.pruner.lag_us().items()},

@@ -14,8 +14,10 @@ CREATE TABLE term (
     journal_id text NOT NULL DEFAULT gen_random_uuid()::text,
     incarnation text NOT NULL,
     batch bigint NOT NULL CHECK (batch >= 0),
-    -- How a coordinator has detected that the journal lost history; "" for no loss.
-    loss text NOT NULL DEFAULT ''
+    -- How a coordinator has detected that the journal lost history; "" once that is accepted.
+    loss text NOT NULL DEFAULT '',
+    -- The last epoch whose records may be lost.
+    lost_epoch bigint NOT NULL DEFAULT 0
 ) WITH (fillfactor = 10);
 
 -- One row for each transaction. Times are microseconds since 1970. States are numbered as in the
@@ -151,6 +153,8 @@ CREATE TABLE heartbeats (
     number bigint,
     -- What the coordinator can do, for comparison with the others.
     health bytea,
+    -- Whether commits have waited for a standby, so that a failover has lost none.
+    is_synchronous boolean NOT NULL DEFAULT (current_setting('synchronous_standby_names') <> ''),
     PRIMARY KEY (epoch, number)
 );
 

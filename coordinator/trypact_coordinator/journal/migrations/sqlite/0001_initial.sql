@@ -12,8 +12,10 @@ CREATE TABLE term (
     epoch INTEGER NOT NULL CHECK (epoch >= 0),
     incarnation TEXT NOT NULL,
     batch INTEGER NOT NULL CHECK (batch >= 0),
-    -- How a coordinator has detected that the journal lost history; "" for no loss.
-    loss TEXT NOT NULL DEFAULT ''
+    -- How a coordinator has detected that the journal lost history; "" once that is accepted.
+    loss TEXT NOT NULL DEFAULT '',
+    -- The last epoch whose records may be lost.
+    lost_epoch INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 -- One row for each transaction. Times are microseconds since 1970. States are numbered as in the

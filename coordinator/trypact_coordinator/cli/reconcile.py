@@ -1,0 +1,288 @@
+"""`trypact reconcile`: compares the journal with the fences of participants, and repairs both."""
+
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
+from trypact_coordinator.cli.errors import PARTLY_DONE, CommandError
+from trypact_coordinator.cli.output import Column, Format, output_option, print_rows, print_table
+from trypact_coordinator.cli.tx.actions import user_name
+from trypact_coordinator.journal.wall_clock import wall_clock_us
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+# A request may wait for two instances of a participant, or for a slow handler.
+_TIMEOUT_MS_MIN = 60_000
+# Stands for the lost transactions whose fences show an end. They need no repair.
+_LOST_AND_COMPLETE = "LOST_AND_COMPLETE"
+_REPAIRS = {
+    "LOST_OPERATIONS": "replays them from the journal's payloads",
+    "LOST_DECISION": "follows the decision that the fences show",
+    "CONTRADICTION": "makes the transaction stuck, for an operator",
+    "LOST_BRANCH": "adds the branch as stuck, for an operator",
+    "LOST_TRANSACTION": "adds the transaction as stuck, for an operator",
+    _LOST_AND_COMPLETE: "does nothing; undelivered messages are lost",
+}
+
+
+@click.command()
+@click.option(
+    "--since",
+    type=duration_ms,
+    default="1d",
+    metavar="DURATION",
+    help="Compare the transactions that began in this time. [default 1d]",
+)
+@click.option("--participant", default="", metavar="NAME", help="Compare only this participant.")
+@click.option("--apply", is_flag=True, help="Repair the differences. Needs --reason.")
+@click.option("--reason", default="", metavar="TEXT", help="Reason, for the audit log.")
+@output_option
+@remote_options
+def reconcile(
+    since: int,
+    participant: str,
+    apply: bool,
+    reason: str,
+    output: Format,
+    server: str,
+    timeout: int,
+) -> None:
+    """Compare the journal with the fences of the participants, after a restore or a failover.
+
+    Prints the differences by kind; `-o wide` and the other formats list each branch. Nothing
+    changes without --apply, which can be repeated. The exit code is 6 if a difference remains, or
+    if a participant has not answered.
+    """
+    if apply and not reason.strip():
+        raise click.UsageError("--apply needs --reason")
+    with connected(server, max(timeout, _TIMEOUT_MS_MIN)) as remote:
+        run = _Run(remote, wall_clock_us() - since * 1_000, participant)
+        with _progress() as progress:
+            run.compare(progress)
+        _print_differences(run, output)
+        remaining = len(run.repairable())
+        if apply:
+            with _progress() as progress:
+                remaining = run.repair(reason, progress)
+    if remaining or run.unanswered():
+        raise _incomplete(remaining, run.unanswered(), apply)
+
+
+class _Run:
+    """One comparison, and the repair of its differences."""
+
+    def __init__(self, remote: Remote, since: int, participant: str) -> None:
+        self._remote = remote
+        self._since = max(since, 0)
+        self._participant = participant
+        # The JSON of each difference, by xid and branch id.
+        self.differences: dict[tuple[str, str], dict[str, Any]] = {}
+        self.transactions = 0
+        self.unchecked: dict[str, Any] = {}
+        self.cleaned: Counter[str] = Counter()
+        self.loss = ""
+
+    def compare(self, progress: "Progress") -> None:
+        """Compare the journal with the fences, and then each fence with the journal."""
+        from trypact_coordinator.message_fields import micros
+
+        names, began_at = self._participants(), wall_clock_us()
+        task = progress.add_task("journal", total=began_at - self._since)
+        for page in self._pages(participant=self._participant):
+            self.transactions += page.compared
+            oldest_at = micros(page, "oldest_at") if page.next_cursor else self._since
+            progress.update(task, completed=began_at - oldest_at)
+        task = progress.add_task("fences", total=len(names))
+        for name in names:
+            if name not in self.unchecked:
+                for _ in self._pages(participant=name, from_fence=True):
+                    progress.update(task, description=f"fence of {name}")
+            progress.advance(task)
+        self._mark_complete_transactions()
+
+    def _participants(self) -> list[str]:
+        from trypact.v1.registry_pb2 import ListParticipantsRequest
+
+        method, failure = self._remote.registry().ListParticipants, "nothing was compared"
+        listed = self._remote.call(method, ListParticipantsRequest(), failure).participants
+        return [self._participant] if self._participant else [each.name for each in listed]
+
+    def _pages(self, **fields: Any) -> Iterator[Any]:
+        from trypact.v1 import admin_pb2
+
+        request = admin_pb2.CompareFencesRequest(**fields)
+        request.since.FromMicroseconds(self._since)
+        while True:
+            request.skipped[:] = self.unchecked
+            method = self._remote.admin().CompareFences
+            page = self._remote.call(method, request, "the comparison is incomplete")
+            self.differences |= {(d.xid, d.branch_id): _view(d) for d in page.differences}
+            self.unchecked |= {each.participant: each for each in page.unchecked}
+            self.cleaned.update(dict(page.cleaned))
+            self.loss = page.loss
+            yield page
+            if not page.next_cursor:
+                return
+            request.cursor = page.next_cursor
+
+    def _mark_complete_transactions(self) -> None:
+        from trypact_coordinator.core.reconciliation import is_half_done
+        from trypact_coordinator.core.transaction import FenceStatus, Kind
+
+        for rows in _by_xid(self.differences.values(), "LOST_TRANSACTION").values():
+            found = [(Kind[row["branch_kind"].upper()], FenceStatus[row["fence"]]) for row in rows]
+            if not is_half_done(found):
+                for row in rows:
+                    row["kind"] = _LOST_AND_COMPLETE
+
+    def repairable(self) -> list[dict[str, Any]]:
+        """Return the differences that need a repair."""
+        return [row for row in self.differences.values() if row["kind"] != _LOST_AND_COMPLETE]
+
+    def unanswered(self) -> list[str]:
+        """Return the participants that were not checked, although they may have Inspect."""
+        from trypact.v1.transaction_pb2 import FAILURE_NO_HANDLER
+
+        return [name for name, why in self.unchecked.items() if why.failure != FAILURE_NO_HANDLER]
+
+    def repair(self, reason: str, progress: "Progress") -> int:
+        """Repair all differences, and print the outcomes; return the number that is left."""
+        from trypact.v1 import admin_pb2
+
+        from trypact_coordinator.message_fields import enum_name
+
+        admin = self._remote.admin()
+        signed: dict[str, Any] = {"reason": reason, "actor": user_name()}
+        outcomes: Counter[str] = Counter()
+        # A later operation may depend on an earlier one, so a failure ends a participant's replay.
+        halted: set[str] = set()
+        steps = [*self._resolutions(), *self._replays()]
+        for participant, fields in progress.track(steps, description="repair"):
+            if participant in halted:
+                outcomes["NOT_ATTEMPTED"] += 1
+                continue
+            request = admin_pb2.RepairTransactionRequest(**fields, **signed)
+            result = self._remote.call(admin.RepairTransaction, request, "the repair is incomplete")
+            outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
+            outcomes[outcome] += 1
+            if outcome in ("STUCK", "PENDING", "FAILED"):
+                why = f": {result.reason}" if result.reason else ""
+                click.echo(f"{request.xid}: {outcome.lower()}{why}", file=sys.stderr)
+            if outcome == "FAILED" and participant:
+                halted.add(participant)
+        counts = (f"{n} {name.lower().replace('_', ' ')}" for name, n in outcomes.items())
+        click.echo(f"Repairs: {', '.join(counts) or 'none'}.", file=sys.stderr)
+        left = outcomes["PENDING"] + outcomes["FAILED"] + outcomes["NOT_ATTEMPTED"]
+        if self.loss and not (left or self._participant or self.unanswered()):
+            self._remote.call(
+                admin.AcceptLoss, admin_pb2.AcceptLossRequest(**signed), "the alert was not ended"
+            )
+            click.echo("The alert for lost history ends.", file=sys.stderr)
+        return left + outcomes["STUCK"]
+
+    def _resolutions(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _LOST_AND_COMPLETE}
+        for xid, rows in _by_xid(self.differences.values(), *kinds).items():
+            lost = [
+                {"participant": row["participant"], "branch_id": row["branch_id"]}
+                for row in rows
+                if row["journal"] is None
+            ]
+            yield "", {"xid": xid, "lost_branches": lost}
+
+    def _replays(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        replays = [(each, row) for row in self.differences.values() for each in row["replays"]]
+        for replay, row in sorted(replays, key=lambda pair: pair[0]["at_us"]):
+            operation = f"OPERATION_{replay['operation'].upper()}"
+            key = {"xid": row["xid"], "branch_id": row["branch_id"]}
+            yield row["participant"], {**key, "operation": operation}
+
+
+def _by_xid(rows: Any, *kinds: str) -> dict[str, list[dict[str, Any]]]:
+    grouped: dict[str, list[dict[str, Any]]] = {}
+    for row in rows:
+        if row["kind"] in kinds:
+            grouped.setdefault(row["xid"], []).append(row)
+    return grouped
+
+
+def _view(difference: Any) -> dict[str, Any]:
+    from trypact.v1 import admin_pb2, participant_pb2
+
+    from trypact_coordinator import message_fields as names
+
+    return {
+        "kind": names.enum_name(admin_pb2.DifferenceKind, difference.kind, "DIFFERENCE_KIND_"),
+        "xid": difference.xid,
+        "branch_id": difference.branch_id,
+        "branch_kind": names.kind_name(difference.branch_kind),
+        "participant": difference.action.partition(".")[0],
+        "action": difference.action,
+        "journal": names.branch_state_name(difference.state) if difference.state else None,
+        "fence": names.enum_name(participant_pb2.FenceStatus, difference.fence, "FENCE_STATUS_"),
+        "replays": [
+            {"operation": names.operation_name(each.operation), "at_us": names.micros(each, "at")}
+            for each in difference.replays
+        ],
+    }
+
+
+def _progress() -> "Progress":
+    from rich.console import Console
+    from rich.progress import Progress
+
+    console = Console(stderr=True)
+    return Progress(console=console, transient=True, disable=not console.is_terminal)
+
+
+def _print_differences(run: _Run, output: Format) -> None:
+    rows = sorted(run.differences.values(), key=lambda row: (row["kind"], row["xid"]))
+    if output is not Format.TABLE:
+        columns = [*map(_column, ("xid", "branch_id", "action", "kind", "journal", "fence"))]
+        print_rows(output, rows, dict, columns, id_of=lambda row: row["xid"], empty="")
+    elif rows:
+        _print_summary(rows)
+    differ = len({row["xid"] for row in rows})
+    notes = [f"Transactions compared: {run.transactions}. With differences: {differ}."]
+    notes += [f"Not checked: {name}: {why.error}" for name, why in sorted(run.unchecked.items())]
+    notes += [
+        f"Not checked: {name}: fence cleanup may have deleted the rows of {count} of its branches."
+        for name, count in sorted(run.cleaned.items())
+    ]
+    if run.loss:
+        notes.append(f"Alert: {run.loss}")
+    click.echo("\n".join(notes), err=True)
+
+
+def _column(key: str) -> Column:
+    return key.upper(), lambda row: row[key] or "MISSING"
+
+
+def _print_summary(rows: Sequence[dict[str, Any]]) -> None:
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for row in rows:
+        key = (row["kind"], row["participant"], row["journal"] or "MISSING", row["fence"])
+        groups.setdefault(key, []).append(row["xid"])
+    print_table(
+        ("KIND", "PARTICIPANT", "JOURNAL", "FENCE", "BRANCHES", "EXAMPLE", "--APPLY"),
+        [(*key, str(len(xids)), xids[0], _REPAIRS[key[0]]) for key, xids in sorted(groups.items())],
+    )
+
+
+def _incomplete(remaining: int, unanswered: Sequence[str], is_applied: bool) -> CommandError:
+    if unanswered:
+        cause = f"these participants have not answered: {', '.join(unanswered)}"
+        fix = "Start them, or remove those that are no longer used, and repeat the command."
+        return CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
+    if is_applied:
+        cause = f"repairs that have failed, are pending or need an operator: {remaining}"
+        fix = "Resolve what `trypact tx stuck` lists, and repeat the command."
+    else:
+        cause = f"branches that differ: {remaining}"
+        fix = "Check them with `-o wide`, then add `--apply --reason TEXT`."
+    return CommandError("the journal and the fences differ", cause, fix, PARTLY_DONE)

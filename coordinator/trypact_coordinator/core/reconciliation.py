@@ -1,0 +1,280 @@
+"""Compares transactions with the fences of their participants, and recovers lost decisions.
+
+A restored backup or a failover can remove commits from the journal or from a participant's
+database. The other side then still has the evidence:
+
+* If the participant has lost operations, the journal has their payloads. `difference_of` returns
+  the operations to replay.
+* If the journal has lost a decision, the fences show it. `inspected` follows it.
+* If the two contradict each other, only an operator can decide, so the transaction becomes stuck.
+
+See docs/decisions/0034.
+"""
+
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+
+import msgspec
+
+from trypact_coordinator.core.draft import Draft
+from trypact_coordinator.core.events import Inspected
+from trypact_coordinator.core.state_machine import BranchTrigger
+from trypact_coordinator.core.transaction import (
+    CANCELLABLE,
+    NEVER,
+    SETTLED,
+    VOTING,
+    AnswerKind,
+    Branch,
+    BranchSpec,
+    BranchState,
+    CancelCause,
+    Cancellation,
+    Decision,
+    DeliverOn,
+    Doubt,
+    EntryKind,
+    FenceStatus,
+    Kind,
+    Operation,
+    Role,
+    Transaction,
+)
+
+_F, _B = FenceStatus, BranchState
+_CONFIRM_BEGUN = frozenset({_F.CONFIRM_PENDING, _F.CONFIRMED})
+_CANCEL_BEGUN = frozenset({_F.CANCEL_PENDING, _F.CANCELLED})
+# The Try has succeeded, and is not undone.
+HAS_TRIED = _CONFIRM_BEGUN | {_F.TRIED}
+_NOT_TRIED_YET = frozenset({_F.MISSING, _F.TRY_PENDING})
+_DELIVERED_AFTER = {DeliverOn.CONFIRM: Decision.CONFIRM, DeliverOn.CANCEL: Decision.CANCEL}
+
+
+class DifferenceKind(IntEnum):
+    """How a fence differs from the journal. admin.proto has the same numbers, with details."""
+
+    LOST_OPERATIONS = 1
+    CONTRADICTION = 2
+    LOST_DECISION = 3
+    LOST_BRANCH = 4
+    LOST_TRANSACTION = 5
+
+
+class Replay(msgspec.Struct, frozen=True, gc=False):
+    """An operation that a participant has lost, and when it had acknowledged it."""
+
+    operation: Operation
+    at: int
+
+
+class Difference(msgspec.Struct, frozen=True, gc=False):
+    """A branch whose fence differs from the journal."""
+
+    kind: DifferenceKind
+    xid: str
+    branch: BranchSpec
+    # None if the journal lacks the branch.
+    state: BranchState | None
+    fence: FenceStatus
+    # For LOST_OPERATIONS, in order.
+    replays: tuple[Replay, ...] = ()
+
+
+def decision_shown(branch: Branch, fence: FenceStatus) -> Decision | None:
+    """Return the decision that a fence row proves; None if it fits both."""
+    if fence is _F.MISSING:
+        return None
+    if branch.spec.is_delivery:
+        return _DELIVERED_AFTER.get(branch.spec.on)
+    if branch.role is Role.RETRIABLE or fence in _CONFIRM_BEGUN:
+        return Decision.CONFIRM
+    if fence in _CANCEL_BEGUN or fence is _F.REFUSED:
+        return Decision.CANCEL
+    return Decision.CONFIRM if branch.role is Role.PIVOT and fence is _F.TRIED else None
+
+
+def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Difference | None:
+    """Compare a branch with its fence row; return None if they agree.
+
+    The row must be read after the transaction, so that it has every acknowledged operation.
+    LOST_DECISION holds only if the transaction is still undecided after that.
+    """
+    # An operator has corrected a skipped branch by hand, and a notice may be lost.
+    if branch.state is _B.SKIPPED or branch.role is Role.NOTICE:
+        return None
+    replays: tuple[Replay, ...] = ()
+    if not tx.decided and _proves_earlier_decision(branch, fence):
+        kind = DifferenceKind.LOST_DECISION
+    elif _contradicts(tx, branch, fence):
+        kind = DifferenceKind.CONTRADICTION
+    elif operations := _lost_operations(tx, branch, fence):
+        kind = DifferenceKind.LOST_OPERATIONS
+        replays = tuple(Replay(each, _acknowledged_at(tx, branch, each)) for each in operations)
+    else:
+        return None
+    return Difference(kind, tx.xid, branch.spec, branch.state, fence, replays)
+
+
+def _proves_earlier_decision(branch: Branch, fence: FenceStatus) -> bool:
+    """Whether a row follows from a decision. The answers to Tries precede the decision."""
+    return decision_shown(branch, fence) is not None and not (
+        branch.role in VOTING and fence in (_F.TRIED, _F.REFUSED)
+    )
+
+
+def _contradicts(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
+    if branch.role is Role.RETRIABLE and fence is _F.REFUSED and branch.state is _B.CONFIRMED:
+        return True
+    return tx.decided and decision_shown(branch, fence) not in (None, tx.decision)
+
+
+def _lost_operations(tx: Transaction, branch: Branch, fence: FenceStatus) -> list[Operation]:
+    if branch.spec.is_delivery:
+        is_lost = branch.state is _B.DELIVERED and fence is not _F.DELIVERED
+        return [Operation.DELIVER] if is_lost else []
+    if tx.decision is Decision.CANCEL:
+        holds = fence in (_F.TRY_PENDING, _F.TRIED, _F.CANCEL_PENDING)
+        is_lost = holds and branch.state in SETTLED and branch.role in CANCELLABLE
+        return [Operation.CANCEL] if is_lost else []
+    lost = [Operation.TRY] if branch.tried and fence in _NOT_TRIED_YET else []
+    if branch.role is Role.TCC and branch.state is _B.CONFIRMED and fence is not _F.CONFIRMED:
+        lost.append(Operation.CONFIRM)
+    return lost
+
+
+def _acknowledged_at(tx: Transaction, branch: Branch, operation: Operation) -> int:
+    for entry in tx.timeline:
+        is_own = entry.branch_id == branch.spec.id and entry.operation is operation
+        if is_own and entry.answer is AnswerKind.OK:
+            return entry.at
+    return tx.created_at if operation is Operation.TRY else max(tx.decided_at, tx.settled_at)
+
+
+def shows_end(kind: Kind, fence: FenceStatus | None, decision: Decision) -> bool:
+    """Whether a row is as a settled transaction leaves it. Deliveries may follow later."""
+    if kind in (Kind.MESSAGE, Kind.NOTICE):
+        return True
+    if decision is Decision.CANCEL:
+        return fence in (_F.CANCELLED, _F.REFUSED)
+    return fence is (_F.CONFIRMED if kind is Kind.TCC else _F.TRIED)
+
+
+def is_half_done(rows: Iterable[tuple[Kind, FenceStatus | None]]) -> bool:
+    """Whether the rows of a transaction that the journal has lost fail to show its end."""
+    found = list(rows)
+    # Saga steps alone do not show whether further steps were planned.
+    decision = Decision.CONFIRM if (Kind.TCC, _F.CONFIRMED) in found else Decision.CANCEL
+    return not all(shows_end(kind, fence, decision) for kind, fence in found)
+
+
+# ---------------------------------------------------------------- the event
+
+
+def inspected(draft: Draft, event: Inspected) -> None:
+    """Follow a lost decision, or make the transaction stuck if the fences contradict it."""
+    tx, fences = draft.tx, dict(event.fences)
+    if tx.decided:
+        _add_lost_branches(draft, event.lost_branches)
+        mark_contradictions(draft, fences)
+    elif tx.doubt is not Doubt.PAYLOADS_LOST and (tx.is_in_doubt or _has_lost_decision(tx, fences)):
+        _recover_decision(draft, fences, dict(event.results))
+    draft.audit_changes(event.audit)
+
+
+def _has_lost_decision(tx: Transaction, fences: Mapping[str, FenceStatus]) -> bool:
+    return any(_proves_earlier_decision(b, fences.get(b.spec.id, _F.MISSING)) for b in tx.branches)
+
+
+def _add_lost_branches(draft: Draft, lost: Iterable[Branch]) -> None:
+    for branch in lost:
+        if draft.tx.branch(branch.spec.id) is None:
+            draft.branches.append(msgspec.structs.replace(branch, state=_B.SKIPPED, stuck=True))
+            draft.log(EntryKind.INSPECTED, branch.spec.id, number=branch.fence or 0)
+            draft.write_forced(admits=True)
+
+
+def mark_contradictions(draft: Draft, fences: Mapping[str, FenceStatus | None]) -> None:
+    """Make the settled branches stuck whose fence shows the other decision.
+
+    Any other branch has a further call, which its fence refuses.
+    """
+    for index, branch in enumerate(draft.branches):
+        fence = fences.get(branch.spec.id)
+        if fence and branch.state in SETTLED and not branch.stuck:
+            found = difference_of(draft.tx, branch, fence)
+            if found and found.kind is DifferenceKind.CONTRADICTION:
+                _note_fence(draft, index, fence)
+                draft.update_branch(index, stuck=True)
+                draft.write_forced()
+
+
+def _note_fence(draft: Draft, index: int, fence: FenceStatus) -> None:
+    branch = draft.branches[index]
+    if branch.fence is not fence:
+        draft.update_branch(index, fence=fence)
+        draft.log(EntryKind.INSPECTED, branch.spec.id, number=fence)
+        draft.write_forced()
+
+
+def _recover_decision(
+    draft: Draft, fences: Mapping[str, FenceStatus], results: Mapping[str, bytes]
+) -> None:
+    for index, branch in enumerate(draft.branches):
+        if branch.spec.id in fences:
+            _note_fence(draft, index, fences[branch.spec.id])
+    verdict = _verdict(draft)
+    if verdict is Decision.CONFIRM:
+        assume_tried(draft, results)
+        draft.decide(Decision.CONFIRM)
+    elif verdict is Decision.CANCEL:
+        for index, branch in enumerate(draft.branches):
+            # A pivot has no Cancel, and only its refusal permits this decision.
+            if branch.role is Role.PIVOT and branch.state is _B.TRYING:
+                draft.move_branch(index, BranchTrigger.REFUSED, in_flight=False, stuck=False)
+        draft.decide(Decision.CANCEL, Cancellation(CancelCause.LOST_HISTORY))
+    elif verdict is not draft.tx.doubt:
+        draft.update(doubt=verdict)
+        if any(b.role is Role.PIVOT and b.fence is _F.TRY_PENDING for b in draft.branches):
+            draft.update(deadline_at=NEVER)
+        draft.write_forced()
+
+
+def _verdict(draft: Draft) -> Decision | Doubt:
+    """Return the only decision that agrees with the fences, or why there is none."""
+    tx, branches = draft.tx, draft.branches
+    shown = {decision_shown(branch, branch.fence) for branch in branches if branch.fence}
+    lacks_try = any(b.role in CANCELLABLE and b.fence in _NOT_TRIED_YET for b in branches)
+    if Decision.CONFIRM in shown:
+        return Doubt.CONTRADICTION if Decision.CANCEL in shown or lacks_try else Decision.CONFIRM
+    # Confirm needs the OK of every Try. So without one, any decision that was lost is Cancel.
+    if Decision.CANCEL in shown or (lacks_try and not tx.pivot_sent):
+        return Decision.CANCEL
+    if any(branch.fence is None and branch.role in VOTING for branch in branches):
+        return Doubt.NOT_INSPECTED
+    if tx.pivot_sent or any(branch.fence is _F.TRY_PENDING for branch in branches):
+        return Doubt.NO_CANCEL_DUE
+    # Every Try has succeeded, and a Cancel can be lost before it has reached any participant.
+    has_budget = any(
+        b.spec.attempts_max or b.spec.retry_for_ms for b in branches if b.role in VOTING
+    )
+    return Doubt.NO_EVIDENCE if has_budget or draft.now >= tx.deadline_at else Doubt.NO_CANCEL_DUE
+
+
+def assume_tried(draft: Draft, results: Mapping[str, bytes]) -> None:
+    """Record the OK of every Try whose answer the journal has lost."""
+    for index, branch in enumerate(draft.branches):
+        if branch.role in VOTING and branch.state is not _B.TRIED:
+            if branch.state is _B.REGISTERED:
+                draft.move_branch(index, BranchTrigger.MAY_HAVE_BEEN_SENT)
+            draft.move_branch(
+                index,
+                BranchTrigger.OK,
+                in_flight=False,
+                due_at=0,
+                result=results.get(branch.spec.id, b""),
+                reason="",
+                stuck=False,
+                last_answer=None,
+                failure=None,
+                tried=True,
+            )

@@ -1,0 +1,1 @@
+"""Compares the journal with the fences of participants, and repairs the differences."""

@@ -1,0 +1,137 @@
+"""Finds the differences between the journal and the fences. It changes nothing."""
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+
+import msgspec
+import structlog
+
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.policy import SECOND
+from trypact_coordinator.core.reconciliation import (
+    Difference,
+    DifferenceKind,
+    difference_of,
+    shows_end,
+)
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Transaction
+from trypact_coordinator.ports import Clock, FenceQuery, FenceRow, Journal, Query
+from trypact_coordinator.runtime.reconciliation.fences import Fences
+
+log = structlog.get_logger(__name__)
+
+PAGE_SIZE = 100
+# A periodic check reads the newest page of each of these periods, so its cost does not depend on
+# the traffic. A restore affects all transactions of a period of time, so a sample finds it.
+_SAMPLED_PERIODS = 12
+_PERIOD_US = 300 * SECOND
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """The result for one page of transactions, or of a fence's rows."""
+
+    differences: Sequence[Difference] = ()
+    # The number of transactions or rows.
+    compared: int = 0
+    # See `Reading`.
+    errors: Mapping[str, Unknown] = {}
+    cleaned: Mapping[str, int] = {}
+    # "" on the last page.
+    next_cursor: str = ""
+    # When the last transaction of the page began.
+    oldest_at: int = 0
+
+
+class Comparer:
+    """Compares in both directions. All methods raise JournalError.
+
+    Attributes:
+        sampled: the differences that `sample` has found, and that still exist.
+    """
+
+    def __init__(self, journal: Journal, fences: Fences, clock: Clock) -> None:
+        self._journal = journal
+        self._fences = fences
+        self._clock = clock
+        self.sampled: Sequence[Difference] = ()
+
+    async def from_journal(self, query: Query, cursor: str, skipped: Collection[str]) -> Comparison:
+        """Compare a page of a search with the fences of its participants, except skipped ones."""
+        page = await self._journal.find(query, cursor, PAGE_SIZE)
+        found = await self._compare(page.transactions, query.participant, skipped)
+        oldest_at = page.transactions[-1].created_at if page.transactions else 0
+        return msgspec.structs.replace(found, next_cursor=page.next_cursor, oldest_at=oldest_at)
+
+    async def _compare(
+        self, transactions: Sequence[Transaction], only: str = "", skipped: Collection[str] = ()
+    ) -> Comparison:
+        reading = await self._fences.read(transactions, only, skipped)
+        differences = [
+            difference
+            for tx in transactions
+            for branch, fence in reading.of(tx)
+            if (difference := difference_of(tx, branch, fence))
+        ]
+        if ahead := [each.xid for each in differences if each.kind is DifferenceKind.LOST_DECISION]:
+            # Usually, the transaction was decided after it was read.
+            stored = await self._journal.decisions(ahead)
+            decided = {x for x, s in stored.items() if s.status.decision is not Decision.UNDECIDED}
+            differences = [each for each in differences if each.xid not in decided]
+        return Comparison(differences, len(transactions), reading.errors, reading.cleaned)
+
+    async def from_fence(self, participant: str, since: int, cursor: str) -> Comparison:
+        """Find what `from_journal` cannot, in a page of the rows that have changed since a time.
+
+        These are the branches that the journal lacks, and those of older transactions.
+        """
+        page = await self._fences.inspect(FenceQuery(participant, (), since, cursor))
+        if isinstance(page, Unknown):
+            return Comparison(errors={participant: page})
+        # The journal has each branch before its first call.
+        stored = await self._journal.decisions(list(dict.fromkeys(row.xid for row in page.rows)))
+        differences: list[Difference] = []
+        for row in page.rows:
+            if row.xid not in stored:
+                differences.append(_lost(DifferenceKind.LOST_TRANSACTION, row))
+                continue
+            status = stored[row.xid].status
+            if not status.settled or shows_end(row.kind, row.status, status.decision):
+                continue
+            for tx in await self._with_xid(row.xid):
+                if tx.branch(row.branch_id) is None:
+                    differences.append(_lost(DifferenceKind.LOST_BRANCH, row))
+                elif tx.created_at <= since:
+                    differences += (await self._compare([tx], participant)).differences
+        return Comparison(differences, len(page.rows), next_cursor=page.next_cursor)
+
+    async def _with_xid(self, xid: str) -> Sequence[Transaction]:
+        """Return the transaction with an xid, whichever coordinator drives it; or none."""
+        return (await self._journal.find(Query(text=xid), "", 1)).transactions
+
+    async def sample(self) -> None:
+        """Compare a sample of the last hour, and again the transactions that have differed."""
+        now = self._clock.now()
+        xids = list(dict.fromkeys(each.xid for each in self.sampled))[:PAGE_SIZE]
+        again = await self._compare([tx for xid in xids for tx in await self._with_xid(xid)])
+        # A difference stays while its participant does not answer.
+        found = [*again.differences]
+        found += [each for each in self.sampled if each.branch.participant in again.errors]
+        failed = set(again.errors)
+        for period in range(_SAMPLED_PERIODS):
+            end = now - period * _PERIOD_US
+            query = Query(created_after=end - _PERIOD_US - 1, created_before=end)
+            compared = await self.from_journal(query, "", failed)
+            found += compared.differences
+            failed.update(compared.errors)
+            await asyncio.sleep(0)
+        if found and not self.sampled:
+            participants = ", ".join(sorted({each.branch.participant for each in found}))
+            remedy = "run `trypact reconcile`"
+            log.error("fences differ from the journal", participants=participants, remedy=remedy)
+        self.sampled = list({(each.xid, each.branch.id): each for each in found}.values())
+
+
+def _lost(kind: DifferenceKind, row: FenceRow) -> Difference:
+    return Difference(
+        kind, row.xid, BranchSpec(row.branch_id, row.kind, row.action), None, row.status
+    )

@@ -1,0 +1,217 @@
+"""Repairs differences: replays lost operations, and passes the state of fences to the core."""
+
+import asyncio
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.dependencies import new_branches
+from trypact_coordinator.core.events import (
+    Idle,
+    Inspected,
+    Ok,
+    Pending,
+    Refused,
+    RetryCommand,
+    Unknown,
+)
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.reconciliation import (
+    HAS_TRIED,
+    decision_shown,
+    difference_of,
+    is_half_done,
+)
+from trypact_coordinator.core.step import lost_transaction
+from trypact_coordinator.core.transaction import (
+    SETTLED,
+    VOTING,
+    Branch,
+    BranchSpec,
+    Decision,
+    Doubt,
+    Operation,
+    State,
+    Transaction,
+)
+from trypact_coordinator.ports import Clock, FenceQuery, Journal, Query
+from trypact_coordinator.runtime.driver import Driver
+from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE
+from trypact_coordinator.runtime.reconciliation.fences import Fences, Reading
+from trypact_coordinator.runtime.wait_conditions import exists
+
+
+class Outcome(IntEnum):
+    """The result of a repair. admin.proto has the same numbers, and describes each."""
+
+    REPAIRED = 1
+    UNCHANGED = 2
+    STUCK = 3
+    PENDING = 4
+    FAILED = 5
+
+
+class Repaired(NamedTuple):
+    """The result of a repair, with the participant's reason or error."""
+
+    outcome: Outcome
+    reason: str = ""
+
+
+class Repairer:
+    """Changes one transaction at a time, after it has read its fences again.
+
+    All methods can be repeated, and raise JournalError.
+
+    Args:
+        journal: has the transactions and the audit log.
+        driver: steps them.
+        fences: of their participants.
+        clock: the journal's time.
+        policy: of the core.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        driver: Driver,
+        fences: Fences,
+        clock: Clock,
+        policy: Policy,
+    ) -> None:
+        self._journal = journal
+        self._driver = driver
+        self._fences = fences
+        self._clock = clock
+        self._policy = policy
+        # How often new shards were added, in all and before the last complete search.
+        self._takeovers = 1
+        self._searched_takeovers = 0
+
+    def search_again(self) -> None:
+        """Make `recover_decisions` load all undecided transactions again."""
+        self._takeovers += 1
+
+    async def recover_decisions(self) -> None:
+        """Inspect the fences of this coordinator's transactions whose decision may be lost."""
+        takeovers = self._takeovers
+        # Once they are loaded, they are stuck, and a smaller index finds them.
+        is_loaded = takeovers == self._searched_takeovers
+        query, cursor = Query(State.TRYING, stuck=is_loaded or None, held=True), ""
+        failed: set[str] = set()
+        while True:
+            page = await self._journal.find(query, cursor, PAGE_SIZE)
+            found = await asyncio.gather(*(self._load(tx) for tx in page.transactions))
+            in_doubt = [tx for tx in found if _awaits_fences(tx)]
+            reading = await self._fences.read(in_doubt, skipped=failed)
+            failed.update(reading.errors)
+            await asyncio.gather(*(self._apply(tx, reading) for tx in in_doubt))
+            if not (cursor := page.next_cursor):
+                break
+        self._searched_takeovers = takeovers
+
+    async def _load(self, tx: Transaction) -> Transaction:
+        """Return a transaction after its recovery, and store the doubt that this may begin."""
+        if tx.is_in_doubt or self._driver.is_certain(tx):
+            return tx
+        return await self._driver.request(tx.xid, Idle())
+
+    async def _apply(
+        self,
+        tx: Transaction,
+        reading: Reading,
+        lost: Sequence[Branch] = (),
+        audit: AuditEntry | None = None,
+    ) -> Transaction:
+        rows, results = reading.of(tx), []
+        if not tx.decided and any(decision_shown(*row) is Decision.CONFIRM for row in rows):
+            for branch, fence in rows:
+                if branch.role in VOTING and fence in HAS_TRIED and not branch.tried:
+                    # The fence returns the stored result, which the initiator may wait for.
+                    answer = await self._fences.call(tx, branch, Operation.TRY)
+                    if isinstance(answer, Ok):
+                        results.append((branch.spec.id, answer.result))
+        fences = tuple((branch.spec.id, fence) for branch, fence in rows)
+        event = Inspected(fences, tuple(results), tuple(lost), audit=audit)
+        return await self._driver.request(tx.xid, event)
+
+    async def resolve(
+        self, xid: str, lost_branches: Sequence[tuple[str, str]], audit: AuditEntry
+    ) -> Repaired:
+        """Follow a lost decision, or make a transaction stuck that its fences contradict.
+
+        Args:
+            xid: of the transaction, which the journal may lack.
+            lost_branches: (participant, branch id) of the rows that the journal lacks.
+            audit: written if the transaction changes.
+        """
+        lost = await self._read_lost(xid, lost_branches)
+        if isinstance(lost, Unknown):
+            return Repaired(Outcome.FAILED, lost.error)
+        if xid not in self._driver and await self._journal.load(xid) is None:
+            if not is_half_done((each.spec.kind, each.fence) for each in lost):
+                return Repaired(Outcome.UNCHANGED)
+            if xid not in self._driver:
+                now, epoch = self._clock.now(), self._driver.epoch
+                self._driver.open(xid, lost_transaction(xid, lost, now, epoch, self._policy, audit))
+        before = await self._driver.wait(xid, exists)
+        reading = await self._fences.read([before])
+        tx = await self._apply(before, reading, lost, audit)
+        if tx.stuck:
+            return Repaired(Outcome.STUCK)
+        if tx.decided and not before.decided:
+            return Repaired(Outcome.REPAIRED)
+        errors = "; ".join(each.error for each in reading.errors.values())
+        return Repaired(Outcome.FAILED, errors) if errors else Repaired(Outcome.UNCHANGED)
+
+    async def _read_lost(self, xid: str, keys: Sequence[tuple[str, str]]) -> list[Branch] | Unknown:
+        lost: dict[str, Branch] = {}
+        for participant, branch_id in keys:
+            page = await self._fences.inspect(FenceQuery(participant, ((xid, branch_id),)))
+            if isinstance(page, Unknown):
+                return page
+            for row in page.rows:
+                (branch,) = new_branches([BranchSpec(row.branch_id, row.kind, row.action)])
+                lost[branch_id] = replace(branch, fence=row.status)
+        return list(lost.values())
+
+    async def replay(
+        self, xid: str, branch_id: str, operation: Operation, audit: AuditEntry
+    ) -> Repaired:
+        """Send an operation again if it is the next one that the branch's fence lacks.
+
+        Raises UnknownTransaction.
+        """
+        tx = await self._driver.wait(xid, exists)
+        branch = tx.branch(branch_id)
+        if branch is None:
+            return Repaired(Outcome.UNCHANGED)
+        own = replace(tx, branches=(branch,))
+        reading = await self._fences.read([own])
+        if failed := reading.errors.get(branch.spec.participant):
+            return Repaired(Outcome.FAILED, failed.error)
+        found = next((difference_of(tx, *row) for row in reading.of(own)), None)
+        if not (found and found.replays and found.replays[0].operation is operation):
+            return Repaired(Outcome.UNCHANGED)
+        await self._journal.audit.write(audit)
+        match await self._fences.call(tx, branch, operation):
+            case Ok():
+                if branch.state not in SETTLED and branch.stuck:
+                    await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
+                return Repaired(Outcome.REPAIRED)
+            case Pending():
+                return Repaired(Outcome.PENDING)
+            case Refused(reason) if operation is Operation.TRY:
+                await self._apply(tx, await self._fences.read([own]))
+                return Repaired(Outcome.STUCK, reason)
+            case Unknown(error):
+                return Repaired(Outcome.FAILED, error)
+            case other:
+                return Repaired(Outcome.FAILED, other.reason or "the participant returned RETRY")
+
+
+def _awaits_fences(tx: Transaction) -> bool:
+    return tx.is_in_doubt and tx.doubt is not Doubt.PAYLOADS_LOST and not tx.frozen

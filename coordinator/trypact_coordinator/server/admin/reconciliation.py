@@ -1,0 +1,118 @@
+"""The methods of AdminService that compare the journal with the fences, and repair differences."""
+
+# ruff: noqa: N802 - gRPC names the methods
+
+from typing import Any
+
+from trypact.protocol.limits import (
+    BRANCHES_MAX,
+    INSPECT_CURSOR_BYTES_MAX,
+    NAME_BYTES_MAX,
+    REASON_BYTES_MAX,
+)
+from trypact.v1 import admin_pb2
+
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
+from trypact_coordinator.core.reconciliation import Difference
+from trypact_coordinator.core.validation import check_size
+from trypact_coordinator.ports import Query
+from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.server import wire
+from trypact_coordinator.server.audit_entry import audit_entry
+
+
+class ReconciliationMethods:
+    """A base class of AdminService."""
+
+    _coordinator: Coordinator
+
+    async def CompareFences(
+        self, request: admin_pb2.CompareFencesRequest, context: object
+    ) -> admin_pb2.CompareFencesResponse:
+        """Return the differences in one page of transactions, or of a fence's rows."""
+        comparer, name = self._coordinator.reconciler.comparer, request.participant
+        since = request.since.seconds * 1_000_000 + request.since.nanos // 1_000
+        if not 0 <= since <= self._coordinator.clock.now():
+            raise InvalidArgument("since", "is before 1970 or in the future")
+        check_size("cursor", request.cursor, INSPECT_CURSOR_BYTES_MAX)
+        check_size("participant", name, NAME_BYTES_MAX)
+        if not request.from_fence:
+            query = Query(participant=name, created_after=since)
+            found = await comparer.from_journal(query, request.cursor, set(request.skipped))
+        elif name:
+            found = await comparer.from_fence(name, since, request.cursor)
+        else:
+            raise InvalidArgument("participant", "is missing, although from_fence is set")
+        return admin_pb2.CompareFencesResponse(
+            differences=map(_difference, found.differences),
+            compared=found.compared,
+            unchecked=[
+                admin_pb2.UncheckedFence(
+                    participant=participant, failure=wire.number(why.failure), error=why.error
+                )
+                for participant, why in found.errors.items()
+            ],
+            cleaned=found.cleaned,
+            next_cursor=found.next_cursor,
+            oldest_at=wire.timestamp(found.oldest_at),
+            loss=self._coordinator.history.loss,
+        )
+
+    async def RepairTransaction(
+        self, request: admin_pb2.RepairTransactionRequest, context: object
+    ) -> admin_pb2.RepairTransactionResponse:
+        """Replay one lost operation, or pass the state of the fences to the transaction."""
+        repairer, xid = self._coordinator.reconciler.repairer, wire.xid_of(request.xid)
+        if request.branch_id:
+            branch_id = wire.branch_id_of(request.branch_id)
+            operation = wire.operation_of(request.operation)
+            fields = {"branch_id": branch_id, "detail": operation.name.capitalize()}
+            entry = self._entry(request, context, "replay", xid, **fields)
+            repaired = await repairer.replay(xid, branch_id, operation, entry)
+        else:
+            if (count := len(request.lost_branches)) > BRANCHES_MAX:
+                raise LimitExceeded("lost_branches", f"has {count}", f"at most {BRANCHES_MAX}")
+            lost = [(b.participant, wire.branch_id_of(b.branch_id)) for b in request.lost_branches]
+            entry = self._entry(request, context, "reconcile", xid)
+            repaired = await repairer.resolve(xid, lost, entry)
+        return admin_pb2.RepairTransactionResponse(
+            outcome=wire.number(repaired.outcome), reason=repaired.reason
+        )
+
+    async def AcceptLoss(
+        self, request: admin_pb2.AcceptLossRequest, context: object
+    ) -> admin_pb2.AcceptLossResponse:
+        """End the alert for lost history."""
+        history = self._coordinator.history
+        entry = self._entry(request, context, "accept loss", "", detail=history.loss)
+        if history.loss:
+            await history.accept_loss(entry)
+        return admin_pb2.AcceptLossResponse()
+
+    def _entry(
+        self, request: Any, context: object, command: str, target: str, **fields: str
+    ) -> AuditEntry:
+        if not request.reason.strip():
+            raise InvalidArgument("reason", "is missing", "why you do this, for the audit log")
+        check_size("reason", request.reason, REASON_BYTES_MAX)
+        actor, reason = request.actor, request.reason
+        return audit_entry(
+            self._coordinator, context, command, target, actor=actor, reason=reason, **fields
+        )
+
+
+def _difference(found: Difference) -> admin_pb2.Difference:
+    return admin_pb2.Difference(
+        kind=wire.number(found.kind),
+        xid=found.xid,
+        branch_id=found.branch.id,
+        branch_kind=wire.number(found.branch.kind),
+        action=found.branch.action,
+        state=wire.number(found.state),
+        fence=wire.number(found.fence),
+        replays=[
+            admin_pb2.Replay(operation=wire.number(each.operation), at=wire.timestamp(each.at))
+            for each in found.replays
+        ],
+    )

@@ -1,0 +1,291 @@
+"""Both runbooks for restored backups, with a coordinator process and two banks on SQLite."""
+
+import asyncio
+import json
+import re
+import shlex
+import sqlite3
+import textwrap
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trypact
+from sqlalchemy import Connection, text
+from trypact.clock import now_us
+from trypact.fence import FenceCleaner, SqlAlchemyFence, sqlite_engine
+from trypact.ids import new_xid
+
+from tests.integration.cli.process import Result, run
+from tests.repo_rules.repository import ROOT
+from tests.servers.process import SECONDS_MAX, free_address, start_coordinator
+
+PAGE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text()
+SETTINGS = {
+    "TRYPACT_HEARTBEAT_INTERVAL": "200ms",
+    "TRYPACT_LEASE": "2s",
+    # A deferred Confirm must not become stuck, because it would then wait for a minute.
+    "TRYPACT_ATTEMPTS_UNTIL_STUCK": "1000",
+}
+Moved = trypact.Call[dict[str, int]]
+
+
+def blocks(heading: str, language: str = "sh") -> list[str]:
+    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return [
+        textwrap.dedent(each) for each in re.findall(rf"(?s)```{language}\n(.*?) *```", section)
+    ]
+
+
+def copy(source: Path, target: Path) -> None:
+    """Copy an SQLite database, even while it is in use."""
+    with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(target)) as new:
+        old.backup(new)
+
+
+class Bank:
+    """An account of 1,000 cents. It defers the operations in `deferred`."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        self.file = folder / f"{name}.db"
+        self.engine = sqlite_engine(self.file)
+        self.fence = SqlAlchemyFence(self.engine)
+        self.fence.create_tables()
+        self.execute("CREATE TABLE account AS SELECT 1000 AS free, 0 AS held")
+        self.deferred: set[str] = set()
+        self.participant = trypact.Participant(name, fence=self.fence, fence_retention=None)
+        self.participant.tcc("move")(self)
+
+    def execute(self, sql: str) -> list[Any]:
+        with self.engine.begin() as connection:
+            result = connection.execute(text(sql))
+            return list(result) if result.returns_rows else []
+
+    @property
+    def account(self) -> tuple[int, int]:
+        return tuple(self.execute("SELECT free, held FROM account")[0])
+
+    def _update(self, call: Moved, connection: Connection, change: str) -> int:
+        if call.operation in self.deferred:
+            raise trypact.RetryLater(0.1)
+        return connection.execute(text(f"UPDATE account SET {change}"), call.request).rowcount
+
+    def try_(self, call: Moved, connection: Connection) -> str:
+        change = "free = free - :out, held = held + :out WHERE free >= :out"
+        if not self._update(call, connection, change):
+            raise trypact.Refuse("too_little")
+        return "held"
+
+    def confirm(self, call: Moved, connection: Connection) -> None:
+        self._update(call, connection, "free = free + :into, held = held - :out")
+
+    def cancel(self, call: Moved, connection: Connection) -> None:
+        self._update(call, connection, "free = free + :out, held = held - :out")
+
+
+class Site:
+    """The coordinator, its client and the two banks."""
+
+    def __init__(self, folder: Path) -> None:
+        self.journal, self.backup = folder / "journal.db", folder / "backup.db"
+        self.address = free_address()
+        self.bank, self.other = Bank("bank", folder), Bank("other", folder)
+        self.client = trypact.Client(self.address, request_timeout=SECONDS_MAX)
+
+    async def start(self) -> None:
+        arguments = (f"sqlite:///{self.journal}", self.address, SETTINGS)
+        self.process, _ = await asyncio.to_thread(start_coordinator, *arguments)
+
+    async def cli(self, line: str) -> Result:
+        words = shlex.split(line.replace("trypact.db", str(self.journal)))
+        return await run(*words[1:], server=self.address)
+
+    async def transfer(self, xid: str, cents: int = 10, until: str = "settled") -> trypact.Outcome:
+        """Move money from `bank` to `other`, or back if the amount is negative."""
+        out, into = {"out": abs(cents), "into": 0}, {"out": 0, "into": abs(cents)}
+        branches = [
+            trypact.tcc("bank.move", out if cents > 0 else into, id="a"),
+            trypact.tcc("other.move", into if cents > 0 else out, id="b"),
+        ]
+        return await self.client.execute("transfer", branches, xid=xid, wait_until=until)
+
+    async def written(self) -> None:
+        """Wait until the journal has all earlier records."""
+        await self.client.decision(new_xid(), cancel_if_unknown=True)
+
+    async def restore_journal(self) -> None:
+        self.process.kill()
+        for file in self.journal.parent.glob(f"{self.journal.name}-*"):
+            file.unlink()
+        copy(self.backup, self.journal)
+
+    async def stuck(self) -> list[str]:
+        return sorted((await self.cli("trypact tx stuck -o ids")).out.split())
+
+
+@pytest.fixture
+async def site(tmp_path: Path, processes: None) -> AsyncIterator[Site]:
+    site = Site(tmp_path)
+    await site.start()
+    async with AsyncExitStack() as stack:
+        stack.callback(lambda: site.process.kill())
+        await stack.enter_async_context(site.client)
+        for bank in (site.bank, site.other):
+            stack.callback(bank.engine.dispose)
+            serving = bank.participant.serve(coordinator=site.address, grace=0.1)
+            await (await stack.enter_async_context(serving)).wait_registered()
+        yield site
+
+
+async def until(condition: Callable[[], Awaitable[object]]) -> None:
+    async with asyncio.timeout(SECONDS_MAX):
+        while not await condition():
+            pass
+
+
+async def test_runbook_repairs_a_restored_participant(site: Site) -> None:
+    compare, apply = blocks("Restore a participant")
+    site.bank.deferred = {"confirm"}
+    for n in range(10):
+        await site.transfer(f"held-{n}", 100, "decided")
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    site.bank.deferred = set()
+    for n in range(10):
+        await site.client.wait(f"held-{n}")
+    # The account is empty, so each debit needs the credit before it.
+    for n in range(10):
+        await site.transfer(f"later-{n}", 7 if n % 2 else -8)
+    await site.written()
+    assert (await site.cli(compare)).code == 0
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+
+    found = await site.cli(compare)
+    assert (found.code, found.out) == (6, *blocks("Restore a participant", "text"))
+    assert site.bank.account == (0, 1000)
+
+    for summary in ("Repairs: 30 repaired.", "Repairs: none."):
+        applied = await site.cli(apply)
+        assert (applied.code, applied.err.splitlines()[-1]) == (0, summary)
+        assert (site.bank.account, site.other.account) == ((5, 0), (1995, 0))
+    audit = json.loads((await site.cli("trypact audit list -o json")).out)
+    assert [row["reason"] for row in audit if row["command"] == "replay"] == ["bank restored"] * 30
+
+
+async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) -> None:
+    apply = "trypact reconcile --apply --reason restored"
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    await site.transfer("lost", 900)
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+    await site.transfer("new", 800)
+    await site.written()
+
+    applied = await site.cli(apply)
+
+    assert applied.code == 6
+    assert "lost: stuck: too_little" in applied.err
+    assert await site.stuck() == ["lost"]
+    explained = " ".join((await site.cli("trypact tx explain lost")).out.split())
+    assert "a is CONFIRMED in the journal and REFUSED at bank" in explained
+    assert (await site.cli("trypact tx skip-branch lost a --reason corrected")).code == 0
+    assert (await site.stuck(), (await site.cli(apply)).code) == ([], 0)
+    assert site.bank.account == (200, 0)
+
+
+async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> None:
+    def clean(began_until_us: int) -> int:
+        fence = SqlAlchemyFence(site.bank.engine, now=lambda: began_until_us + 60_000_000)
+        with trypact.SyncClient(site.address) as client:
+            return FenceCleaner(client, fence, older_than=60).run().removed
+
+    await site.transfer("old")
+    await site.written()
+    # A transaction that is run again after lost history is younger than its rows.
+    site.bank.execute("UPDATE trypact_fence SET updated_at = 1, not_after = 1")
+    assert await asyncio.to_thread(clean, 2) == 0
+    assert await asyncio.to_thread(clean, now_us()) == 1
+
+    applied = await site.cli("trypact reconcile --apply --reason checked")
+
+    assert "Not checked: bank: fence cleanup may have deleted the rows of 1 of" in applied.err
+    assert (applied.code, site.bank.account) == (0, (990, 0))
+
+
+async def lose_history(site: Site) -> None:
+    """Restore a backup that lacks a Confirm, a Cancel and three whole transactions."""
+    site.other.deferred = {"try"}
+    await site.transfer("confirmed", 1, "begun")
+    await site.transfer("cancelled", 2, "begun")
+    await until(lambda: asyncio.to_thread(lambda: site.bank.account == (997, 3)))
+    await asyncio.to_thread(copy, site.journal, site.backup)
+    assert (await site.cli("trypact tx cancel cancelled --reason test")).code == 0
+    site.other.deferred = set()
+    await site.transfer("complete", 4)
+    await site.client.wait("cancelled")
+    site.other.deferred = {"confirm"}
+    await site.transfer("confirmed", 1, "decided")
+    await site.transfer("repeated", 8, "decided")
+    await site.transfer("half-done", 16, "decided")
+    await until(lambda: asyncio.to_thread(lambda: site.bank.account == (971, 0)))
+
+
+async def test_runbook_repairs_a_restored_journal(site: Site) -> None:
+    (mark,) = blocks("Restore the journal")
+    compare, apply, list_stuck = blocks("Lost history")
+    await lose_history(site)
+    await site.restore_journal()
+    assert (await site.cli(mark)).code == 0
+    await site.start()
+    site.other.deferred = set()
+
+    confirmed = await site.transfer("confirmed", 1)
+    assert [branch.result for branch in confirmed.branches] == [b'"held"'] * 2
+    with pytest.raises(trypact.TransactionCancelled, match="lost history"):
+        await site.transfer("cancelled", 2)
+    found = await site.cli(f"{compare} -o json")
+    assert {row["xid"]: row["kind"] for row in json.loads(found.out)} == {
+        "complete": "LOST_AND_COMPLETE",
+        "repeated": "LOST_TRANSACTION",
+        "half-done": "LOST_TRANSACTION",
+    }
+    await site.transfer("repeated", 8)
+    assert "The alert for lost history ends." in (await site.cli(apply)).err
+
+    assert "half-done" in (await site.cli(list_stuck)).out
+    assert await site.stuck() == ["half-done"]
+    explained = " ".join((await site.cli("trypact tx explain half-done")).out.split())
+    assert "a is MISSING in the journal and CONFIRMED at bank; b is" in explained
+    assert (site.bank.account, site.other.account) == ((971, 0), (1013, 0))
+    with pytest.raises(trypact.errors.XidConflict, match="the journal has lost transaction"):
+        await site.transfer("half-done", 16)
+    assert (await site.cli("trypact tx confirm half-done a b --reason 'by hand'")).code == 0
+    await site.written()
+    after = await site.cli(compare)
+    assert (after.code, await site.stuck(), site.other.account) == (0, [], (1013, 0))
+    assert "Alert" not in after.err
+
+
+async def test_coordinator_recovers_from_a_restore_that_was_not_marked(site: Site) -> None:
+    """The heartbeats of the banks reveal it, and the same process begins a new term."""
+    async with site.client.transaction("transfer", xid="17") as tx:
+        await tx.try_("bank.move", {"out": 30, "into": 0})
+        await asyncio.to_thread(copy, site.journal, site.backup)
+
+    async def heartbeats() -> list[str]:
+        listed = json.loads((await site.cli("trypact participant list -o json")).out)
+        return [instance["renewed_at"] for instance in listed[0]["instances"]]
+
+    for _ in range(2):
+        before = await heartbeats()
+        await until(lambda before=before: differs(heartbeats, before))
+    await site.restore_journal()
+    await site.start()
+
+    await asyncio.to_thread(site.process.wait_for, "journal has lost history; older")
+    assert (await site.client.wait("17")).state is trypact.State.CONFIRMED
+    assert site.bank.account == (970, 0)
+
+
+async def differs(read: Callable[[], Awaitable[object]], before: object) -> bool:
+    return await read() != before

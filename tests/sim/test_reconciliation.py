@@ -1,0 +1,209 @@
+"""Reconciliation with fences that the test changes, on virtual time."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+
+import pytest
+from msgspec.structs import replace
+from trypact.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
+from trypact.testing.environment import SETTINGS
+from trypact.testing.virtual_loop import VirtualLoop
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.errors import AlreadyConfirmed
+from trypact_coordinator.core.events import Answer, DecideCommand, Ok, SkipCommand, Unknown
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.reconciliation import DifferenceKind
+from trypact_coordinator.core.sentences import stuck_reason
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import (
+    BranchSpec,
+    Decision,
+    Doubt,
+    Failure,
+    FenceStatus,
+    Kind,
+    Spec,
+    Transaction,
+)
+from trypact_coordinator.journal.memory import MemoryStore
+from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Instance, Query
+from trypact_coordinator.runtime.reconciliation.repair import Outcome
+from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.server.explain.explanation import explain
+from trypact_coordinator.server.monitoring.metrics import Metrics
+
+T0 = 1_800_000_000_000_000
+AUDIT = AuditEntry(T0, "ada", "reconcile", reason="restored")
+BRANCHES = (BranchSpec("a", Kind.SAGA, "a.do"), BranchSpec("b", Kind.SAGA, "b.do"))
+F = FenceStatus
+
+
+class Site:
+    """A coordinator, and two participants that accept every call but keep no rows themselves."""
+
+    def __init__(self, loop: VirtualLoop) -> None:
+        self.loop = loop
+        self.store = MemoryStore(lambda: T0 + loop.now_us)
+        # By xid and branch id. A branch belongs to the participant with its first letter.
+        self.rows: dict[tuple[str, str], FenceStatus] = {}
+        self.errors: dict[str, Unknown] = {}
+        self.calls: list[str] = []
+        for name in "ab":
+            self.store.put(Instance(name, "1", name, (("do", (Kind.SAGA,)),), T0))
+
+    async def start(self) -> None:
+        settings = replace(SETTINGS, reconcile_every_ms=RuntimeSettings().reconcile_every_ms)
+        self.process = CrashableCoordinator(
+            "c",
+            self.loop,
+            CrashableJournal(self.store),
+            dict.fromkeys("ab", self._answer),
+            Policy(),
+            settings,
+            lambda line: None,
+            inspectors=dict.fromkeys("ab", self._inspect),
+        )
+        await self.process.start()
+        self.coordinator = self.process.coordinator
+
+    async def _answer(self, call: Call) -> Answer:
+        self.calls.append(f"{call.operation.name} {call.branch_id}")
+        return Ok()
+
+    async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
+        name = query.participant
+        rows = tuple(
+            FenceRow(*key, f"{name}.do", Kind.SAGA, status, T0)
+            for key, status in self.rows.items()
+            if key[1][0] == name and (key in query.branches or not query.branches)
+        )
+        return self.errors.get(name) or FencePage(rows, self.store.now_us())
+
+    async def execute(self, xid: str) -> None:
+        await self.coordinator.execute(Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.SETTLED)
+        await self.coordinator.writer.flush()
+
+    async def lose_decision(self, **rows: FenceStatus) -> Transaction:
+        """Restart after a loss, with the undecided transaction "x" and these fence rows."""
+        await self.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+        for branch in BRANCHES:
+            await self.coordinator.try_branch("x", None, branch)
+        self.process.crash("with the primary")
+        self.store.report_loss("a failover")
+        self.rows |= {("x", branch_id): status for branch_id, status in rows.items()}
+        self.calls.clear()
+        await self.start()
+        return await self.after(5)
+
+    async def after(self, seconds: float) -> Transaction:
+        await asyncio.sleep(seconds)
+        return await self.coordinator.get("x")
+
+
+def on_virtual_time(test: Callable[[Site], Awaitable[None]]) -> Callable[[], None]:
+    async def run(site: Site) -> None:
+        await site.start()
+        await test(site)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+
+    def wrapper() -> None:
+        with asyncio.Runner(loop_factory=lambda: VirtualLoop(random.Random(1))) as runner:
+            runner.run(run(Site(runner.get_loop())))
+
+    return wrapper
+
+
+@on_virtual_time
+async def test_periodic_sample_reports_a_difference_until_it_is_repaired(site: Site) -> None:
+    async def series() -> list[bytes]:
+        lines = (await Metrics(site.coordinator).scrape(""))[0].splitlines()
+        return [line for line in lines if line.startswith(b"trypact_fence_differences")]
+
+    await site.execute("x")
+    site.rows["x", "a"] = F.TRIED
+
+    # Longer than the sampled hour, and also while the participant is down.
+    await site.after(5_000)
+    site.errors["b"] = Unknown("connection refused", Failure.UNREACHABLE)
+    await site.after(600)
+    assert await series() == [b'trypact_fence_differences{participant="b"} 1.0']
+    assert site.calls == ["TRY a", "TRY b"]
+    site.errors.clear()
+    site.rows["x", "b"] = F.TRIED
+    await site.after(300)
+    assert await series() == []
+
+
+@on_virtual_time
+async def test_transaction_in_doubt_waits_for_the_fence_that_decides_it(site: Site) -> None:
+    site.errors["b"] = Unknown("connection refused", Failure.UNREACHABLE)
+    await site.lose_decision(a=F.TRIED, b=F.CANCELLED)
+
+    tx = await site.after(3_600)
+    assert (tx.doubt, tx.stuck, site.calls) == (Doubt.NOT_INSPECTED, True, [])
+    assert stuck_reason(tx).endswith("and not known at b")
+    assert "start the participants whose state is not known" in explain(tx, T0)
+    site.errors.clear()
+    assert (await site.after(15)).decision is Decision.CANCEL
+    assert sorted(site.calls) == ["CANCEL a", "CANCEL b"]
+
+
+@on_virtual_time
+async def test_operator_confirms_without_the_fence_of_a_participant(site: Site) -> None:
+    """A rollback of the initiator waits meanwhile, because a Confirm may be lost."""
+    site.errors["b"] = Unknown("no Inspect", Failure.NO_HANDLER)
+    await site.lose_decision(a=F.TRIED)
+    rollback = asyncio.create_task(site.coordinator.rollback("x", "", (), WaitUntil.DECIDED))
+    await site.after(600)
+
+    confirm = DecideCommand("ada", "b has booked it", Decision.CONFIRM, ("a", "b"))
+    tx = await site.coordinator.run_operator_command("x", confirm)
+
+    assert (tx.settled, tx.stuck) == (True, False)
+    with pytest.raises(AlreadyConfirmed):
+        await rollback
+
+
+@on_virtual_time
+async def test_deadline_does_not_cancel_if_no_fence_shows_the_decision(site: Site) -> None:
+    assert not (await site.lose_decision(a=F.TRIED, b=F.TRIED)).stuck
+
+    tx = await site.after(60)
+
+    assert (tx.doubt, tx.stuck) == (Doubt.NO_EVIDENCE, True)
+    assert "`trypact tx confirm x a b --reason ...`" in explain(tx, T0)
+
+
+@on_virtual_time
+async def test_contradiction_stays_stuck_after_the_decision_of_an_operator(site: Site) -> None:
+    tx = await site.lose_decision(a=F.CANCELLED, b=F.CONFIRMED)
+    assert tx.doubt is Doubt.CONTRADICTION
+    assert "and CANCELLED at a; b is TRYING in the journal and CONFIRMED at b" in stuck_reason(tx)
+
+    confirm = DecideCommand("ada", "the buyer has paid", Decision.CONFIRM, ("a", "b"))
+    tx = await site.coordinator.run_operator_command("x", confirm)
+
+    assert stuck_reason(tx).endswith(": a is CONFIRMED in the journal and CANCELLED at a")
+    skip = SkipCommand("ada", "booked by hand", "a")
+    assert not (await site.coordinator.run_operator_command("x", skip)).stuck
+
+
+@on_virtual_time
+async def test_branch_that_a_cancelled_transaction_lacks_becomes_stuck(site: Site) -> None:
+    await site.lose_decision(a=F.CANCELLED, b=F.CANCELLED, b2=F.TRIED)
+    await site.after(15)
+    reconciler = site.coordinator.reconciler
+    assert not (await reconciler.comparer.from_journal(Query(), "", ())).differences
+    (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
+    assert (found.kind, found.branch.id) == (DifferenceKind.LOST_BRANCH, "b2")
+
+    for _ in range(2):
+        repaired = await reconciler.repairer.resolve("x", [("b", "b2")], AUDIT)
+
+    assert repaired.outcome is Outcome.STUCK
+    tx = await site.after(0)
+    assert stuck_reason(tx).endswith(": b2 is MISSING in the journal and TRIED at b")
+    assert [row.entry.command for row in site.store.audit] == ["reconcile"]
