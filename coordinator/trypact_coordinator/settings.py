@@ -161,8 +161,8 @@ class Settings:
     redact_keys: str = _setting(
         _text,
         "password,token,secret,card,iban,cvv",
-        "Texts in the names of secret JSON fields, separated by commas, or off. The results of "
-        "branches show these fields masked.",
+        "Texts in the names of secret JSON fields, separated by commas, or off. Payloads and "
+        "results show these fields masked.",
     )
     alert_url: str = _setting(
         _url,

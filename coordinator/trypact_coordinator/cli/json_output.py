@@ -57,7 +57,8 @@ def branch_view(branch: admin_pb2.BranchDetail) -> dict[str, Any]:
         "retry_for_ms": branch.retry_for_ms,
         "topic": branch.topic,
         "payload_bytes": branch.payload_bytes,
-        "result": branch.result.decode(errors="replace"),
+        "payload": branch.payload.decode(errors="backslashreplace"),
+        "result": branch.result.decode(errors="backslashreplace"),
     }
 
 

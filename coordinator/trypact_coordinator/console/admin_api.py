@@ -140,10 +140,10 @@ class AdminApi:
         return response
 
     async def show(
-        self, xid: str, *, with_results: bool = False
+        self, xid: str, *, with_payloads: bool = False
     ) -> admin_pb2.ShowTransactionResponse:
         """Return one transaction with its timeline, explanation and allowed commands."""
-        request = admin_pb2.ShowTransactionRequest(xid=xid, include_results=with_results)
+        request = admin_pb2.ShowTransactionRequest(xid=xid, include_payloads=with_payloads)
         response: admin_pb2.ShowTransactionResponse = await self._call(
             self._admin.ShowTransaction, request
         )

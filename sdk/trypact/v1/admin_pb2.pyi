@@ -464,6 +464,7 @@ class BranchDetail(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     LAST_ANSWER_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
     action: _builtins.str
@@ -474,7 +475,7 @@ class BranchDetail(_message.Message):
     on: _transaction_pb2.DeliverOn.ValueType
     payload_bytes: _builtins.int
     result: _builtins.bytes
-    """Only with `ShowTransactionRequest.include_results`."""
+    """Only with `ShowTransactionRequest.include_payloads`."""
     pivot: _builtins.bool
     attempts_max: _builtins.int
     """Retry limits set by the initiator; 0 means no limit."""
@@ -485,6 +486,8 @@ class BranchDetail(_message.Message):
     """The answer that `reason` describes; unspecified before the first answer and after an OK."""
     failure: _transaction_pb2.Failure.ValueType
     """The cause of that answer, if the call failed or was not sent."""
+    payload: _builtins.bytes
+    """Only with `ShowTransactionRequest.include_payloads`."""
     @_builtins.property
     def next_attempt_at(self) -> _timestamp_pb2.Timestamp:
         """Time of the next call; unset while a call is in flight or none is scheduled."""
@@ -516,10 +519,11 @@ class BranchDetail(_message.Message):
         topic: _builtins.str = ...,
         last_answer: Global___AnswerKind.ValueType = ...,
         failure: _transaction_pb2.Failure.ValueType = ...,
+        payload: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_failure_at", b"first_failure_at", "next_attempt_at", b"next_attempt_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "failure", b"failure", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after", b"after", "attempts", b"attempts", "attempts_max", b"attempts_max", "failure", b"failure", "first_failure_at", b"first_failure_at", "id", b"id", "kind", b"kind", "last_answer", b"last_answer", "next_attempt_at", b"next_attempt_at", "on", b"on", "payload", b"payload", "payload_bytes", b"payload_bytes", "pivot", b"pivot", "reason", b"reason", "result", b"result", "retry_for_ms", b"retry_for_ms", "state", b"state", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -648,19 +652,21 @@ class ShowTransactionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     XID_FIELD_NUMBER: _builtins.int
-    INCLUDE_RESULTS_FIELD_NUMBER: _builtins.int
+    INCLUDE_PAYLOADS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
-    include_results: _builtins.bool
-    """Include the results of branches. Needs the scope `payloads`, and is written to the audit log."""
+    include_payloads: _builtins.bool
+    """Include the payloads and results of branches, with secret JSON fields masked. Needs the scope
+    `payloads`, and is written to the audit log.
+    """
     def __init__(
         self,
         *,
         xid: _builtins.str = ...,
-        include_results: _builtins.bool = ...,
+        include_payloads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_results", b"include_results", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_payloads", b"include_payloads", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

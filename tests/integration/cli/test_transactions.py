@@ -440,17 +440,20 @@ async def test_invalid_server_address_is_a_usage_error(address: str) -> None:
     assert f"{address!r} is not a valid address" in result.error
 
 
-async def test_tx_show_prints_results_only_on_request(harness: Harness) -> None:
+async def test_tx_show_prints_masked_payloads_and_results_only_on_request(harness: Harness) -> None:
     harness.participant.on("b", "Try", ok(b'{"room": 217}'))
-    await harness.execute(branch(), xid="x")
+    await harness.execute(branch(payload=b'{"guest": "ann", "password": "open"}'), xid="x")
     server = harness.server.address
 
     without, shown, rows = await asyncio.gather(
         run("tx", "show", "x", "-o", "wide", server=server),
-        run("tx", "show", "x", "--results", server=server),
-        run("tx", "show", "x", "--results", "-o", "json", server=server),
+        run("tx", "show", "x", "--payloads", server=server),
+        run("tx", "show", "x", "--payloads", "-o", "json", server=server),
     )
 
     assert "room" not in without.out
-    assert 'b       {"room": 217}' in shown.out
+    assert "guest" not in without.out
+    assert 'b       payload  {"guest": "ann", "password": "***"}' in shown.out
+    assert 'b       result   {"room": 217}' in shown.out
+    assert json.loads(json.loads(rows.out)["branches"][0]["payload"])["password"] == "***"
     assert json.loads(rows.out)["branches"][0]["result"] == '{"room": 217}'

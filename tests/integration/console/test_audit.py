@@ -9,7 +9,7 @@ from trypact.v1 import admin_pb2
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
 
-from tests.integration.console.conftest import Browser
+from tests.integration.console.conftest import Browser, text_of
 from tests.integration.console.test_sign_in import secrets, sign_in
 from tests.integration.server.harness import Harness, branch
 from tests.integration.server.scripted_participant import ok
@@ -97,17 +97,19 @@ async def test_link_to_the_console_writes_no_audit_row(
     assert (await audit.verify()).rows == before
 
 
-async def test_results_are_shown_on_request_and_not_updated(
+async def test_payloads_and_results_are_shown_on_request_and_not_updated(
     harness: Harness, browser: Browser
 ) -> None:
     harness.participant.on("b", "Try", ok(b"card 4711"))
-    await harness.execute(branch(), xid="x")
+    await harness.execute(branch(payload=b'{"guest": "<b>", "password": "open"}'), xid="x")
 
-    assert "card 4711" not in await browser.open("/transaction?xid=x")
+    page = await browser.open("/transaction?xid=x")
+    assert "card 4711" not in page
+    assert "guest" not in page
     html = (await browser.submit("/transaction?xid=x")).text
-    assert "card 4711" in html
+    assert 'Payload of b {"guest": "<b>", "password": "***"} Result of b card 4711' in text_of(html)
     assert "data-live" not in html
-    assert "read results x done" in await browser.open("/audit")
+    assert "read payloads x done" in await browser.open("/audit")
 
 
 @pytest.mark.parametrize("scope", ["viewer", "operator"])

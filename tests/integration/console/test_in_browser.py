@@ -250,14 +250,14 @@ async def test_pages_are_accessible_and_fit_the_window(
         "/transaction?xid=order-17",
         f"/transaction?xid={xid}",
         f"/command/skip-branch?branch=money&xid={xid}",
-        f"/transaction?xid={xid}#results",
+        f"/transaction?xid={xid}#payloads",
         "/participants",
         "/audit",
         "/sign-in",
     ):
         await page.goto(path)
-        if path.endswith("#results"):
-            await page.get_by_role("button", name="Show the results").click()
+        if path.endswith("#payloads"):
+            await page.get_by_role("button", name="Show payloads and results").click()
             await page.locator("dl.results").wait_for()
         assert (await Axe().run(page)).generate_snapshot() == "", path
         assert not await page.evaluate(

@@ -140,16 +140,16 @@ async def test_results_are_shown_only_with_the_scope_payloads(harness: Harness) 
     await harness.execute(branch(), xid="x")
     await create_token(harness, "root", "admin")
 
-    async def result_for(scope: str, *, include_results: bool = True) -> bytes:
-        token = await create_token(harness, f"{scope}-{include_results}", scope)
-        request = admin_pb2.ShowTransactionRequest(xid="x", include_results=include_results)
+    async def result_for(scope: str, *, include_payloads: bool = True) -> bytes:
+        token = await create_token(harness, f"{scope}-{include_payloads}", scope)
+        request = admin_pb2.ShowTransactionRequest(xid="x", include_payloads=include_payloads)
         shown = await harness.admin.ShowTransaction(request, metadata=metadata(token))
         return bytes(shown.transaction.branches[0].result)
 
     for scope in ("viewer", "operator"):
         with refused("PERMISSION_DENIED", "NOT_ALLOWED"):
             await result_for(scope)
-    assert await result_for("payloads", include_results=False) == b""
+    assert await result_for("payloads", include_payloads=False) == b""
     assert await result_for("payloads") == b"card 4711"
 
 
@@ -157,7 +157,7 @@ async def test_secrets_in_shown_results_are_masked(harness: Harness) -> None:
     harness.participant.on("b", "Try", ok(b'{"password": "x", "id": 1}'))
     await harness.execute(branch(), xid="x")
 
-    request = admin_pb2.ShowTransactionRequest(xid="x", include_results=True)
+    request = admin_pb2.ShowTransactionRequest(xid="x", include_payloads=True)
     (shown,) = (await harness.admin.ShowTransaction(request)).transaction.branches
 
     assert shown.result == b'{"password": "***", "id": 1}'

@@ -188,7 +188,7 @@ ROWS = [
         "ShowTransaction",
         "results",
         {"payloads"} | ADMIN,
-        lambda c: {**xid(c), "include_results": True},
+        lambda c: {**xid(c), "include_payloads": True},
     ),
     Row("ListCauses", "", VIEWERS),
     Row("GetActivity", "", VIEWERS),

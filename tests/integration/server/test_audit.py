@@ -138,7 +138,7 @@ async def test_audit_has_few_rows_when_one_caller_repeats_each_kind_of_call(
     for number in range(20):
         of_x = {"xid": "x", "reason": str(number)}
         unknown = admin_pb2.PauseTransactionRequest(xid=f"y{number}", reason="why")
-        show = admin_pb2.ShowTransactionRequest(xid="x", include_results=True)
+        show = admin_pb2.ShowTransactionRequest(xid="x", include_payloads=True)
         register = registry_pb2.RegisterRequest(
             participant="mail",
             instance=str(number),
@@ -173,15 +173,15 @@ async def test_audit_has_each_read_of_results_and_each_sign_in(
     harness: Harness, store: MemoryStore
 ) -> None:
     token = metadata(await create_token(harness, "ada", "payloads"))
-    for include_results in (False, True):
-        request = admin_pb2.ShowTransactionRequest(xid="x", include_results=include_results)
+    for include_payloads in (False, True):
+        request = admin_pb2.ShowTransactionRequest(xid="x", include_payloads=include_payloads)
         await harness.admin.ShowTransaction(request, metadata=token)
     access = access_pb2_grpc.AccessServiceStub(harness.channel)
     signed_in = await access.SignIn(access_pb2.SignInRequest(), metadata=token)
 
     assert (signed_in.name, list(signed_in.scopes)) == ("ada", ["payloads"])
     recorded = [(entry.actor, entry.command, entry.target) for entry in entries(store)[1:]]
-    assert recorded == [("ada", "read results", "x"), ("ada", "sign in", "")]
+    assert recorded == [("ada", "read payloads", "x"), ("ada", "sign in", "")]
 
 
 async def test_audit_is_listed_in_pages(harness: Harness) -> None:

@@ -239,19 +239,19 @@ def _urgency(row: Any) -> tuple[bool, int]:
 @tx.command()
 @click.argument("xids", metavar="XID...", nargs=-1, required=True)
 @click.option(
-    "--results",
+    "--payloads",
     is_flag=True,
-    help="Include the results of branches. The audit log records it.",
+    help="Include the payloads and results of branches. The audit log records it.",
 )
 @output_option
 @remote_options
-def show(xids: tuple[str, ...], results: bool, output: Format, server: str, timeout: int) -> None:
+def show(xids: tuple[str, ...], payloads: bool, output: Format, server: str, timeout: int) -> None:
     """Show transactions with their branches, timeline and an explanation."""
     from trypact_coordinator.cli import json_output as views
     from trypact_coordinator.cli.tx.show import print_transaction
 
     with connected(server, timeout) as remote:
-        responses, raise_errors = _show_each(remote, xids, with_results=results)
+        responses, raise_errors = _show_each(remote, xids, with_payloads=payloads)
 
     def view(response: Any) -> dict[str, Any]:
         return views.detail_view(response.transaction, response.explanation)
@@ -283,7 +283,7 @@ def explain(xids: tuple[str, ...], server: str, timeout: int) -> None:
 
 
 def _show_each(
-    remote: Remote, xids: tuple[str, ...], *, with_results: bool = False
+    remote: Remote, xids: tuple[str, ...], *, with_payloads: bool = False
 ) -> tuple[list[Any], Callable[[], None]]:
     """Return the responses for all xids, and a function that raises the errors of the others."""
     from trypact.v1 import admin_pb2
@@ -292,7 +292,7 @@ def _show_each(
     unique_xids = read_xids(xids)
     responses, errors = [], []
     for xid in unique_xids:
-        request = admin_pb2.ShowTransactionRequest(xid=xid, include_results=with_results)
+        request = admin_pb2.ShowTransactionRequest(xid=xid, include_payloads=with_payloads)
         try:
             message = f"transaction {xid} could not be shown"
             responses.append(remote.call(admin.ShowTransaction, request, message))

@@ -37,12 +37,15 @@ def print_transaction(response: Any, *, wide: bool) -> None:
     _print_headline(tx, now)
     click.echo()
     _print_branches(tx, now, wide=wide)
-    results = [(branch.id, branch.result) for branch in tx.branches if branch.result]
-    if results:
+    data = [
+        [branch.id, part, value.decode(errors="backslashreplace")]
+        for branch in tx.branches
+        for part, value in (("payload", branch.payload), ("result", branch.result))
+        if value
+    ]
+    if data:
         click.echo()
-        print_table(
-            ["BRANCH", "RESULT"], [[id_, data.decode("utf-8", "replace")] for id_, data in results]
-        )
+        print_table(["BRANCH", "PART", "DATA"], data)
     click.echo()
     _print_timeline(tx)
     click.echo()

@@ -10,7 +10,7 @@ from trypact_coordinator.console.model.commands import COMMANDS
 from trypact_coordinator.message_fields import audit_row_name, micros
 from trypact_coordinator.text import csv_text
 
-_OF_TRANSACTIONS = {command.name for command in COMMANDS.values()} | {"read results"}
+_OF_TRANSACTIONS = {command.name for command in COMMANDS.values()} | {"read payloads"}
 _OF_PARTICIPANTS = {"register endpoint", "remove instance", "remove participant", "rotate call key"}
 
 

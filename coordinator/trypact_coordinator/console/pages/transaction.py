@@ -16,16 +16,16 @@ async def transaction(site: Site, request: Request) -> Response:
     """Show the transaction with the xid in the query string.
 
     The xid is not a part of the path, because browsers would resolve `a/../b`. Only the
-    form of this page shows the results, because each read has a row in the audit log.
+    form of this page shows the payloads, because each read has a row in the audit log.
     """
     xid = request.query_params.get("xid", "")
-    with_results = request.method == "POST"
-    if with_results:
+    with_payloads = request.method == "POST"
+    if with_payloads:
         form = await read_form(request)
         if not site.form_token.accepts(request, form.get("token", "")):
             raise AdminApiError("PERMISSION_DENIED", "This form is not from the current console.")
     try:
-        response = await site.api.show(xid, with_results=with_results)
+        response = await site.api.show(xid, with_payloads=with_payloads)
     except AdminApiError as error:
         if error.status not in ("NOT_FOUND", "INVALID_ARGUMENT"):
             raise
@@ -36,7 +36,7 @@ async def transaction(site: Site, request: Request) -> Response:
         "transaction",
         tx=tx,
         now=now,
-        with_results=with_results,
+        with_payloads=with_payloads,
         explanation=response.explanation.split("\n\n"),
         commands=[(COMMANDS[each.kind], each) for each in response.allowed_commands],
         waterfall=waterfall(tx, now),

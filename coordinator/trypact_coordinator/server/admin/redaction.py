@@ -1,4 +1,4 @@
-"""Masks secrets in the results of branches before operators see them."""
+"""Masks secrets in the payloads and results of branches before operators see them."""
 
 import json
 from collections.abc import Sequence
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 MASK = "***"
 
 
-def redact(result: bytes, keys: Sequence[str]) -> bytes:
-    """Return a JSON result with the values of secret fields masked. Others stay unchanged.
+def redact(data: bytes, keys: Sequence[str]) -> bytes:
+    """Return JSON with the values of secret fields masked. Other formats stay unchanged.
 
     Args:
-        result: as the participant has returned it.
+        data: a payload or a result.
         keys: lower-case texts. A field is secret if its name contains one of them.
     """
     is_masked = False
@@ -25,10 +25,10 @@ def redact(result: bytes, keys: Sequence[str]) -> bytes:
         return masked
 
     try:
-        shown = json.loads(result, object_pairs_hook=mask)
+        shown = json.loads(data, object_pairs_hook=mask)
     except RecursionError:
         # Its fields are nested too deeply to be checked.
         return MASK.encode()
     except ValueError:
-        return result
-    return json.dumps(shown, ensure_ascii=False).encode(errors="replace") if is_masked else result
+        return data
+    return json.dumps(shown, ensure_ascii=False).encode(errors="replace") if is_masked else data

@@ -164,15 +164,16 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         """Return one transaction with its branches, its timeline and an explanation."""
         tx = await self._coordinator.get(wire.xid_of(request.xid))
         now = self._coordinator.clock.now()
-        if request.include_results:
+        if request.include_payloads:
             current_caller().require(PAYLOADS)
-            entry = audit_entry(self._coordinator, context, "read results", tx.xid)
+            entry = audit_entry(self._coordinator, context, "read payloads", tx.xid)
             await self._coordinator.audit.write(entry)
-        transaction = detail(tx, with_results=request.include_results)
-        for branch in transaction.branches:
-            if branch.result:
-                branch.result = redact(branch.result, self._secret_keys)
-                # Other requests are processed between large results.
+        transaction = detail(tx)
+        if request.include_payloads:
+            for shown, branch in zip(transaction.branches, tx.branches, strict=True):
+                shown.payload = redact(branch.spec.payload, self._secret_keys)
+                shown.result = redact(branch.result, self._secret_keys)
+                # Other requests are processed between large payloads.
                 await asyncio.sleep(0)
         return admin_pb2.ShowTransactionResponse(
             transaction=transaction,
@@ -372,14 +373,14 @@ def summary(tx: Transaction) -> admin_pb2.TransactionSummary:
         settled_at=wire.timestamp(tx.settled_at),
         labels=dict(tx.spec.labels),
         branches=len(tx.branches),
-        waiting_for=branch_detail(tx, blocking[0], with_result=False) if blocking else None,
+        waiting_for=branch_detail(tx, blocking[0]) if blocking else None,
         headline=headline(tx, blocking),
         mark=mark_of(tx, blocking),
     )
 
 
-def branch_detail(tx: Transaction, branch: Branch, *, with_result: bool) -> admin_pb2.BranchDetail:
-    """Convert a branch; the result may be large, so lists omit it."""
+def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
+    """Convert a branch without its payload and its result, which need the scope `payloads`."""
     return admin_pb2.BranchDetail(
         id=branch.spec.id,
         kind=wire.number(branch.spec.kind),
@@ -391,7 +392,6 @@ def branch_detail(tx: Transaction, branch: Branch, *, with_result: bool) -> admi
         after=branch.spec.after,
         on=wire.number(branch.spec.on),
         payload_bytes=len(branch.spec.payload),
-        result=branch.result if with_result else b"",
         first_failure_at=wire.timestamp(first_failure_at(tx, branch)),
         pivot=branch.spec.pivot,
         attempts_max=branch.spec.attempts_max,
@@ -402,7 +402,7 @@ def branch_detail(tx: Transaction, branch: Branch, *, with_result: bool) -> admi
     )
 
 
-def detail(tx: Transaction, *, with_results: bool = False) -> admin_pb2.TransactionDetail:
+def detail(tx: Transaction) -> admin_pb2.TransactionDetail:
     """Convert a transaction with its branches and timeline."""
     why = tx.cancellation
     return admin_pb2.TransactionDetail(
@@ -419,7 +419,7 @@ def detail(tx: Transaction, *, with_results: bool = False) -> admin_pb2.Transact
         interactive=tx.spec.interactive,
         version=tx.version,
         epoch=tx.epoch,
-        branches=[branch_detail(tx, branch, with_result=with_results) for branch in tx.branches],
+        branches=[branch_detail(tx, branch) for branch in tx.branches],
         timeline=[_timeline_entry(tx, entry) for entry in tx.timeline],
     )
 
