@@ -162,7 +162,7 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
             console.start(server.address)
         if webhook is not None:
             url = settings.public_url or (console.url if console else "")
-            alerts = Alerts(journal.objects, coordinator.find, coordinator.clock, webhook, url)
+            alerts = Alerts(journal.objects, coordinator, coordinator.clock, webhook, url)
             alerts.start()
         yield RunningServer(coordinator, server, http, console)
     finally:

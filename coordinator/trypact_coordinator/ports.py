@@ -184,6 +184,8 @@ class Query(msgspec.Struct, frozen=True, gc=False):
     participant: str = ""
     initiator: str = ""
     stuck: bool | None = None
+    # Stuck with the cause that has this id.
+    cause: str = ""
     paused: bool | None = None
     # True: not closed, so undecided, unsettled or with outstanding deliveries.
     open: bool | None = None
@@ -244,6 +246,15 @@ class Backlog(msgspec.Struct, frozen=True, gc=False):
     open: tuple[OpenCount, ...]
     # Transactions that need an operator.
     stuck: int
+
+
+class CauseCount(msgspec.Struct, frozen=True, gc=False):
+    """The number of stuck transactions with one cause."""
+
+    id: str
+    transactions: int
+    # When the oldest of them was created.
+    oldest_at: int
 
 
 class Credential(msgspec.Struct, frozen=True, gc=False):
@@ -610,6 +621,10 @@ class Journal(Protocol):
 
     async def backlog(self) -> Backlog:
         """Count open and stuck transactions. The cost does not depend on the closed ones."""
+        ...
+
+    async def causes(self) -> Sequence[CauseCount]:
+        """Count all stuck transactions by their cause, the most frequent one first."""
         ...
 
     async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:

@@ -83,7 +83,7 @@ def list_(
         id_of=views.audit_row_name,
         empty="The audit log has no such row.",
     )
-    if page.next_page_token and output in (Format.TABLE, Format.WIDE):
+    if page.next_page_token:
         click.echo(f"More rows match. Use --limit {limit * 10} to list more.", err=True)
 
 

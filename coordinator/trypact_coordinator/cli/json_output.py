@@ -89,11 +89,27 @@ def summary_view(tx: admin_pb2.TransactionSummary) -> dict[str, Any]:
         "headline": tx.headline,
         "paused": tx.paused,
         "stuck_reason": tx.stuck_reason,
+        "cause": tx.cause or None,
         "created_at": instant(tx, "created_at"),
         "settled_at": instant(tx, "settled_at"),
         "labels": dict(sorted(tx.labels.items())),
         "branches": tx.branches,
         "blocked_by": branch_view(tx.waiting_for) if tx.HasField("waiting_for") else None,
+    }
+
+
+def cause_view(cause: admin_pb2.Cause) -> dict[str, Any]:
+    """Return the JSON of a cause of stuck transactions."""
+    return {
+        "id": cause.id,
+        "transactions": cause.transactions,
+        "since": instant(cause, "since"),
+        "action": cause.action,
+        "operation": cause.operation,
+        "answer": answer_name(cause.answer) if cause.answer else None,
+        "failure": _failure(cause),
+        "reason": cause.reason,
+        "newest_xids": list(cause.xids),
     }
 
 

@@ -149,10 +149,10 @@ class AdminApi:
         )
         return response
 
-    async def causes(self) -> admin_pb2.ListCausesResponse:
-        """Group stuck transactions by their cause."""
+    async def causes(self, limit: int = 0) -> admin_pb2.ListCausesResponse:
+        """Count stuck transactions by their cause, and describe the `limit` most frequent ones."""
         response: admin_pb2.ListCausesResponse = await self._list(
-            self._admin.ListCauses, admin_pb2.ListCausesRequest()
+            self._admin.ListCauses, admin_pb2.ListCausesRequest(page_size=limit)
         )
         return response
 

@@ -99,7 +99,7 @@ async def _verify(content: AsyncGenerator[Header | StoredRow, None]) -> Verifica
             continue
         states[State(item.state)] += 1
         conditions["open"] += item.due_at is not None
-        conditions["stuck"] += item.stuck
+        conditions["stuck"] += item.cause is not None
         conditions["paused"] += item.paused
         try:
             found = find_inconsistencies(item)

@@ -20,6 +20,7 @@ from trypact_coordinator.audit import (
     AuditRow,
     plan_pruning,
 )
+from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import HeldElsewhere, JournalUnavailable, OwnershipLost
 from trypact_coordinator.core.transaction import State, Transaction, participants_of
 from trypact_coordinator.journal.outcome import outcome_of, pruned_page
@@ -31,6 +32,7 @@ from trypact_coordinator.ports import (
     PRUNE_SLICE_US,
     AppendResult,
     Backlog,
+    CauseCount,
     DatabaseStatus,
     DueTransaction,
     Health,
@@ -293,6 +295,14 @@ class MemoryJournal:
             sum(tx.stuck for tx in self.transactions()),
         )
 
+    async def causes(self) -> Sequence[CauseCount]:
+        created_at: dict[str, list[int]] = {}
+        for tx in self.transactions():
+            if cause := cause_id(tx):
+                created_at.setdefault(cause, []).append(tx.created_at)
+        counts = [CauseCount(cause, len(at), min(at)) for cause, at in created_at.items()]
+        return sorted(counts, key=lambda count: (-count.transactions, count.id))
+
     async def prune(self, settled_before: int, limit: int, scope: PruneScope = ALL_ROWS) -> Pruned:
         self.require_lease()
         old = [
@@ -494,6 +504,14 @@ class MemoryAudit:
         self._journal.require_open()
         found = [row for row in self._store.audit if _place(row) < position]
         return sorted(found, key=_place, reverse=True)[:limit]
+
+    async def causes(self) -> Sequence[CauseCount]:
+        created_at: dict[str, list[int]] = {}
+        for tx in self.transactions():
+            if cause := cause_id(tx):
+                created_at.setdefault(cause, []).append(tx.created_at)
+        counts = [CauseCount(cause, len(at), min(at)) for cause, at in created_at.items()]
+        return sorted(counts, key=lambda count: (-count.transactions, count.id))
 
     async def prune(self, before: int, limit: int, now: int) -> Pruned:
         self._journal.require_lease()

@@ -1,7 +1,7 @@
 """The columns of a transaction's row.
 
 The columns serve SQL: compare-and-set (version, epoch, write_id), recovery and retention (due_at,
-created_at, settled_at, stuck) and filters (name, state, paused, labels, participants, initiator).
+created_at, settled_at, cause) and filters (name, state, paused, labels, participants, initiator).
 The two blobs, `spec` and `progress`, are authoritative; `find_inconsistencies` compares the columns
 with them.
 """
@@ -13,6 +13,7 @@ import msgspec
 import structlog
 
 from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import UnreadableRow, invariant
 from trypact_coordinator.core.transaction import (
     DECISION_OF,
@@ -39,7 +40,8 @@ class Row(msgspec.Struct, frozen=True, gc=False):
     due_at: int | None
     # None until settled.
     settled_at: int | None
-    stuck: bool
+    # None unless the transaction is stuck.
+    cause: str | None
     paused: bool
     progress: bytes
     created_at: int
@@ -76,7 +78,7 @@ def row_of(write: Write) -> Row:
         state=int(tx.state),
         due_at=tx.due_at,
         settled_at=tx.settled_at if tx.settled else None,
-        stuck=tx.stuck,
+        cause=cause_id(tx),
         paused=tx.paused,
         progress=encode_progress(tx),
         created_at=tx.created_at,
@@ -202,7 +204,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     due_at: int | None
     created_at: int
     settled_at: int | None
-    stuck: bool
+    cause: str | None
     paused: bool
     labels: tuple[str, ...]
     participants: tuple[str, ...]
@@ -221,7 +223,7 @@ _EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
     "due_at": lambda tx: tx.due_at,
     "created_at": lambda tx: tx.created_at,
     "settled_at": lambda tx: tx.settled_at if tx.settled else None,
-    "stuck": lambda tx: tx.stuck,
+    "cause": cause_id,
     "paused": lambda tx: tx.paused,
     "labels": labels_of,
     "participants": participants_of,

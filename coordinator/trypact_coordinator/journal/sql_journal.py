@@ -28,6 +28,7 @@ from trypact_coordinator.ports import (
     PRUNE_SLICE_US,
     ROWS_IN_TURN,
     Backlog,
+    CauseCount,
     DueTransaction,
     OpenCount,
     Page,
@@ -58,6 +59,7 @@ _POOLS = {
     "count_open": Pool.MAINTENANCE,
     "count_open_by_coordinator": Pool.MAINTENANCE,
     "count_stuck": Pool.MAINTENANCE,
+    "count_causes": Pool.SEARCHES,
     "find_audit": Pool.SEARCHES,
 }
 
@@ -206,6 +208,9 @@ class SqlJournal(ABC):
         rows = await self.fetch("count_open", {})
         ((stuck,),) = await self.fetch("count_stuck", {})
         return Backlog(tuple(OpenCount(State(state), *rest) for state, *rest in rows), stuck)
+
+    async def causes(self) -> Sequence[CauseCount]:
+        return [CauseCount(*row) for row in await self.fetch("count_causes", {})]
 
 
 def _json_xids(xids: Sequence[str]) -> dict[str, Any]:

@@ -11,11 +11,13 @@ could not sort the transactions of a participant.
 """
 
 import re
+from collections.abc import Callable
 from enum import Enum
 from typing import Any
 
 import msgspec
 
+from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import InvalidArgument
 from trypact_coordinator.core.transaction import State, Transaction, participants_of
 from trypact_coordinator.journal.row import label_of, labels_of, without_nul
@@ -96,7 +98,7 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
         parameters.update(values)
         conditions.append(condition.format(**{n: dialect.parameter.format(n) for n in parameters}))
         if index is not None:
-            indexed[index] = conditions[-1]
+            indexed.setdefault(index, conditions[-1])
 
     if query.state is not None:
         add("state = {state}", state=query.state.value)
@@ -115,14 +117,25 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     if query.text:
         labels = msgspec.json.encode(_text_labels(query)).decode()
         add(dialect.has_text, IndexHint.XID, text=without_nul(query.text), text_labels=labels)
-    for flag, is_set in ((IndexHint.STUCK, query.stuck), (IndexHint.PAUSED, query.paused)):
+    if query.cause:
+        add("cause = {cause}", IndexHint.STUCK, cause=without_nul(query.cause))
+    for flag, holds, is_set in (
+        (IndexHint.STUCK, "cause IS NOT NULL", query.stuck),
+        (IndexHint.PAUSED, "paused", query.paused),
+    ):
         if is_set is not None:
-            add(flag.value if is_set else f"NOT {flag.value}", flag if is_set else None)
+            add(holds if is_set else f"NOT ({holds})", flag if is_set else None)
     if query.due_before is not None:
         add("due_at < {due_before}", IndexHint.DUE, due_before=query.due_before)
     if query.held:
         add(dialect.is_held)
     conditions[:] = [f"coalesce({condition}, false)" for condition in conditions]
+    _add_times(add, query, cursor)
+    index = next(iter(indexed.items()), (IndexHint.GROUPS, ""))
+    return SqlFilter(*index, " AND ".join(conditions) or "true", of_group, parameters)
+
+
+def _add_times(add: Callable[..., None], query: Query, cursor: str) -> None:
     if query.created_before is not None:
         add("created_at < {created_before}", created_before=query.created_before)
     if query.created_after is not None:
@@ -130,8 +143,6 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     if cursor:
         at, xid = read_cursor(cursor)
         add("(created_at, xid) < ({last_at}, {last_xid})", last_at=at, last_xid=xid)
-    index = next(iter(indexed.items()), (IndexHint.GROUPS, ""))
-    return SqlFilter(*index, " AND ".join(conditions) or "true", of_group, parameters)
 
 
 def _text_labels(query: Query) -> list[str]:
@@ -148,6 +159,7 @@ def matches(tx: Transaction, query: Query) -> bool:
         and (not query.participant or query.participant in participants_of(tx))
         and (not query.initiator or tx.spec.initiator == query.initiator)
         and (query.stuck is None or tx.stuck == query.stuck)
+        and (not query.cause or cause_id(tx) == query.cause)
         and (query.paused is None or tx.paused == query.paused)
         and (query.open is None or (tx.due_at is not None) == query.open)
         and (query.created_before is None or tx.created_at < query.created_before)

@@ -74,6 +74,7 @@ from trypact_coordinator.core.validation import (
 )
 from trypact_coordinator.ports import (
     Backlog,
+    CauseCount,
     Cluster,
     DecisionStatus,
     Health,
@@ -801,6 +802,18 @@ class Coordinator:
     async def backlog(self) -> Backlog:
         """Count the open and the stuck transactions in the journal."""
         return await self._journal.backlog()
+
+    async def causes(self) -> Sequence[CauseCount]:
+        """Count the stuck transactions in the journal by their cause."""
+        return await self._journal.causes()
+
+    async def examples(self, cause: CauseCount) -> Sequence[Transaction]:
+        """Return the three newest transactions of a cause and its oldest one, as stored."""
+        newest = await self._journal.find(Query(cause=cause.id), "", 3)
+        if not newest.next_cursor:
+            return newest.transactions
+        oldest = Query(cause=cause.id, created_before=cause.oldest_at + 1)
+        return newest.transactions + (await self._journal.find(oldest, "", 1)).transactions
 
     def __len__(self) -> int:
         """Return the number of transactions in memory; `stop` waits for them."""

@@ -311,7 +311,7 @@ class ListTransactionsRequest(_message.Message):
     `older_than=1h`, `newer_than=1h`, joined by AND. `text="17"` finds the transaction with this
     xid, and those with a label of this value. `waiting=false` omits transactions that only wait
     for a time, a report or their initiator. Its pages can have fewer transactions than
-    `page_size`.
+    `page_size`. `cause=ID` finds the stuck transactions with this `Cause.id`.
     """
     def __init__(
         self,
@@ -395,6 +395,7 @@ class TransactionSummary(_message.Message):
     HEADLINE_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
     INITIATOR_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     name: _builtins.str
     state: _transaction_pb2.TransactionState.ValueType
@@ -407,6 +408,8 @@ class TransactionSummary(_message.Message):
     mark: Global___TransactionMark.ValueType
     initiator: _builtins.str
     """The owner: the name of the token that started it. Empty if it was started without one."""
+    cause: _builtins.str
+    """The `Cause.id`; empty if the transaction is not stuck."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -433,10 +436,11 @@ class TransactionSummary(_message.Message):
         headline: _builtins.str = ...,
         mark: Global___TransactionMark.ValueType = ...,
         initiator: _builtins.str = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "settled_at", b"settled_at", "waiting_for", b"waiting_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "cause", b"cause", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -747,12 +751,17 @@ Global___AllowedCommand: _TypeAlias = AllowedCommand  # noqa: Y015
 class ListCausesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    """The number of causes to describe. At most 1000; 0 means 50."""
     def __init__(
         self,
+        *,
+        page_size: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -760,8 +769,8 @@ Global___ListCausesRequest: _TypeAlias = ListCausesRequest  # noqa: Y015
 
 @_typing.final
 class Cause(_message.Message):
-    """Stuck transactions that fail at the same call with the same error. Numbers in the error may
-    differ.
+    """Stuck transactions that fail at the same call with the same error. Numbers, UUIDs and hashes in
+    the error may differ.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -774,6 +783,7 @@ class Cause(_message.Message):
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     XIDS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """The action that fails; empty for frozen transactions."""
     operation: _builtins.str
@@ -784,9 +794,11 @@ class Cause(_message.Message):
     """The error of the newest transaction."""
     transactions: _builtins.int
     failure: _transaction_pb2.Failure.ValueType
+    id: _builtins.str
+    """For the filter `cause=ID`. It is the same whenever the cause occurs."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
-        """When the first of these calls failed."""
+        """When the call first failed, in the oldest of these transactions or in one of `xids`."""
 
     @_builtins.property
     def xids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -803,10 +815,11 @@ class Cause(_message.Message):
         transactions: _builtins.int = ...,
         xids: _abc.Iterable[_builtins.str] | None = ...,
         failure: _transaction_pb2.Failure.ValueType = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "answer", b"answer", "failure", b"failure", "id", b"id", "operation", b"operation", "reason", b"reason", "since", b"since", "transactions", b"transactions", "xids", b"xids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -818,9 +831,14 @@ class ListCausesResponse(_message.Message):
 
     CAUSES_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
+    OMITTED_CAUSES_FIELD_NUMBER: _builtins.int
+    OMITTED_TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    omitted_causes: _builtins.int
+    """The causes beyond `page_size`, and their transactions."""
+    omitted_transactions: _builtins.int
     @_builtins.property
     def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cause]:
-        """The most frequent cause first. Only the newest 200 stuck transactions are grouped."""
+        """The most frequent cause first. All stuck transactions are counted."""
 
     @_builtins.property
     def now(self) -> _timestamp_pb2.Timestamp:
@@ -831,10 +849,12 @@ class ListCausesResponse(_message.Message):
         *,
         causes: _abc.Iterable[Global___Cause] | None = ...,
         now: _timestamp_pb2.Timestamp | None = ...,
+        omitted_causes: _builtins.int = ...,
+        omitted_transactions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "now", b"now"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "now", b"now", "omitted_causes", b"omitted_causes", "omitted_transactions", b"omitted_transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,9 +1,10 @@
 """The journal's counts of open and stuck transactions."""
 
 from msgspec.structs import replace as with_fields
+from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import State
-from trypact_coordinator.ports import Backlog, Journal, OpenCount
+from trypact_coordinator.ports import Backlog, CauseCount, Journal, OpenCount, Query
 
 from tests.conformance.journal.sample_transactions import (
     T0,
@@ -56,3 +57,21 @@ async def test_backlog_counts_settled_transaction_with_outstanding_deliveries(
 ) -> None:
     await store(journal, Record(full_transaction(), forced=True, admits=True))
     assert await journal.backlog() == Backlog((OpenCount(State.CANCELLED, 1, T0),), 1)
+
+
+async def test_causes_count_and_find_all_stuck_transactions(journal: Journal) -> None:
+    rare, healthy = created("rare", at=T0 - 1), created("healthy", at=T0)
+    await store(journal, healthy, rare, frozen(rare))
+    first = [created(f"x{number}", at=T0 + number) for number in range(230)]
+    second = [decided(record) for record in first]
+    third = [stuck(record) for record in second]
+    for batch in (first, second, third):
+        await journal.append([write(record) for record in batch])
+    common_id, rare_id = (cause_id(each.transaction) or "" for each in (third[0], frozen(rare)))
+
+    assert list(await journal.causes()) == [
+        CauseCount(common_id, 230, T0),
+        CauseCount(rare_id, 1, T0 - 1),
+    ]
+    for query, count in ((Query(cause=common_id), 230), (Query(cause=rare_id, stuck=True), 1)):
+        assert len((await journal.find(query, "", 500)).transactions) == count

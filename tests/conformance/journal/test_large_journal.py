@@ -25,12 +25,12 @@ ROWS = 10_000
 FILL = f"""
 WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {2 * ROWS})
 INSERT INTO transactions (
-    xid, due_at, created_at, name, state, version, epoch, write_id, settled_at, stuck, paused,
+    xid, due_at, created_at, name, state, version, epoch, write_id, settled_at, cause, paused,
     labels, participants, spec, progress{{shard}}
 )
 SELECT
     'x' || n, CASE WHEN n <= {ROWS} THEN {2 * T0} END, {T0 - 3 * ROWS} + n, name, state, version,
-    epoch, write_id, settled_at, stuck, paused, labels, participants, spec, progress{{shard}}
+    epoch, write_id, settled_at, cause, paused, labels, participants, spec, progress{{shard}}
 FROM transactions, numbers
 """
 # Each combination of a common and a rare name and participant with the other filters.
@@ -42,6 +42,7 @@ SEARCHES = tuple(
         *(Query(state=state) for state in (None, State.CONFIRMED, State.CANCELLED, State.TRYING)),
         *(Query(open=is_open, paused=p) for is_open in (True, False) for p in (None, True)),
         Query(stuck=True),
+        Query(cause="0" * 12),
         Query(text="7", text_labels=("order",)),
         Query(created_before=T0 + 5),
     )

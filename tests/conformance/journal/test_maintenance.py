@@ -281,7 +281,7 @@ async def test_verify_works_while_coordinator_runs(url: str) -> None:
         ("epoch = 9", "column epoch is 9"),
         ("due_at = 5", "column due_at is 5"),
         ("name = 'x'", "column name is 'x'"),
-        ("stuck = TRUE", "column stuck is True"),
+        ("cause = 'x'", "column cause is 'x'"),
         ("participants = {}", "column participants is ()"),
         ("state = 4, settled_at = 1, due_at = NULL", "column due_at is None"),
         ("spec = progress", "the row of transaction d is damaged"),

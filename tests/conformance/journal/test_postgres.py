@@ -598,7 +598,7 @@ async def test_columns_preserve_special_characters_and_nulls(
     ):
         await journal.append([write(record) for record in batch])
     rows = await database.execute(
-        "SELECT name, labels, participants, stuck, due_at IS NULL, settled_at IS NULL"
+        "SELECT name, labels, participants, cause IS NOT NULL, due_at IS NULL, settled_at IS NULL"
         " FROM transactions ORDER BY xid"
     )
     both = ["inventory", "balance"]
@@ -650,8 +650,8 @@ async def test_due_timers_are_found_without_reading_transactions_in_flight(
     await journal.append([write(created("x"))])
     await database.execute(
         "INSERT INTO transactions (xid, name, state, version, epoch, write_id, due_at, created_at,"
-        " stuck, paused, labels, participants, spec, progress, shard)"
-        " SELECT 'x' || n, name, state, version, epoch, write_id, 0, created_at, stuck,"
+        " cause, paused, labels, participants, spec, progress, shard)"
+        " SELECT 'x' || n, name, state, version, epoch, write_id, 0, created_at, cause,"
         " paused, labels, participants, spec, progress, shard"
         " FROM transactions, generate_series(1, 10000) n"
     )

@@ -34,12 +34,12 @@ ROWS, PAGES_MAX = 2_000, 120
 FILL = f"""
 WITH numbers AS (SELECT generate_series({{first}}, {{last}}) AS n), transactions AS (
     INSERT INTO transactions (
-        xid, due_at, created_at, name, state, version, epoch, write_id, settled_at, stuck, paused,
+        xid, due_at, created_at, name, state, version, epoch, write_id, settled_at, cause, paused,
         labels, participants, spec, progress, shard
     )
     SELECT
         rpad(concat(n, '-', due_at), 128, '-'), due_at, {T0} + n, 'order.submit', 4, 3, 1, 1,
-        {3 * T0}, false, false, ARRAY['order ' || n], ARRAY['inventory'], '', '', 7
+        {3 * T0}, NULL, false, ARRAY['order ' || n], ARRAY['inventory'], '', '', 7
     FROM numbers, unnest(ARRAY[{{due_at}}]::bigint[]) AS due_at
 ), outcomes AS (
     INSERT INTO outcomes
@@ -89,6 +89,7 @@ async def use(journal: PostgresJournal, xid: str) -> None:
     await journal.in_flight(7, "", 2)
     await journal.due(2 * T0, (0, ""), 2)
     await journal.fetch("count_stuck", {})
+    await journal.causes()
     for query in (*SEARCHES, Query(label=("order", "7"), name="order.submit", open=True)):
         await journal.find(query, "", 2)
     assert (await journal.prune(2 * T0, 2)).count == 2

@@ -330,9 +330,7 @@ async def webhook(scene: Scene) -> Work:
     # Each check sends a notification.
     alerts.SEND_INTERVAL_US = alerts.REPEAT_AFTER_US = 0
     coordinator, hook = harness.coordinator, Webhook(f"http{'s' * scene.has_tls}://{address}/")
-    sender = alerts.Alerts(
-        coordinator._journal.objects, coordinator.find, coordinator.clock, hook, ""
-    )
+    sender = alerts.Alerts(coordinator._journal.objects, coordinator, coordinator.clock, hook, "")
     sender.start()
     scene.stack.push_async_callback(sender.stop)
     return partial(_until, receiver.take_all)

@@ -5,10 +5,9 @@ import base64
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
-from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trypact.v1 import admin_pb2, initiator_pb2
-from trypact_coordinator.ports import Alert, Page, Query
+from trypact_coordinator.ports import Alert
 from trypact_coordinator.server.monitoring import alerts as module
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
@@ -53,10 +52,9 @@ def clock() -> SetClock:
 
 def new_alerts(harness: Harness, clock: SetClock, receiver: WebhookReceiver) -> Alerts:
     """Return the alerts of a coordinator that has just started."""
-    find, journal = harness.coordinator.find, harness.coordinator._journal
-    return Alerts(
-        journal.objects, find, clock, Webhook(receiver.url, SECRET), "https://console.example/"
-    )
+    coordinator, webhook = harness.coordinator, Webhook(receiver.url, SECRET)
+    storage = coordinator._journal.objects
+    return Alerts(storage, coordinator, clock, webhook, "https://console.example/")
 
 
 async def settle(harness: Harness, xid: str, branch_id: str = "money") -> None:
@@ -80,7 +78,12 @@ async def test_cause_has_one_signed_notification_for_all_its_transactions(
     assert sent.json["xids"] == ["order-3", "order-2", "order-1"]
     assert sent.json["summary"] == "inventory refused Confirm: card 4711 has expired"
     assert "trypact tx" in sent.json["explanation"]
-    assert sent.json["url"] == "https://console.example/transactions?view=stuck"
+    (cause,) = await harness.coordinator.causes()
+    assert (
+        sent.json["url"] == f"https://console.example/transactions?view=stuck&q=cause%3D{cause.id}"
+    )
+    assert sent.json["cause"] == cause.id
+    assert "order-1 and 1 more." in sent.json["text"]
     assert sent.json["text"].startswith(
         "inventory refused Confirm: card 4711 has expired. 4 transactions are stuck since 20"
     )
@@ -216,26 +219,6 @@ async def test_second_cause_is_notified_a_minute_later(
     (second,) = receiver.take_all()
     texts = {"card 4711", "&lt;!channel&gt; &amp; more"}
     assert any(text in second.json["text"] for text in texts)
-
-
-async def test_cause_is_not_resolved_while_only_a_part_of_the_stuck_transactions_is_read(
-    harness: Harness, clock: SetClock, receiver: WebhookReceiver
-) -> None:
-    await execute_until_stuck(harness, "x")
-    alerts = new_alerts(harness, clock, receiver)
-    await alerts.check()
-    receiver.take_all()
-
-    async def find(query: Query, cursor: str, limit: int) -> Page:
-        page = await harness.coordinator.find(query, cursor, limit)
-        return replace(page, transactions=(), next_cursor="more")
-
-    alerts._find = find
-    for _ in range(3):
-        clock.us += HOUR
-        await alerts.check()
-
-    assert receiver.take_all() == []
 
 
 async def test_resolved_cause_without_a_notification_is_forgotten(

@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 from trypact.protocol.durations import write_ms
+from trypact.protocol.limits import PAGE_SIZE_MAX
 
 from trypact_coordinator.cli.connection import (
     Remote,
@@ -25,9 +26,11 @@ from trypact_coordinator.cli.output import (
     print_rows,
 )
 from trypact_coordinator.cli.tx.actions import COMMANDS, raise_combined
+from trypact_coordinator.cli.tx.search import quoted, search
 from trypact_coordinator.durations import briefly
 
-_PAGE_SIZE = 500
+# The rows of a table of `tx stuck` without --limit.
+_TABLE_ROWS = 100
 # `tx stuck` searches at most this number of transactions with calls for failing ones.
 _CALLED_SCAN_MAX = 5_000
 
@@ -55,6 +58,7 @@ for _command in COMMANDS:
 @click.option("--participant", metavar="NAME", help="With a branch of this participant.")
 @click.option("--initiator", metavar="NAME", help="Started with a token of this name.")
 @click.option("--stuck", is_flag=True, help="Stuck: an operator is needed.")
+@click.option("--cause", metavar="ID", help="Stuck with this cause; see `tx causes`.")
 @click.option("--paused", is_flag=True, help="Paused by an operator.")
 @click.option("--open", "open_", is_flag=True, help="Open: not settled, or with deliveries left.")
 @click.option("--since", type=duration_ms, metavar="DURATION", help="Started within, such as 1h.")
@@ -71,10 +75,10 @@ def list_(
     """List transactions that match all given conditions, newest first."""
     text = _filter(filter_, **terms)
     with connected(server, timeout) as remote:
-        rows, now = _search(remote, text, limit)
+        rows, now = search(remote, text, limit)
     more = len(rows) > limit
     _print_summaries(output, rows[:limit], now)
-    if more and output in (Format.TABLE, Format.WIDE):
+    if more:
         click.echo(f"More transactions match. Use --limit {limit * 10} to list more.", err=True)
 
 
@@ -88,6 +92,7 @@ def _filter(
     participant: str | None,
     initiator: str | None,
     stuck: bool,
+    cause: str | None,
     paused: bool,
     open_: bool,
     since: int | None,
@@ -104,48 +109,21 @@ def _filter(
                 "Write --label KEY=VALUE.",
                 USAGE,
             )
-        terms.append(f"label.{_quoted(key)}={_quoted(value)}")
+        terms.append(f"label.{quoted(key)}={quoted(value)}")
     texts = {
         "state": state,
         "name": name,
         "participant": participant,
         "initiator": initiator,
         "text": text,
+        "cause": cause,
     }
-    terms += [f"{key}={_quoted(value)}" for key, value in texts.items() if value is not None]
+    terms += [f"{key}={quoted(value)}" for key, value in texts.items() if value is not None]
     flags = {"stuck": stuck, "paused": paused, "open": open_}
     terms += [f"{key}=true" for key, given in flags.items() if given]
     ages = {"newer_than": since, "older_than": older_than}
     terms += [f"{key}={write_ms(age)}" for key, age in ages.items() if age is not None]
     return " AND ".join(terms)
-
-
-def _quoted(text: str) -> str:
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return f'"{escaped}"'
-
-
-def _search(remote: Remote, filter_: str, limit: int) -> tuple[list[Any], int]:
-    """Return matching transactions and the coordinator's time.
-
-    Returns `limit` + 1 transactions if more than `limit` match.
-    """
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.cli.json_output import micros
-
-    admin = remote.admin()
-    rows: list[Any] = []
-    token, left = "", limit + 1
-    while True:
-        request = admin_pb2.ListTransactionsRequest(
-            page_size=min(left, _PAGE_SIZE), page_token=token, filter=filter_
-        )
-        page = remote.call(admin.ListTransactions, request, "the transactions could not be listed")
-        rows += page.transactions
-        token, left = page.next_page_token, limit + 1 - len(rows)
-        if not token or left <= 0:
-            return rows, micros(page, "now")
 
 
 def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
@@ -173,18 +151,37 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 
 
 @tx.command()
-@click.option("--limit", type=click.IntRange(1), default=100, help="Maximum number. [default 100]")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    help=f"Maximum number. [default {_TABLE_ROWS} in a table, otherwise all]",
+)
 @output_option
 @remote_options
-def stuck(output: Format, server: str, timeout: int, limit: int) -> None:
+def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
     """List stuck transactions, paused ones, and those with repeatedly failing calls."""
     with connected(server, timeout) as remote:
-        stuck_rows, _ = _search(remote, "stuck=true", limit)
-        paused_rows, _ = _search(remote, "paused=true AND open=true", limit)
-        called_rows, now = _search(remote, "waiting=false", _CALLED_SCAN_MAX)
+        stuck_rows, _ = search(remote, "stuck=true")
+        paused_rows, _ = search(remote, "paused=true AND open=true")
+        called_rows, now = search(remote, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
     failing_rows = [row for row in called_rows if row.waiting_for.attempts > 1]
     found = {row.xid: row for row in (*stuck_rows, *paused_rows, *failing_rows)}
+    if limit is None and output in (Format.TABLE, Format.WIDE):
+        limit = _TABLE_ROWS
     rows = sorted(found.values(), key=_urgency)[:limit]
+    _print_stuck(output, rows, now)
+    if omitted := len(found) - len(rows):
+        advice = f"Use --limit {len(found)} to list all, or `trypact tx causes` for a summary."
+        click.echo(f"{omitted} more are not shown. {advice}", err=True)
+    if len(called_rows) > _CALLED_SCAN_MAX:
+        click.echo(
+            f"Of the transactions that are neither stuck nor paused, only the newest "
+            f"{_CALLED_SCAN_MAX} with calls were searched for failures.",
+            err=True,
+        )
+
+
+def _print_stuck(output: Format, rows: list[Any], now: int) -> None:
     from trypact_coordinator.cli import json_output as views
 
     def since(row: Any) -> str:
@@ -231,6 +228,39 @@ def _operator_action(row: Any) -> str:
 def _urgency(row: Any) -> tuple[bool, int]:
     since = row.waiting_for.first_failure_at.seconds or row.created_at.seconds
     return not row.stuck_reason, int(since)
+
+
+@tx.command()
+@click.option(
+    "--limit",
+    type=click.IntRange(1, PAGE_SIZE_MAX),
+    default=50,
+    help="Maximum number. [default 50]",
+)
+@output_option
+@remote_options
+def causes(output: Format, server: str, timeout: int, limit: int) -> None:
+    """Count all stuck transactions by the call that fails and its error."""
+    from trypact.v1 import admin_pb2
+
+    from trypact_coordinator.cli import json_output as views
+
+    request = admin_pb2.ListCausesRequest(page_size=limit)
+    with connected(server, timeout) as remote:
+        found = remote.call(remote.admin().ListCauses, request, "the causes could not be listed")
+    columns: list[Column] = [
+        ("CAUSE", lambda row: row.id),
+        ("TRANSACTIONS", lambda row: str(row.transactions)),
+        ("SINCE", lambda row: briefly(views.micros(found, "now") - views.micros(row, "since"))),
+        ("CALL", lambda row: f"{row.operation} {row.action}" if row.action else "-"),
+        ("ERROR", lambda row: row.reason or "-"),
+    ]
+    wide: list[Column] = [("NEWEST", lambda row: ", ".join(row.xids))]
+    empty = "No transaction is stuck."
+    print_rows(output, found.causes, views.cause_view, columns, wide, lambda row: row.id, empty)
+    if found.omitted_causes:
+        omitted = f"causes: {found.omitted_causes}, transactions: {found.omitted_transactions}"
+        click.echo(f"Rarer causes are not shown ({omitted}).", err=True)
 
 
 # ---------------------------------------------------------------- show, explain, watch

@@ -11,6 +11,7 @@ FILTER_KEYS = frozenset(
         "participant",
         "initiator",
         "stuck",
+        "cause",
         "paused",
         "open",
         "older_than",

@@ -1,11 +1,12 @@
 """The audit log with its filters, also as CSV."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlencode
 
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 from trypact.v1 import access_pb2
 
 from trypact_coordinator.console.model.audit import audit_csv, target_address
@@ -13,8 +14,6 @@ from trypact_coordinator.console.site import Site
 from trypact_coordinator.message_fields import audit_row_name, micros
 
 _PAGE_SIZE = 50
-# A file has at most this number of rows.
-_CSV_ROWS_MAX = 10_000
 _CSV_PAGE_SIZE = 1_000
 _FILTERS = ("actor", "command", "xid", "day")
 
@@ -41,20 +40,24 @@ async def audit(site: Site, request: Request) -> Response:
 
 
 async def download_audit(site: Site, request: Request) -> Response:
-    """Return the rows that match the filters as a file."""
+    """Return all rows that match the filters as a file."""
     search = _search(_filters(request), _CSV_PAGE_SIZE, "")
-    rows: list[access_pb2.AuditRow] = []
-    while len(rows) < _CSV_ROWS_MAX:
-        found = await site.api.audit(search)
-        rows += found.rows
-        search.page_token = found.next_page_token
-        if not found.next_page_token:
-            break
+    first = await site.api.audit(search)
+
+    async def pages() -> AsyncIterator[str]:
+        # An error ends the connection, so that the browser reports an incomplete download.
+        found = first
+        yield audit_csv(found.rows)
+        while found.next_page_token:
+            search.page_token = found.next_page_token
+            found = await site.api.audit(search)
+            yield audit_csv(found.rows).partition("\n")[2]
+
     headers = {
         "content-disposition": 'attachment; filename="audit.csv"',
         "cache-control": "no-store",
     }
-    return Response(audit_csv(rows), media_type="text/csv; charset=utf-8", headers=headers)
+    return StreamingResponse(pages(), media_type="text/csv; charset=utf-8", headers=headers)
 
 
 def _filters(request: Request) -> dict[str, str]:

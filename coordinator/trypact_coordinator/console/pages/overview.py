@@ -12,12 +12,15 @@ from trypact_coordinator.message_fields import micros
 DELAYED = "stuck=false AND waiting=false AND older_than=10s"
 _ROWS = 8
 _CAUSES = 5
+# With `?causes=more`.
+_MORE_CAUSES = 100
 
 
 async def overview(site: Site, request: Request) -> Response:
     """Show what needs an operator first, then the state of the system."""
+    shows_more = request.query_params.get("causes") == "more"
     causes, activity, delayed, registry = await asyncio.gather(
-        site.api.causes(),
+        site.api.causes(_MORE_CAUSES if shows_more else _CAUSES),
         site.api.activity(),
         site.api.search([DELAYED], _ROWS),
         site.api.participants(),
@@ -26,10 +29,9 @@ async def overview(site: Site, request: Request) -> Response:
         request,
         "overview",
         now=micros(causes, "now"),
-        # The count in the activity is up to a few seconds older than the causes.
-        stuck=max(activity.stuck_transactions, sum(each.transactions for each in causes.causes)),
-        causes=causes.causes[:_CAUSES],
-        more_causes=len(causes.causes) - _CAUSES,
+        stuck=sum(each.transactions for each in causes.causes) + causes.omitted_transactions,
+        causes=causes,
+        more_address="/transactions?view=stuck" if shows_more else "/?causes=more",
         activity=activity,
         delayed=delayed,
         participants=participant_rows(registry, activity),

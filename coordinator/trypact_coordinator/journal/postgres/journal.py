@@ -412,7 +412,7 @@ def _columns(prefix: str, rows: Sequence[Row]) -> dict[str, Value]:
         f"{prefix}_state": number_array([row.state for row in rows]),
         f"{prefix}_due_at": number_array([row.due_at for row in rows]),
         f"{prefix}_settled_at": number_array([row.settled_at for row in rows]),
-        f"{prefix}_stuck": bool_array([row.stuck for row in rows]),
+        f"{prefix}_cause": text_array([row.cause for row in rows]),
         f"{prefix}_paused": bool_array([row.paused for row in rows]),
         f"{prefix}_progress": ByteaArray([row.progress for row in rows]),
         f"{prefix}_spec": ByteaArray([row.spec for row in rows]),

@@ -19,23 +19,23 @@ lease AS (
 -- name: inserted
 inserted AS (
     INSERT INTO transactions (
-        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
+        xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress,
         created_at, spec, name, initiator, participants, labels, shard
     )
     SELECT
-        b.xid, b.version, b.epoch, b.write_id, b.state, b.due_at, b.settled_at, b.stuck, b.paused,
+        b.xid, b.version, b.epoch, b.write_id, b.state, b.due_at, b.settled_at, b.cause, b.paused,
         b.progress, b.created_at, b.spec, b.name, b.initiator, b.participants::text[],
         b.labels::text[],
         %(insert_shard)s::bigint
     FROM lease, unnest(
         %(insert_xid)s::text[], %(insert_version)s::bigint[], %(insert_epoch)s::bigint[],
         %(insert_write_id)s::bigint[], %(insert_state)s::smallint[], %(insert_due_at)s::bigint[],
-        %(insert_settled_at)s::bigint[], %(insert_stuck)s::boolean[], %(insert_paused)s::boolean[],
+        %(insert_settled_at)s::bigint[], %(insert_cause)s::text[], %(insert_paused)s::boolean[],
         %(insert_progress)b::bytea[], %(insert_created_at)s::bigint[], %(insert_spec)b::bytea[],
         %(insert_name)s::text[], %(insert_initiator)s::text[], %(insert_participants)s::text[],
         %(insert_labels)s::text[]
     ) AS b (
-        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress,
+        xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress,
         created_at, spec, name, initiator, participants, labels
     )
     WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid OFFSET 0)
@@ -47,16 +47,16 @@ inserted AS (
 updated AS (
     UPDATE transactions t SET
         version = n.version, epoch = n.epoch, write_id = n.write_id, state = n.state,
-        due_at = n.due_at, settled_at = n.settled_at, stuck = n.stuck, paused = n.paused,
+        due_at = n.due_at, settled_at = n.settled_at, cause = n.cause, paused = n.paused,
         progress = n.progress, spec = coalesce(n.spec, t.spec),
         participants = coalesce(n.participants::text[], t.participants)
     FROM lease, unnest(
         %(update_xid)s::text[], %(update_version)s::bigint[], %(update_epoch)s::bigint[],
         %(update_write_id)s::bigint[], %(update_state)s::smallint[], %(update_due_at)s::bigint[],
-        %(update_settled_at)s::bigint[], %(update_stuck)s::boolean[], %(update_paused)s::boolean[],
+        %(update_settled_at)s::bigint[], %(update_cause)s::text[], %(update_paused)s::boolean[],
         %(update_progress)b::bytea[], %(update_spec)b::bytea[], %(update_participants)s::text[]
     ) AS n (
-        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
+        xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress, spec,
         participants
     )
     WHERE t.xid = ANY (ARRAY[n.xid]) AND t.version = n.version - 1
@@ -363,7 +363,11 @@ SELECT s.holder, count(*) FROM transactions t JOIN shards s ON s.id = ANY (ARRAY
 WHERE t.due_at IS NOT NULL GROUP BY s.holder;
 
 -- name: count_stuck
-SELECT count(*) FROM transactions WHERE stuck;
+SELECT count(*) FROM transactions WHERE cause IS NOT NULL;
+
+-- name: count_causes
+SELECT cause, count(*), min(created_at) FROM transactions
+WHERE cause IS NOT NULL GROUP BY cause ORDER BY 2 DESC, cause;
 
 -- name: read_location
 SELECT address, identity FROM location;
@@ -383,7 +387,7 @@ SELECT created_at, xid, spec, progress FROM (
         FROM transactions
         WHERE due_at IS NULL AND created_at >= %(since)s AND created_at < %(before)s
             AND mod(created_at / %(slice)s, %(parts)s) = %(part)s AND settled_at < %(before)s
-            AND NOT stuck
+            AND cause IS NULL
         ORDER BY created_at, xid LIMIT %(limit)s
     ) AS old
 ) AS page WHERE bytes_before < %(bytes_max)s;
@@ -479,7 +483,7 @@ ORDER BY xid LIMIT 10;
 
 -- name: rows_after
 SELECT
-    xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, stuck, paused,
+    xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, cause, paused,
     labels, participants, spec, progress
 FROM transactions WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
@@ -507,11 +511,11 @@ WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
 -- name: copy_transaction
 INSERT INTO transactions (
-    xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
+    xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, cause, paused,
     labels, participants, spec, progress, initiator, shard
 ) VALUES (
     %(xid)s, %(name)s, %(state)s, %(version)s, %(epoch)s, 0, %(due_at)s, %(created_at)s,
-    %(settled_at)s, %(stuck)s, %(paused)s, %(labels)s::text[], %(participants)s::text[],
+    %(settled_at)s, %(cause)s, %(paused)s, %(labels)s::text[], %(participants)s::text[],
     %(spec)s, %(progress)s, %(initiator)s, 0
 );
 

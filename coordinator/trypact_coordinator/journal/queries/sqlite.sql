@@ -5,7 +5,7 @@
 
 -- name: create_batch_view
 CREATE TEMP VIEW batch (
-    xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
+    xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress, spec,
     participants, created_at, name, initiator, labels
 ) AS
 SELECT
@@ -22,12 +22,12 @@ END;
 CREATE TEMP TRIGGER insert_transaction INSTEAD OF INSERT ON batch WHEN NEW.version = 1
 BEGIN
     INSERT INTO transactions (
-        xid, version, epoch, write_id, state, due_at, settled_at, stuck, paused, progress, spec,
+        xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress, spec,
         participants, created_at, name, initiator, labels
     )
     SELECT
         NEW.xid, NEW.version, NEW.epoch, NEW.write_id, NEW.state, NEW.due_at, NEW.settled_at,
-        NEW.stuck, NEW.paused, NEW.progress, NEW.spec, NEW.participants, NEW.created_at, NEW.name,
+        NEW.cause, NEW.paused, NEW.progress, NEW.spec, NEW.participants, NEW.created_at, NEW.name,
         NEW.initiator, NEW.labels
     WHERE NOT EXISTS (SELECT 1 FROM outcomes WHERE xid = NEW.xid)
     ON CONFLICT (xid) DO NOTHING;
@@ -41,7 +41,7 @@ CREATE TEMP TRIGGER update_transaction INSTEAD OF INSERT ON batch WHEN NEW.versi
 BEGIN
     UPDATE transactions SET
         version = NEW.version, epoch = NEW.epoch, write_id = NEW.write_id, state = NEW.state,
-        due_at = NEW.due_at, settled_at = NEW.settled_at, stuck = NEW.stuck,
+        due_at = NEW.due_at, settled_at = NEW.settled_at, cause = NEW.cause,
         paused = NEW.paused, progress = NEW.progress, spec = coalesce(NEW.spec, spec),
         participants = coalesce(NEW.participants, participants)
     WHERE xid = NEW.xid AND version = NEW.version - 1;
@@ -160,7 +160,11 @@ SELECT state, count(*), min(created_at) FROM transactions INDEXED BY transaction
 WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
 
 -- name: count_stuck
-SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE stuck;
+SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE cause IS NOT NULL;
+
+-- name: count_causes
+SELECT cause, count(*), min(created_at) FROM transactions INDEXED BY transactions_stuck
+WHERE cause IS NOT NULL GROUP BY cause ORDER BY 2 DESC, cause;
 
 -- name: read_location
 SELECT address, identity FROM location;
@@ -176,7 +180,7 @@ SELECT t.created_at, t.xid, t.spec, t.progress FROM (
         SELECT xid, created_at, length(spec) + length(progress) AS bytes
         FROM transactions INDEXED BY transactions_closed
         WHERE due_at IS NULL AND created_at >= :since AND created_at < :before
-            AND created_at / :slice % :parts = :part AND settled_at < :before AND NOT stuck
+            AND created_at / :slice % :parts = :part AND settled_at < :before AND cause IS NULL
         ORDER BY created_at, xid LIMIT :limit
     )
 ) AS page CROSS JOIN transactions AS t ON t.xid = page.xid
@@ -218,7 +222,7 @@ VALUES (:version, :name, CAST(round((julianday('now') - 2440587.5) * 86400000) A
 
 -- name: rows_after
 SELECT
-    xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, stuck, paused,
+    xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, cause, paused,
     labels, participants, spec, progress
 FROM transactions WHERE xid > :after ORDER BY xid LIMIT :limit;
 
@@ -228,10 +232,10 @@ WHERE xid > :after ORDER BY xid LIMIT :limit;
 
 -- name: copy_transaction
 INSERT INTO transactions (
-    xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, stuck, paused,
+    xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, cause, paused,
     labels, participants, spec, progress, initiator
 ) VALUES (
-    :xid, :name, :state, :version, :epoch, 0, :due_at, :created_at, :settled_at, :stuck,
+    :xid, :name, :state, :version, :epoch, 0, :due_at, :created_at, :settled_at, :cause,
     :paused, :labels, :participants, :spec, :progress, :initiator
 );
 

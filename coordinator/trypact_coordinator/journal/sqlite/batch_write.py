@@ -75,7 +75,7 @@ def _row_values(row: Row) -> tuple[_Value, ...]:
         row.state,
         row.due_at,
         row.settled_at,
-        row.stuck,
+        row.cause,
         row.paused,
         row.progress,
         row.spec,

@@ -147,6 +147,7 @@ _KEYS: dict[str, tuple[str, _Parser]] = {
     "participant": ("participant", _text),
     "initiator": ("initiator", _text),
     "stuck": ("stuck", _boolean),
+    "cause": ("cause", _text),
     "paused": ("paused", _boolean),
     "open": ("open", _boolean),
     "older_than": ("created_before", _time_before),

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from trypact.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 
+from trypact_coordinator.core.causes import cause_id
 from trypact_coordinator.core.errors import InvalidArgument, Overloaded
 from trypact_coordinator.core.events import (
     DecideCommand,
@@ -44,7 +45,7 @@ from trypact_coordinator.server.admin.reconciliation import ReconciliationMethod
 from trypact_coordinator.server.admin.redaction import redact
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
-from trypact_coordinator.server.explain.causes import CAUSES_SEARCH_MAX, group_causes
+from trypact_coordinator.server.explain.causes import describe_cause
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import (
@@ -106,8 +107,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         self, request: admin_pb2.ListTransactionsRequest, context: object
     ) -> admin_pb2.ListTransactionsResponse:
         """List transactions, newest first."""
-        if not 0 <= request.page_size <= PAGE_SIZE_MAX:
-            raise InvalidArgument("page_size", f"is {request.page_size}", f"0 to {PAGE_SIZE_MAX}")
+        limit = _page_size(request.page_size)
         now, cursor = _decode_token(
             request.page_token, request.filter, self._coordinator.clock.now()
         )
@@ -117,9 +117,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         if query.due_before is not None:
             query = replace(query, due_before=query.due_before + self._retry_within_us)
         async with self._searching():
-            summaries, cursor = await self._find(
-                query, cursor, request.page_size or PAGE_SIZE_DEFAULT
-            )
+            summaries, cursor = await self._find(query, cursor, limit)
         return admin_pb2.ListTransactionsResponse(
             transactions=summaries,
             next_page_token=_encode_token(cursor, request.filter, now),
@@ -199,11 +197,20 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def ListCauses(
         self, request: admin_pb2.ListCausesRequest, context: object
     ) -> admin_pb2.ListCausesResponse:
-        """Group the newest stuck transactions by the call that fails and its error."""
+        """Count all stuck transactions by their cause, and describe the most frequent causes."""
+        limit = _page_size(request.page_size)
         async with self._searching():
-            page = await self._coordinator.find(Query(stuck=True), "", CAUSES_SEARCH_MAX)
+            counts = await self._coordinator.causes()
+            # A cause has no examples if it was resolved after the count.
+            causes = [
+                describe_cause(count, examples)
+                for count in counts[:limit]
+                if (examples := await self._coordinator.examples(count))
+            ]
         return admin_pb2.ListCausesResponse(
-            causes=group_causes(page.transactions),
+            causes=causes,
+            omitted_causes=len(counts[limit:]),
+            omitted_transactions=sum(count.transactions for count in counts[limit:]),
             now=wire.timestamp(self._coordinator.clock.now()),
         )
 
@@ -324,6 +331,12 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
 # ---------------------------------------------------------------- page tokens
 
 
+def _page_size(requested: int) -> int:
+    if not 0 <= requested <= PAGE_SIZE_MAX:
+        raise InvalidArgument("page_size", f"is {requested}", f"0 to {PAGE_SIZE_MAX}")
+    return requested or PAGE_SIZE_DEFAULT
+
+
 def _encode_token(cursor: str, filter_: str, now: int) -> str:
     """Encode a cursor with a hash of its filter and the reference time of the filter's ages."""
     if not cursor:
@@ -369,6 +382,7 @@ def summary(tx: Transaction) -> admin_pb2.TransactionSummary:
         state=wire.number(tx.state),
         paused=tx.paused,
         stuck_reason=stuck_reason(tx),
+        cause=cause_id(tx),
         created_at=wire.timestamp(tx.created_at),
         settled_at=wire.timestamp(tx.settled_at),
         labels=dict(tx.spec.labels),

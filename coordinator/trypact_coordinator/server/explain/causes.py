@@ -1,56 +1,34 @@
-"""Groups stuck transactions by the call that fails and its error."""
+"""Describes a cause of stuck transactions by the call that fails and its error."""
 
-import hashlib
-import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.core.sentences import dispute, operation_name
+from trypact_coordinator.core.causes import origin
+from trypact_coordinator.core.sentences import operation_name
 from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.ports import CauseCount
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.explain.progress import first_failure_at
 
-# Causes are searched in this number of stuck transactions, which takes a few milliseconds.
-CAUSES_SEARCH_MAX = 200
 _XIDS_MAX = 3
-_NUMBER = re.compile(r"\d+")
 
 
-def group_causes(stuck: Iterable[Transaction]) -> list[admin_pb2.Cause]:
-    """Return the causes of stuck transactions, the most frequent one first.
-
-    Args:
-        stuck: the transactions, newest first.
-    """
-    causes: dict[str, admin_pb2.Cause] = {}
-    since: dict[str, int] = {}
-    for tx in stuck:
-        found, failed_at = _cause_of(tx)
-        key = cause_id(found)
-        cause = causes.setdefault(key, found)
-        cause.transactions += 1
-        if len(cause.xids) < _XIDS_MAX:
-            cause.xids.append(tx.xid)
-        since[key] = min(since.get(key, failed_at), failed_at)
-    for key, at in since.items():
-        if first := wire.timestamp(at):
-            causes[key].since.CopyFrom(first)
-    return sorted(causes.values(), key=lambda cause: -cause.transactions)
-
-
-def cause_id(cause: admin_pb2.Cause) -> str:
-    """Return a string that is the same for a cause whenever it is found."""
-    # Errors often contain a port, an amount or an id.
-    error = _NUMBER.sub("0", cause.reason)
-    parts = (cause.action, cause.operation, str(cause.answer), str(cause.failure), error)
-    return hashlib.sha256("\0".join(parts).encode()).hexdigest()
+def describe_cause(count: CauseCount, examples: Sequence[Transaction]) -> admin_pb2.Cause:
+    """Describe a cause from some of its transactions, which are sorted newest first."""
+    described = [_cause_of(tx) for tx in examples]
+    cause = described[0][0]
+    cause.id, cause.transactions = count.id, count.transactions
+    cause.xids[:] = [tx.xid for tx in examples[:_XIDS_MAX]]
+    if since := wire.timestamp(min(failed_at for _, failed_at in described)):
+        cause.since.CopyFrom(since)
+    return cause
 
 
 def _cause_of(tx: Transaction) -> tuple[admin_pb2.Cause, int]:
     """Return the call that needs an operator, and when it first failed."""
-    branch = next((branch for branch in tx.branches if branch.stuck), None)
-    if (reason := tx.frozen or dispute(tx)) or branch is None:
+    reason, branch = origin(tx)
+    if branch is None:
         return admin_pb2.Cause(reason=reason), tx.created_at
     cause = admin_pb2.Cause(
         action=branch.spec.action,

@@ -7,7 +7,7 @@ compare-and-set on that state succeeds.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
@@ -20,8 +20,9 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.message_fields import micros
-from trypact_coordinator.ports import Alert, Clock, ObjectStore, Page, Query
-from trypact_coordinator.server.explain.causes import CAUSES_SEARCH_MAX, cause_id, group_causes
+from trypact_coordinator.ports import Alert, Clock, ObjectStore
+from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.server.explain.causes import describe_cause
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import blocking_branches, plural
@@ -53,7 +54,7 @@ class Alerts:
 
     Args:
         storage: the state of the notifications.
-        find: returns a page of a search for transactions.
+        coordinator: counts the causes.
         clock: the journal's time.
         webhook: the receiver.
         console_url: the web console, for links; "" if there is none.
@@ -62,13 +63,13 @@ class Alerts:
     def __init__(
         self,
         storage: ObjectStore,
-        find: Callable[[Query, str, int], Awaitable[Page]],
+        coordinator: Coordinator,
         clock: Clock,
         webhook: Webhook,
         console_url: str,
     ) -> None:
         self._storage = storage
-        self._find = find
+        self._coordinator = coordinator
         self._clock = clock
         self._webhook = webhook
         self._console_url = console_url.rstrip("/")
@@ -107,21 +108,16 @@ class Alerts:
         now = self._clock.now()
         if now < self._next_at:
             return
-        page = await self._find(Query(stuck=True), "", CAUSES_SEARCH_MAX)
-        causes = {cause_id(cause): cause for cause in group_causes(page.transactions)}
+        causes = {count.id: count for count in await self._coordinator.causes()}
         alerts = {alert.cause: alert for alert in await self._storage.all(Alert)}
         self._last_found = {key: self._last_found.get(key, now) for key in alerts}
         self._last_found |= dict.fromkeys(causes, now)
-        transactions = {tx.xid: tx for tx in page.transactions}
-        for key, cause in causes.items():
+        for key, count in causes.items():
             event = _due_event(alerts.get(key), now)
-            if event:
-                body = self._body_of_cause(event, cause, transactions[cause.xids[0]], now)
+            if event and (examples := await self._coordinator.examples(count)):
+                body = self._body_of_cause(event, describe_cause(count, examples), examples[0], now)
                 await self._notify(key, alerts.get(key), event, body, now)
                 return
-        if page.next_cursor:
-            # Causes may be missing, because not all stuck transactions were read.
-            return
         for key in alerts.keys() - causes.keys():
             if now - self._last_found[key] >= RESOLVED_AFTER_US:
                 await self._resolve(alerts[key], now)
@@ -137,6 +133,7 @@ class Alerts:
                 "event": RESOLVED,
                 "text": _escape(f"Resolved: {alert.summary}"),
                 "summary": alert.summary,
+                "cause": alert.cause,
                 "since": _instant(alert.begun_at),
                 "url": self._console_url,
             }
@@ -155,7 +152,7 @@ class Alerts:
         if not await self._storage.compare_and_set(alert, claimed):
             return
         # The same if this notification is repeated.
-        message_id = f"{cause[:16]}-{claimed.begun_at}-{claimed.notified_at}-{event}"
+        message_id = f"{cause}-{claimed.begun_at}-{claimed.notified_at}-{event}"
         try:
             await self._webhook.send(message_id, now // SECOND, dict(body))
         except WebhookFailed as error:
@@ -182,15 +179,19 @@ class Alerts:
         summary = headline(tx, blocking_branches(tx))
         count = plural(cause.transactions, "transaction is", "transactions are")
         since = _instant(micros(cause, "since"))
-        path = "/transactions?view=stuck"
+        path = f"/transactions?view=stuck&q=cause%3D{cause.id}"
         if cause.transactions == 1:
             path = f"/transaction?xid={quote(tx.xid, safe='')}"
         url = self._console_url + path if self._console_url else ""
-        text = f"{summary}. {count} stuck since {since}: {', '.join(cause.xids)}. {url}"
+        xids = ", ".join(cause.xids)
+        if (omitted := cause.transactions - len(cause.xids)) > 0:
+            xids += f" and {omitted} more"
+        text = f"{summary}. {count} stuck since {since}: {xids}. {url}"
         return {
             "event": event,
             "text": _escape(text.strip()),
             "summary": summary,
+            "cause": cause.id,
             "transactions": cause.transactions,
             "since": since,
             "xids": list(cause.xids),

@@ -39,7 +39,8 @@ CREATE TABLE transactions (
     due_at bigint CHECK (due_at >= 0),
     created_at bigint NOT NULL,
     settled_at bigint,
-    stuck boolean NOT NULL,
+    -- The id of the cause; NULL unless the transaction is stuck.
+    cause text COLLATE "C",
     paused boolean NOT NULL,
     -- Each label is "key value".
     labels text[] NOT NULL,
@@ -64,7 +65,7 @@ ALTER TABLE transactions ALTER COLUMN progress SET STORAGE EXTERNAL;
 CREATE INDEX transactions_due ON transactions (shard, due_at, xid) WHERE due_at IS NOT NULL;
 -- One range for the timers of all shards, because restarts can leave thousands of shards.
 CREATE INDEX transactions_timers ON transactions (due_at, xid) WHERE due_at > 0;
-CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
+CREATE INDEX transactions_stuck ON transactions (created_at, xid, cause) WHERE cause IS NOT NULL;
 CREATE INDEX transactions_paused ON transactions (created_at, xid) WHERE paused;
 -- Each row is in one of these three, so that pruning and searches skip transactions with a timer.
 CREATE INDEX transactions_in_flight ON transactions (created_at, xid) WHERE due_at = 0;

@@ -33,7 +33,8 @@ CREATE TABLE transactions (
     due_at INTEGER CHECK (due_at >= 0),
     created_at INTEGER NOT NULL,
     settled_at INTEGER,
-    stuck INTEGER NOT NULL CHECK (stuck IN (0, 1)),
+    -- The id of the cause; NULL unless the transaction is stuck.
+    cause TEXT,
     paused INTEGER NOT NULL CHECK (paused IN (0, 1)),
     -- A JSON array of "key value".
     labels TEXT NOT NULL CHECK (json_type(labels) = 'array'),
@@ -51,7 +52,7 @@ CREATE TABLE transactions (
 ) STRICT;
 
 CREATE INDEX transactions_due ON transactions (due_at, xid) WHERE due_at IS NOT NULL;
-CREATE INDEX transactions_stuck ON transactions (created_at, xid) WHERE stuck;
+CREATE INDEX transactions_stuck ON transactions (created_at, xid, cause) WHERE cause IS NOT NULL;
 CREATE INDEX transactions_paused ON transactions (created_at, xid) WHERE paused;
 -- Each row is in one of these three, so that pruning and searches skip transactions with a timer.
 CREATE INDEX transactions_in_flight ON transactions (created_at, xid) WHERE due_at = 0;
