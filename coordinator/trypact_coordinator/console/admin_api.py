@@ -128,11 +128,19 @@ class AdminApi:
         return await shared.get(lambda: self._call(method, request))
 
     async def search(
-        self, filters: Sequence[str], page_size: int, page_token: str = ""
+        self,
+        filters: Sequence[str],
+        page_size: int,
+        page_token: str = "",
+        *,
+        command_kind: Any = None,
     ) -> admin_pb2.ListTransactionsResponse:
         """List the transactions that match all filters, newest first."""
         request = admin_pb2.ListTransactionsRequest(
-            filter=" AND ".join(filter(None, filters)), page_size=page_size, page_token=page_token
+            filter=" AND ".join(filter(None, filters)),
+            page_size=page_size,
+            page_token=page_token,
+            command_kind=command_kind,
         )
         response: admin_pb2.ListTransactionsResponse = await self._list(
             self._admin.ListTransactions, request
@@ -200,13 +208,21 @@ class AdminApi:
         self, xid: str, command: admin_pb2.AllowedCommand, actor: str, reason: str
     ) -> None:
         """Run an operator command on a transaction."""
-        method, request_type = METHODS[command.kind]
-        request: Any = request_type(xid=xid, actor=actor, reason=reason)
-        if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
-            request.decision = transaction_pb2.DECISION_CANCEL
-        if command.branch_id:
-            request.branch_id = command.branch_id
+        method, request = command_request(xid, command, actor, reason)
         await self._call(getattr(self._admin, method), request)
+
+
+def command_request(
+    xid: str, command: admin_pb2.AllowedCommand, actor: str, reason: str
+) -> tuple[str, Any]:
+    """Return the method of AdminService for a command, and its request."""
+    method, request_type = METHODS[command.kind]
+    request: Any = request_type(xid=xid, actor=actor, reason=reason)
+    if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
+        request.decision = transaction_pb2.DECISION_CANCEL
+    if command.branch_id:
+        request.branch_id, request.cause = command.branch_id, command.cause
+    return method, request
 
 
 def _connect(server: str) -> Any:

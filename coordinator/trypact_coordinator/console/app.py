@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from urllib.parse import urlencode
 
 from starlette.applications import Starlette
@@ -13,9 +14,11 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.console.bulk_jobs import BulkJobs
 from trypact_coordinator.console.forms import own_address
 from trypact_coordinator.console.guard import FormToken, Guard
 from trypact_coordinator.console.pages.audit import audit, download_audit
+from trypact_coordinator.console.pages.bulk import control_bulk, preview_bulk, show_bulk
 from trypact_coordinator.console.pages.command import run_command, show_command
 from trypact_coordinator.console.pages.overview import overview
 from trypact_coordinator.console.pages.participants import participants
@@ -41,31 +44,14 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
     """
     form_token = FormToken()
     sessions = Sessions(api, public_url)
-    site = Site(api, Renderer(form_token, user), form_token, sessions, user)
+    site = Site(api, Renderer(form_token, user), form_token, sessions, BulkJobs(), user)
 
-    def route(path: str, page: Page, method: str = "GET", scope: str = "viewer") -> Route:
-        async def endpoint(request: Request) -> Response:
-            session = request.state.session = sessions.find(request)
-            # Only the script of an open page sends this header.
-            is_live_update = "if-none-match" in request.headers
-            api = session.api.for_live_update() if is_live_update else session.api
-            try:
-                if scope:
-                    await session.require(scope)
-                return await page(replace(site, api=api), request)
-            except AdminApiError as error:
-                if error.status != "UNAUTHENTICATED":
-                    return _error_page(site, request, error)
-                response = _redirect_to_sign_in(request)
-                if session.name:
-                    sessions.end(request, response)
-                return response
-
-        return Route(path, endpoint, methods=[method])
+    route = partial(_route, site)
 
     @contextlib.asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:
         yield
+        await site.bulk_jobs.close()
         await api.close()
 
     return Starlette(
@@ -78,6 +64,9 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/transaction", transaction, "POST"),
             route("/command/{name}", show_command),
             route("/command/{name}", run_command, "POST"),
+            route("/bulk", preview_bulk, scope="operator"),
+            route("/bulk/job", show_bulk, scope="operator"),
+            route("/bulk/job", control_bulk, "POST", scope="operator"),
             route("/participants", participants),
             route("/audit", audit, scope="admin"),
             route("/audit.csv", download_audit, scope="admin"),
@@ -89,6 +78,27 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             Mount("/static", StaticFiles(directory=FOLDER / "static")),
         ],
     )
+
+
+def _route(site: Site, path: str, page: Page, method: str = "GET", scope: str = "viewer") -> Route:
+    async def endpoint(request: Request) -> Response:
+        session = request.state.session = site.sessions.find(request)
+        # Only the script of an open page sends this header.
+        is_live_update = "if-none-match" in request.headers
+        api = session.api.for_live_update() if is_live_update else session.api
+        try:
+            if scope:
+                await session.require(scope)
+            return await page(replace(site, api=api), request)
+        except AdminApiError as error:
+            if error.status != "UNAUTHENTICATED":
+                return _error_page(site, request, error)
+            response = _redirect_to_sign_in(request)
+            if session.name:
+                site.sessions.end(request, response)
+            return response
+
+    return Route(path, endpoint, methods=[method])
 
 
 def _redirect_to_sign_in(request: Request) -> Response:

@@ -12,6 +12,7 @@ from starlette.responses import HTMLResponse, Response
 
 from trypact_coordinator.console.guard import FormToken
 from trypact_coordinator.console.model import times
+from trypact_coordinator.console.model.commands import COMMANDS
 from trypact_coordinator.message_fields import answer_name, kind_name, mark_name, micros
 
 FOLDER = Path(__file__).parent
@@ -47,7 +48,7 @@ class Renderer:
             lstrip_blocks=True,
             auto_reload=False,
         )
-        self._templates.globals.update(user=user, us=micros, count=_count)
+        self._templates.globals.update(user=user, us=micros, count=_count, command_texts=COMMANDS)
         self._templates.filters.update(
             duration=times.duration,
             date_and_time=times.date_and_time,

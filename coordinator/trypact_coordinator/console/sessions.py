@@ -43,17 +43,21 @@ class Session:
     ends_at: float = inf
     idle_ends_at: float = inf
 
+    def allows(self, scope: str) -> bool:
+        """Return whether the session has a scope. Every token needs "viewer" to sign in."""
+        return scope == "viewer" or not self.scopes or not {scope, "admin"}.isdisjoint(self.scopes)
+
     async def require(self, scope: str) -> None:
         """Raise AdminApiError if the coordinator would deny the calls of a page.
 
         A denied call has a row in the audit log, which a link from another site must not cause.
 
         Args:
-            scope: "admin", or "viewer", which every token needs to sign in.
+            scope: "admin", "operator" or "viewer".
         """
         if not self.name:
             await self.api.check_without_token()
-        elif scope == "admin" and self.scopes and scope not in self.scopes:
+        elif not self.allows(scope):
             why = f"the token of {self.name!r} lacks the scope {scope}"
             raise AdminApiError("PERMISSION_DENIED", why)
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from trypact_coordinator.console.admin_api import AdminApi
+from trypact_coordinator.console.bulk_jobs import BulkJobs
 from trypact_coordinator.console.guard import FormToken
 from trypact_coordinator.console.rendering import Renderer
 from trypact_coordinator.console.sessions import Sessions
@@ -16,5 +17,6 @@ class Site:
     renderer: Renderer
     form_token: FormToken
     sessions: Sessions
+    bulk_jobs: BulkJobs
     # The name in the timeline for commands from this console.
     user: str

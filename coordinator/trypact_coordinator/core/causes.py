@@ -24,7 +24,9 @@ def cause_id(tx: Transaction) -> str | None:
 
 def origin(tx: Transaction) -> tuple[str, Branch | None]:
     """Return why a transaction is stuck: a reason without a call, or the first failing branch."""
-    if reason := tx.frozen or dispute(tx):
+    if tx.frozen:
+        return f"frozen: {tx.frozen}", None
+    if reason := dispute(tx):
         return reason, None
     return "", next((branch for branch in tx.branches if branch.stuck), None)
 

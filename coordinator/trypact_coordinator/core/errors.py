@@ -206,6 +206,12 @@ class BranchSettled(CallerError):
     reason = "BRANCH_SETTLED"
 
 
+class CauseChanged(CallerError):
+    """The branch is no longer stuck with the cause for which it was to be skipped."""
+
+    reason = "CAUSE_CHANGED"
+
+
 class NothingToChange(CallerError):
     """The command was executed before, so nothing changes."""
 

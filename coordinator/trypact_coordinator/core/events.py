@@ -207,6 +207,8 @@ class SkipCommand(OperatorCommand, frozen=True, gc=False):
     """Mark a branch as settled without its participant. Allowed after the decision."""
 
     branch_id: str
+    # If set, the branch must be stuck with the cause that has this id.
+    cause: str = ""
 
 
 Event = (

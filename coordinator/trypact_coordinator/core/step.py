@@ -11,12 +11,14 @@ from trypact.protocol.limits import BRANCHES_MAX, JOINED_CALLS_MAX
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.answers import answered, reported
+from trypact_coordinator.core.causes import branch_cause_id
 from trypact_coordinator.core.dependencies import new_branches
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.errors import (
     AlreadyCancelled,
     AlreadyConfirmed,
     BranchSettled,
+    CauseChanged,
     InvalidArgument,
     LimitExceeded,
     NotDecided,
@@ -458,6 +460,9 @@ def _require_named_branches(draft: Draft, named: tuple[str, ...]) -> None:
 
 def _skip_command(draft: Draft, event: SkipCommand) -> None:
     index, branch = draft.find(event.branch_id)
+    can_be_skipped = branch.is_contradicted or branch.state not in SETTLED
+    if event.cause and can_be_skipped and branch_cause_id(draft.tx, branch) != event.cause:
+        raise CauseChanged
     if branch.is_contradicted:
         # The only change of a settled branch: the operator has corrected its effect by hand.
         draft.update_branch(index, state=BranchState.SKIPPED, stuck=False)

@@ -505,14 +505,6 @@ class MemoryAudit:
         found = [row for row in self._store.audit if _place(row) < position]
         return sorted(found, key=_place, reverse=True)[:limit]
 
-    async def causes(self) -> Sequence[CauseCount]:
-        created_at: dict[str, list[int]] = {}
-        for tx in self.transactions():
-            if cause := cause_id(tx):
-                created_at.setdefault(cause, []).append(tx.created_at)
-        counts = [CauseCount(cause, len(at), min(at)) for cause, at in created_at.items()]
-        return sorted(counts, key=lambda count: (-count.transactions, count.id))
-
     async def prune(self, before: int, limit: int, now: int) -> Pruned:
         self._journal.require_lease()
         store = self._store

@@ -66,6 +66,10 @@ HTTP_CONNECTIONS_MAX = 4096
 
 TIMELINE_ENTRIES_MAX = 1024
 PAGE_SIZE_MAX = 1000
+# Bulk commands of operators. The rates are transactions per second.
+BULK_TRANSACTIONS_MAX = 100_000
+BULK_RATE_DEFAULT = 100
+BULK_RATE_MAX = 1000
 
 ENDPOINT_BYTES_MAX = 256
 # gRPC opens a connection for each address, and a participant may control the DNS record.

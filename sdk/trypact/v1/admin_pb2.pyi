@@ -301,6 +301,7 @@ class ListTransactionsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     FILTER_FIELD_NUMBER: _builtins.int
+    COMMAND_KIND_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """At most 1000; 0 means 50."""
     page_token: _builtins.str
@@ -313,16 +314,19 @@ class ListTransactionsRequest(_message.Message):
     for a time, a report or their initiator. Its pages can have fewer transactions than
     `page_size`. `cause=ID` finds the stuck transactions with this `Cause.id`.
     """
+    command_kind: Global___CommandKind.ValueType
+    """Include the `allowed_commands` of this kind, for the preview of a bulk command."""
     def __init__(
         self,
         *,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         filter: _builtins.str = ...,
+        command_kind: Global___CommandKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_kind", b"command_kind", "filter", b"filter", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -396,6 +400,7 @@ class TransactionSummary(_message.Message):
     MARK_FIELD_NUMBER: _builtins.int
     INITIATOR_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    ALLOWED_COMMANDS_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     name: _builtins.str
     state: _transaction_pb2.TransactionState.ValueType
@@ -420,6 +425,13 @@ class TransactionSummary(_message.Message):
     def waiting_for(self) -> Global___BranchDetail:
         """The branch that blocks the transaction, with its attempts, last error and next attempt."""
 
+    @_builtins.property
+    def allowed_commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___AllowedCommand]:
+        """The operator commands that its state allows. Confirm is never among them, because the state
+        does not show whether a transaction without a Commit has all its branches. Only from
+        ShowTransaction, and with `ListTransactionsRequest.command_kind`.
+        """
+
     def __init__(
         self,
         *,
@@ -437,10 +449,11 @@ class TransactionSummary(_message.Message):
         mark: Global___TransactionMark.ValueType = ...,
         initiator: _builtins.str = ...,
         cause: _builtins.str = ...,
+        allowed_commands: _abc.Iterable[Global___AllowedCommand] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "settled_at", b"settled_at", "waiting_for", b"waiting_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "cause", b"cause", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_commands", b"allowed_commands", "branches", b"branches", "cause", b"cause", "created_at", b"created_at", "headline", b"headline", "initiator", b"initiator", "labels", b"labels", "mark", b"mark", "name", b"name", "paused", b"paused", "settled_at", b"settled_at", "state", b"state", "stuck_reason", b"stuck_reason", "waiting_for", b"waiting_for", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -683,7 +696,6 @@ class ShowTransactionResponse(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     EXPLANATION_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
-    ALLOWED_COMMANDS_FIELD_NUMBER: _builtins.int
     explanation: _builtins.str
     """Describes what the transaction is doing, what blocks it and since when, the next attempt, and
     the commands that can help.
@@ -694,23 +706,16 @@ class ShowTransactionResponse(_message.Message):
     def now(self) -> _timestamp_pb2.Timestamp:
         """The journal's time, for computing ages."""
 
-    @_builtins.property
-    def allowed_commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___AllowedCommand]:
-        """The operator commands that its state allows. Confirm is never among them, because the state
-        does not show whether a transaction without a Commit has all its branches.
-        """
-
     def __init__(
         self,
         *,
         transaction: Global___TransactionDetail | None = ...,
         explanation: _builtins.str = ...,
         now: _timestamp_pb2.Timestamp | None = ...,
-        allowed_commands: _abc.Iterable[Global___AllowedCommand] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_commands", b"allowed_commands", "explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "now", b"now", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -724,6 +729,7 @@ class AllowedCommand(_message.Message):
     BRANCH_ID_FIELD_NUMBER: _builtins.int
     EFFECT_FIELD_NUMBER: _builtins.int
     IRREVERSIBLE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     kind: Global___CommandKind.ValueType
     branch_id: _builtins.str
     """The branch to skip; empty for other commands."""
@@ -731,6 +737,8 @@ class AllowedCommand(_message.Message):
     """What the command would do to this transaction now."""
     irreversible: _builtins.bool
     """No later command can undo the effect."""
+    cause: _builtins.str
+    """For a skip: the id of the branch's cause, for `SkipBranchRequest.cause`."""
     def __init__(
         self,
         *,
@@ -738,10 +746,11 @@ class AllowedCommand(_message.Message):
         branch_id: _builtins.str = ...,
         effect: _builtins.str = ...,
         irreversible: _builtins.bool = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "effect", b"effect", "irreversible", b"irreversible", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "cause", b"cause", "effect", b"effect", "irreversible", b"irreversible", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -785,7 +794,7 @@ class Cause(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     action: _builtins.str
-    """The action that fails; empty for frozen transactions."""
+    """The action that fails; empty if the transactions are frozen, or disputed by a fence."""
     operation: _builtins.str
     """"Confirm", "Cancel" ..."""
     answer: Global___AnswerKind.ValueType
@@ -1191,10 +1200,13 @@ class SkipBranchRequest(_message.Message):
     BRANCH_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     reason: _builtins.str
     actor: _builtins.str
+    cause: _builtins.str
+    """If set, the request is rejected with CAUSE_CHANGED unless the branch is stuck with this cause."""
     def __init__(
         self,
         *,
@@ -1202,10 +1214,11 @@ class SkipBranchRequest(_message.Message):
         branch_id: _builtins.str = ...,
         reason: _builtins.str = ...,
         actor: _builtins.str = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_id", b"branch_id", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "branch_id", b"branch_id", "cause", b"cause", "reason", b"reason", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -251,6 +251,7 @@ async def test_pages_are_accessible_and_fit_the_window(
         f"/transaction?xid={xid}",
         f"/command/skip-branch?branch=money&xid={xid}",
         f"/transaction?xid={xid}#payloads",
+        f"/bulk?command=skip-branch&xid={xid}",
         "/participants",
         "/audit",
         "/sign-in",

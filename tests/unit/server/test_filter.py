@@ -55,7 +55,7 @@ def test_filter_is_parsed_into_query(text: str, query: Query) -> None:
         ('name=""', "name: is empty"),
         ("state=TRYING state=TRYING", "has 'state' where AND was expected"),
         ("state=TRYING OR stuck=true", "has 'OR' where AND was expected"),
-        ("state=TRYING AND state=TRYING", "has state twice"),
+        ("state=TRYING AND state=CANCELLED", "has state twice"),
         ("label.a=1 AND label.b=2", "has label twice"),
         ("NOT stuck=true", "has 'stuck' where = was expected"),
         ("state!=TRYING", "has '!=' where = was expected"),

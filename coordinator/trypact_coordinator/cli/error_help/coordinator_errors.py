@@ -212,6 +212,13 @@ COORDINATOR_ERRORS = {
         "answered in the meantime, or an operator has skipped it before.",
         "The branch is settled already.",
     ),
+    "CAUSE_CHANGED": ErrorHelp(
+        "caller",
+        "Read `trypact tx explain XID`, and repeat the command if the skip is still right.",
+        "The branch was not skipped, because it now fails with another error than in the preview, "
+        "or is being retried. A correction by hand for the former error may not fit any more.",
+        "The branch is no longer stuck with the cause for which it was to be skipped.",
+    ),
     "PARTICIPANT_IN_USE": ErrorHelp(
         "caller",
         "Stop its instances, and wait until `trypact tx list --participant NAME --open` is empty.",

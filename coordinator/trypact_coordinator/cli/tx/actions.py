@@ -16,6 +16,11 @@ from trypact_coordinator.cli.output import Format, output_option, print_rows
 
 
 def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    return reason_options(output_option(remote_options(command)))
+
+
+def reason_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options `--reason` and `--actor` to a command."""
     reason = click.option(
         "--reason", required=True, metavar="TEXT", help="Reason, for the timeline. Required."
     )
@@ -25,7 +30,7 @@ def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
         metavar="NAME",
         help="Your name, for the timeline. [default $USER]",
     )
-    return reason(actor(output_option(remote_options(command))))
+    return reason(actor(command))
 
 
 def user_name() -> str:

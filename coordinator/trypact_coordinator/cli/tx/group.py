@@ -26,6 +26,7 @@ from trypact_coordinator.cli.output import (
     print_rows,
 )
 from trypact_coordinator.cli.tx.actions import COMMANDS, raise_combined
+from trypact_coordinator.cli.tx.bulk import bulk
 from trypact_coordinator.cli.tx.search import quoted, search
 from trypact_coordinator.durations import briefly
 
@@ -43,7 +44,7 @@ def tx() -> None:
     """
 
 
-for _command in COMMANDS:
+for _command in (*COMMANDS, bulk):
     tx.add_command(_command)
 
 

@@ -8,7 +8,9 @@ from trypact_coordinator.cli.connection import Remote
 _PAGE_SIZE = 500
 
 
-def search(remote: Remote, filter_: str, limit: int = sys.maxsize) -> tuple[list[Any], int]:
+def search(
+    remote: Remote, filter_: str, limit: int = sys.maxsize, *, command_kind: Any = None
+) -> tuple[list[Any], int]:
     """Return matching transactions and the coordinator's time.
 
     Returns `limit` + 1 transactions if more than `limit` match.
@@ -22,7 +24,10 @@ def search(remote: Remote, filter_: str, limit: int = sys.maxsize) -> tuple[list
     token, left = "", limit + 1
     while True:
         request = admin_pb2.ListTransactionsRequest(
-            page_size=min(left, _PAGE_SIZE), page_token=token, filter=filter_
+            page_size=min(left, _PAGE_SIZE),
+            page_token=token,
+            filter=filter_,
+            command_kind=command_kind,
         )
         page = remote.call(admin.ListTransactions, request, "the transactions could not be listed")
         rows += page.transactions

@@ -30,3 +30,8 @@ COMMANDS = {
 def find_command_text(name: str) -> CommandText | None:
     """Return the command with this name, or None."""
     return next((text for text in COMMANDS.values() if text.name == name), None)
+
+
+def find_command_kind(name: str) -> admin_pb2.CommandKind.ValueType | None:
+    """Return the CommandKind with this name, or None."""
+    return next((kind for kind, text in COMMANDS.items() if text.name == name), None)

@@ -70,7 +70,7 @@ async def _find_command(
     text = find_command_text(request.path_params["name"])
     branch_id = request.query_params.get("branch", "")
     response = await site.api.show(request.query_params.get("xid", ""))
-    for command in response.allowed_commands:
+    for command in response.transaction.summary.allowed_commands:
         if COMMANDS[command.kind] == text and command.branch_id == branch_id:
             return text, command
     return None, None

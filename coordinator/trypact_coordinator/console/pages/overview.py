@@ -32,6 +32,7 @@ async def overview(site: Site, request: Request) -> Response:
         stuck=sum(each.transactions for each in causes.causes) + causes.omitted_transactions,
         causes=causes,
         more_address="/transactions?view=stuck" if shows_more else "/?causes=more",
+        running=[job for job in site.bulk_jobs.of(request.state.session.name) if job.is_running],
         activity=activity,
         delayed=delayed,
         participants=participant_rows(registry, activity),

@@ -38,7 +38,7 @@ async def transaction(site: Site, request: Request) -> Response:
         now=now,
         with_payloads=with_payloads,
         explanation=response.explanation.split("\n\n"),
-        commands=[(COMMANDS[each.kind], each) for each in response.allowed_commands],
+        commands=[(COMMANDS[each.kind], each) for each in tx.summary.allowed_commands],
         waterfall=waterfall(tx, now),
         timeline=combine_repeated(tx.timeline),
         done=find_command_text(request.query_params.get("done", "")),

@@ -32,7 +32,7 @@ async def transactions(site: Site, request: Request) -> Response:
     if view not in VIEWS:
         view = "all"
     search = parse_search(text)
-    activity, (found, error) = await asyncio.gather(
+    activity, (found, filter_, error) = await asyncio.gather(
         site.api.activity(), _find(site.api, VIEWS[view][1], search, page_token)
     )
     if search.words and not search.filters and view == "all" and len(found.transactions) == 1:
@@ -47,6 +47,7 @@ async def transactions(site: Site, request: Request) -> Response:
         views=VIEWS,
         counts={"stuck": activity.stuck_transactions, "open": activity.open_transactions},
         found=found,
+        filter=" AND ".join(filter(None, [VIEWS[view][1], filter_])),
         now=micros(found, "now"),
         error=error,
     )
@@ -54,9 +55,9 @@ async def transactions(site: Site, request: Request) -> Response:
 
 async def _find(
     api: AdminApi, view_filter: str, search: Search, page_token: str
-) -> tuple[admin_pb2.ListTransactionsResponse, str]:
-    """Return the first result with transactions, or the last one; and the error of the search."""
-    found = admin_pb2.ListTransactionsResponse()
+) -> tuple[admin_pb2.ListTransactionsResponse, str, str]:
+    """Return the first result with transactions or the last one, its filter, and the error."""
+    found, filter_ = admin_pb2.ListTransactionsResponse(), ""
     try:
         for filter_ in search.alternatives():
             found = await api.search([view_filter, filter_], PAGE_SIZE, page_token)
@@ -65,5 +66,5 @@ async def _find(
     except AdminApiError as error:
         if error.status != "INVALID_ARGUMENT":
             raise
-        return found, str(error)
-    return found, ""
+        return found, filter_, str(error)
+    return found, filter_, ""

@@ -9,7 +9,8 @@ let etag = "";
 let failures = 0;
 
 function isInUse() {
-  return document.hidden || document.querySelector("dialog[open]") || getSelection().toString();
+  return document.hidden || document.querySelector("dialog[open], .list :checked")
+    || getSelection().toString();
 }
 
 async function update() {

@@ -37,12 +37,13 @@ def parse_filter(text: str, now: int) -> Query:
     fields: dict[str, Any] = {}
     for key, value in _terms(text):
         name, parse = _label(key) if key.startswith(_LABEL) else _find_key(key)
-        if name in fields:
-            raise InvalidArgument("filter", f"has {key.partition('.')[0]} twice")
         try:
-            fields[name] = parse(value, now)
+            parsed = parse(value, now)
         except ValueError as error:
             raise InvalidArgument("filter", f"{key}: {error}") from None
+        # Clients join filters, which may have a term in common.
+        if fields.setdefault(name, parsed) != parsed:
+            raise InvalidArgument("filter", f"has {key.partition('.')[0]} twice")
     return Query(**fields)
 
 

@@ -117,7 +117,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         if query.due_before is not None:
             query = replace(query, due_before=query.due_before + self._retry_within_us)
         async with self._searching():
-            summaries, cursor = await self._find(query, cursor, limit)
+            summaries, cursor = await self._find(query, cursor, limit, request.command_kind)
         return admin_pb2.ListTransactionsResponse(
             transactions=summaries,
             next_page_token=_encode_token(cursor, request.filter, now),
@@ -125,7 +125,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         )
 
     async def _find(
-        self, query: Query, cursor: str, limit: int
+        self, query: Query, cursor: str, limit: int, command_kind: int
     ) -> tuple[list[admin_pb2.TransactionSummary], str]:
         """Return at most `limit` transactions, and the cursor of the next page."""
         found: list[admin_pb2.TransactionSummary] = []
@@ -135,12 +135,20 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             for number, tx in enumerate(page.transactions, 1):
                 if query.due_before is None or not is_waiting(tx, blocking_branches(tx)):
                     found.append(summary(tx))
+                    if command_kind:
+                        self._add_commands(found[-1], tx, command_kind)
                 if number % ROWS_IN_TURN == 0:
                     await asyncio.sleep(0)
             cursor = page.next_cursor
             if not cursor or len(found) == limit:
                 break
         return found, cursor
+
+    def _add_commands(
+        self, shown: admin_pb2.TransactionSummary, tx: Transaction, kind: int = 0
+    ) -> None:
+        now, policy = self._coordinator.clock.now(), self._coordinator.policy
+        shown.allowed_commands.extend(allowed_commands(tx, now, policy, kind))
 
     @contextlib.asynccontextmanager
     async def _searching(self) -> AsyncIterator[None]:
@@ -167,6 +175,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             entry = audit_entry(self._coordinator, context, "read payloads", tx.xid)
             await self._coordinator.audit.write(entry)
         transaction = detail(tx)
+        self._add_commands(transaction.summary, tx)
         if request.include_payloads:
             for shown, branch in zip(transaction.branches, tx.branches, strict=True):
                 shown.payload = redact(branch.spec.payload, self._secret_keys)
@@ -182,7 +191,6 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
                 self._coordinator.registry.urls(),
             ),
             now=wire.timestamp(now),
-            allowed_commands=allowed_commands(tx, now, self._coordinator.policy),
         )
 
     async def ListCoordinators(
@@ -266,7 +274,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         """Mark a branch of a decided transaction as SKIPPED."""
         branch_id = wire.branch_id_of(request.branch_id)
         changed = await self._run_command(
-            request, context, "skip-branch", SkipCommand, branch_id=branch_id
+            request, context, "skip-branch", SkipCommand, branch_id=branch_id, cause=request.cause
         )
         return admin_pb2.SkipBranchResponse(transaction=changed)
 
@@ -382,7 +390,7 @@ def summary(tx: Transaction) -> admin_pb2.TransactionSummary:
         state=wire.number(tx.state),
         paused=tx.paused,
         stuck_reason=stuck_reason(tx),
-        cause=cause_id(tx),
+        cause=cause_id(tx) or "",
         created_at=wire.timestamp(tx.created_at),
         settled_at=wire.timestamp(tx.settled_at),
         labels=dict(tx.spec.labels),

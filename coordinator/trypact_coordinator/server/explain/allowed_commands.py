@@ -9,6 +9,7 @@ from typing import Any
 
 from trypact.v1 import admin_pb2
 
+from trypact_coordinator.core.causes import branch_cause_id
 from trypact_coordinator.core.errors import CallerError
 from trypact_coordinator.core.events import (
     DecideCommand,
@@ -36,12 +37,17 @@ _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}
 _HOLDS_RESERVATION = frozenset({BranchState.TRYING, BranchState.TRIED})
 
 
-def allowed_commands(tx: Transaction, now: int, policy: Policy) -> list[admin_pb2.AllowedCommand]:
-    """Return the commands that would change the transaction, the most useful one first."""
+def allowed_commands(
+    tx: Transaction, now: int, policy: Policy, kind: int = 0
+) -> list[admin_pb2.AllowedCommand]:
+    """Return the commands that would change the transaction, the most useful one first.
+
+    With `kind`, only that CommandKind is tried.
+    """
     return [
         description
         for command, description in _candidates(tx)
-        if _is_accepted(tx, command, now, policy)
+        if kind in (0, description.kind) and _is_accepted(tx, command, now, policy)
     ]
 
 
@@ -114,6 +120,7 @@ def _skip(tx: Transaction, branch: Branch) -> _Candidate:
     description = admin_pb2.AllowedCommand(
         kind=admin_pb2.COMMAND_KIND_SKIP_BRANCH,
         branch_id=branch_id,
+        cause=branch_cause_id(tx, branch) or "",
         effect=f"{effect} Correct the effect by hand first.",
         irreversible=True,
     )

@@ -1,0 +1,157 @@
+"""`trypact tx bulk`: one operator command for many transactions, after a preview."""
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+import click
+from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX, BULK_TRANSACTIONS_MAX
+
+from trypact_coordinator.cli.connection import Remote, connected, read_xids, remote_options
+from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, USAGE, CommandError
+from trypact_coordinator.cli.output import print_table
+from trypact_coordinator.cli.tx.actions import reason_options
+from trypact_coordinator.cli.tx.search import quoted, search
+from trypact_coordinator.text import one_line
+
+if TYPE_CHECKING:
+    from trypact_coordinator.console.bulk import Plan, Run
+
+_NAMES = ("retry", "pause", "resume", "cancel", "skip-branch")
+_NOTHING_CHANGED = "no transaction was changed"
+# Between the reports of the progress, in a terminal and in a pipe.
+_TERMINAL_INTERVAL_S = 0.2
+_PIPE_INTERVAL_S = 5.0
+
+
+@click.command()
+@click.argument("name", metavar="COMMAND", type=click.Choice(_NAMES))
+@click.argument("xids", metavar="[XID]...", nargs=-1)
+@click.option("--cause", metavar="ID", help="All that are stuck with this cause; see `tx causes`.")
+@click.option("--filter", "filter_", metavar="FILTER", help="All that match, as for `tx list`.")
+@click.option(
+    "--rate",
+    type=click.IntRange(1, BULK_RATE_MAX),
+    default=BULK_RATE_DEFAULT,
+    help=f"Transactions per second, at most. [default {BULK_RATE_DEFAULT}]",
+)
+@click.option("--yes", is_flag=True, help="Continue after the preview without a prompt.")
+@reason_options
+@remote_options
+def bulk(
+    name: str, xids: tuple[str, ...], cause: str | None, filter_: str | None, **options: Any
+) -> None:
+    """Run retry, pause, resume, cancel or skip-branch on many transactions.
+
+    Shows their number and the effects first, and then changes exactly these transactions.
+    skip-branch skips the branches with a transaction's cause, unless it has changed meanwhile.
+    """
+    import asyncio
+
+    from trypact_coordinator.console.bulk import Run
+
+    terms = [term for term in (filter_, cause and f"cause={quoted(cause)}") if term]
+    if bool(xids) == bool(terms):
+        fix = "Give either xids, or --cause or --filter."
+        raise CommandError(_NOTHING_CHANGED, "the selection is missing or ambiguous", fix, USAGE)
+    with connected(options["server"], options["timeout"]) as remote:
+        plan = _plan(remote, name, read_xids(xids), terms)
+        _print_preview(name, plan)
+        if not plan.commands:
+            return
+        if not options["yes"]:
+            _confirm()
+        run = Run(plan)
+        try:
+            asyncio.run(_execute(remote, run, options["actor"], options["reason"], options["rate"]))
+        finally:
+            for xid, message in run.rejected.items():
+                click.echo(f"rejected {xid}: {one_line(message)}", err=True)
+            click.echo(_progress(run))
+    _raise_if_incomplete(run)
+
+
+def _plan(remote: Remote, name: str, xids: list[str], terms: list[str]) -> "Plan":
+    from trypact.v1 import admin_pb2
+
+    from trypact_coordinator.console.bulk import Plan, scope_of
+    from trypact_coordinator.console.model.commands import find_command_kind
+
+    plan = Plan(find_command_kind(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED)
+    if terms:
+        filter_ = " AND ".join([*terms, scope_of(plan.kind)])
+        plan.add(search(remote, filter_, BULK_TRANSACTIONS_MAX, command_kind=plan.kind)[0])
+    for xid in xids:
+        request = admin_pb2.ShowTransactionRequest(xid=xid)
+        shown = remote.call(remote.admin().ShowTransaction, request, _NOTHING_CHANGED)
+        plan.add([shown.transaction.summary])
+    return plan
+
+
+def _print_preview(name: str, plan: "Plan") -> None:
+    click.echo(f"Transactions for {name}: {len(plan.commands)}")
+    if plan.excluded:
+        click.echo(f"Not included, because their state does not allow it now: {plan.excluded}")
+    if plan.is_cut_off:
+        read = len(plan.commands) + plan.excluded
+        click.echo(f"More transactions match. Only the newest {read} were read.")
+    for title, groups in (("CAUSE", plan.causes()), ("EFFECT", plan.effects())):
+        if groups:
+            print_table(["COUNT", title], [[str(count), text] for text, count in groups])
+    if plan.is_irreversible:
+        click.echo("This cannot be undone.")
+
+
+def _confirm() -> None:
+    click.echo("Continue? [y/N] ", err=True, nl=False)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        click.echo(err=True)
+        fix = "Answer y, or add --yes."
+        raise CommandError(_NOTHING_CHANGED, "the preview was not confirmed", fix)
+
+
+async def _execute(remote: Remote, run: "Run", actor: str, reason: str, rate: int) -> None:
+    import asyncio
+
+    from trypact_coordinator.console.admin_api import AdminApiError, command_request
+
+    admin = remote.admin()
+
+    async def send(xid: str, command: Any) -> None:
+        method, request = command_request(xid, command, actor, reason)
+        try:
+            await asyncio.to_thread(remote.call, getattr(admin, method), request, "")
+        except CommandError as error:
+            call: Any = error.__cause__
+            raise AdminApiError(call.code().name, error.cause) from error
+
+    is_terminal = sys.stderr.isatty()
+    interval_s = _TERMINAL_INTERVAL_S if is_terminal else _PIPE_INTERVAL_S
+    task = asyncio.create_task(run.execute(send, rate))
+    while not (await asyncio.wait([task], timeout=interval_s))[0]:
+        # In a terminal, the next line overwrites this one.
+        click.echo(_progress(run) + ("\x1b[K\r" if is_terminal else "\n"), err=True, nl=False)
+    if is_terminal:
+        click.echo("\x1b[K", err=True, nl=False)
+    task.result()
+
+
+def _progress(run: "Run") -> str:
+    return f"{run.changed} changed, {len(run.rejected)} rejected, {run.remaining} remaining"
+
+
+def _raise_if_incomplete(run: "Run") -> None:
+    total = len(run.plan.commands)
+    if run.error and isinstance(error := run.error.__cause__, CommandError):
+        raise CommandError(
+            f"the command was stopped with {run.remaining} of {total} transactions remaining",
+            error.cause,
+            error.fix,
+            PARTLY_DONE if run.changed else error.exit_code,
+        )
+    if run.rejected:
+        raise CommandError(
+            f"{len(run.rejected)} of {total} transactions could not be changed",
+            "they have changed since the preview; see the errors above",
+            "Repeat the command for a new preview.",
+            PARTLY_DONE if run.changed else FAILED,
+        )

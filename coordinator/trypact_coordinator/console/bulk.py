@@ -1,0 +1,163 @@
+"""Plans one operator command for many transactions, and runs it; also for `trypact tx bulk`.
+
+A bulk command is a list of the ordinary commands for single transactions, so the coordinator
+checks, forwards and audits each of them as usual. The list is fixed by the preview.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+
+from trypact.protocol.limits import BULK_TRANSACTIONS_MAX
+from trypact.v1 import admin_pb2
+
+from trypact_coordinator.console.admin_api import AdminApiError
+
+_GROUPS_SHOWN = 5
+_IN_FLIGHT_MAX = 8
+# The transaction has changed since the preview.
+_REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
+# As during a failover. All commands are idempotent, so they are repeated.
+_TRANSIENT = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"})
+_ATTEMPTS_MAX = 10
+_RETRY_AFTER_S = 1.0
+
+Send = Callable[[str, admin_pb2.AllowedCommand], Awaitable[object]]
+
+
+def scope_of(kind: admin_pb2.CommandKind.ValueType) -> str:
+    """Return the filter that excludes most transactions to which a command cannot apply."""
+    return "stuck=true" if kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH else "open=true"
+
+
+@dataclass
+class Plan:
+    """The commands of one kind that some transactions allow."""
+
+    kind: admin_pb2.CommandKind.ValueType
+    # By xid. Only a skip can have several, for the branches with the transaction's cause.
+    commands: dict[str, list[admin_pb2.AllowedCommand]] = field(default_factory=dict)
+    # The number of stuck transactions among them, and the headline of the newest one, by cause.
+    _stuck: Counter[str] = field(default_factory=Counter)
+    _headlines: dict[str, str] = field(default_factory=dict)
+    # Transactions that were selected, but whose state does not allow the command.
+    excluded: int = 0
+    # More than BULK_TRANSACTIONS_MAX match, and the older ones were not read.
+    is_cut_off: bool = False
+
+    def add(self, summaries: Iterable[admin_pb2.TransactionSummary]) -> None:
+        """Add transactions that were read with their allowed commands."""
+        for summary in summaries:
+            if len(self.commands) + self.excluded == BULK_TRANSACTIONS_MAX:
+                self.is_cut_off = True
+                return
+            commands = [
+                # A copy, because a part of a response keeps the whole response in memory.
+                admin_pb2.AllowedCommand.FromString(command.SerializeToString())
+                for command in summary.allowed_commands
+                if command.kind == self.kind and command.cause in ("", summary.cause)
+            ]
+            if commands:
+                self.commands[summary.xid] = commands
+                if summary.cause:
+                    self._stuck[summary.cause] += 1
+                    self._headlines.setdefault(summary.cause, summary.headline)
+            else:
+                self.excluded += 1
+
+    @property
+    def is_irreversible(self) -> bool:
+        """Whether no later command can undo the effects."""
+        return any(commands[0].irreversible for commands in self.commands.values())
+
+    def causes(self) -> list[tuple[str, int]]:
+        """Return the most frequent causes, each with its number of stuck transactions."""
+        frequent = self._stuck.most_common(_GROUPS_SHOWN)
+        shown = [(self._headlines[cause], count) for cause, count in frequent]
+        if others := self._stuck.total() - sum(count for _, count in shown):
+            shown.append(("Other causes", others))
+        return shown
+
+    def effects(self) -> list[tuple[str, int]]:
+        """Return the most frequent effects, each with its number of transactions."""
+        counts = Counter(
+            " ".join(command.effect for command in commands) for commands in self.commands.values()
+        )
+        shown = counts.most_common(_GROUPS_SHOWN)
+        if others := len(self.commands) - sum(count for _, count in shown):
+            shown.append(("The same command, for other branches.", others))
+        return shown
+
+
+class Run:
+    """The progress of a plan.
+
+    Args:
+        plan: the commands to send.
+    """
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.changed = 0
+        # The coordinator's message by xid.
+        self.rejected: dict[str, str] = {}
+        # The error that has stopped the run.
+        self.error: AdminApiError | None = None
+        self.is_stopped = False
+
+    @property
+    def remaining(self) -> int:
+        """The number of transactions whose command was not sent, or has no response."""
+        return len(self.plan.commands) - self.changed - len(self.rejected)
+
+    def stop(self) -> None:
+        """Send no further commands. Those in flight complete."""
+        self.is_stopped = True
+
+    async def execute(self, send: Send, rate: int) -> None:
+        """Send the commands of at most `rate` transactions per second, oldest first.
+
+        Args:
+            send: sends one command for an xid. Raises AdminApiError.
+            rate: the limit protects the participants, which get a call for most commands.
+        """
+        loop, slots = asyncio.get_running_loop(), asyncio.Semaphore(_IN_FLIGHT_MAX)
+        next_at = loop.time()
+        async with asyncio.TaskGroup() as tasks:
+            for xid in reversed(self.plan.commands):
+                await asyncio.sleep(next_at - loop.time())
+                await slots.acquire()
+                if self.is_stopped:
+                    break
+                next_at = max(next_at + 1 / rate, loop.time())
+                task = tasks.create_task(self._change(send, xid))
+                task.add_done_callback(lambda _: slots.release())
+
+    async def _change(self, send: Send, xid: str) -> None:
+        try:
+            for command in self.plan.commands[xid]:
+                await self._send_with_retries(send, xid, command)
+        except AdminApiError as error:
+            if error.status in _REJECTED:
+                self.rejected[xid] = str(error)
+            else:
+                self.error = self.error or error
+                self.stop()
+        else:
+            self.changed += 1
+
+    async def _send_with_retries(
+        self, send: Send, xid: str, command: admin_pb2.AllowedCommand
+    ) -> None:
+        for attempt in range(1, _ATTEMPTS_MAX + 1):
+            try:
+                await send(xid, command)
+            except AdminApiError as error:
+                if error.status not in _TRANSIENT or attempt == _ATTEMPTS_MAX:
+                    raise
+                await asyncio.sleep(_RETRY_AFTER_S)
+                if self.is_stopped:
+                    raise
+            else:
+                return

@@ -1,0 +1,92 @@
+"""The preview and the progress of a command for many transactions."""
+
+import asyncio
+from functools import partial
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
+
+from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.console.bulk import Plan, Run, scope_of
+from trypact_coordinator.console.bulk_jobs import Job
+from trypact_coordinator.console.forms import read_form
+from trypact_coordinator.console.model.commands import COMMANDS, find_command_kind
+from trypact_coordinator.console.site import Site
+
+_PAGE_SIZE = 250
+
+
+async def preview_bulk(site: Site, request: Request) -> Response:
+    """Show the effects of a command on the selected rows, or else on all that match a filter."""
+    parameters = request.query_params
+    kind = find_command_kind(parameters.get("command", ""))
+    if kind is None:
+        raise AdminApiError("NOT_FOUND", "The console has no such command.")
+    plan, filter_ = Plan(kind), ""
+    if xids := parameters.getlist("xid"):
+        plan.add([(await site.api.show(xid)).transaction.summary for xid in dict.fromkeys(xids)])
+    else:
+        filter_ = " AND ".join(filter(None, [parameters.get("filter"), scope_of(kind)]))
+        await _add_matching(site.api, plan, filter_)
+    job = site.bulk_jobs.add(request.state.session.name, filter_, Run(plan))
+    return _page(site, request, job)
+
+
+async def _add_matching(api: AdminApi, plan: Plan, filter_: str) -> None:
+    token = ""
+    while not plan.is_cut_off:
+        page = await api.search([filter_], _PAGE_SIZE, token, command_kind=plan.kind)
+        plan.add(page.transactions)
+        if not (token := page.next_page_token):
+            return
+
+
+async def show_bulk(site: Site, request: Request) -> Response:
+    """Show the progress of a command, or its preview if it was not started."""
+    return _page(site, request, _find_job(site, request))
+
+
+async def control_bulk(site: Site, request: Request) -> Response:
+    """Start the command of a preview, or stop a running one."""
+    form = await read_form(request)
+    if not site.form_token.accepts(request, form.get("token", "")):
+        raise AdminApiError("PERMISSION_DENIED", "This form is not from the current console.")
+    job = _find_job(site, request)
+    if "stop" in form:
+        job.run.stop()
+    elif job.task is None:
+        reason, rate = form.get("reason", "").strip(), form.get("rate", "")
+        if not reason:
+            return _page(site, request, job, reason, "Enter a reason. The timelines show it.")
+        if not (rate.isdecimal() and len(rate) < 10 and 1 <= int(rate) <= BULK_RATE_MAX):
+            return _page(site, request, job, reason, f"Enter a rate from 1 to {BULK_RATE_MAX}.")
+        send = partial(site.api.run_command, actor=site.user, reason=reason)
+        job.task = asyncio.create_task(job.run.execute(send, int(rate)), name="bulk command")
+    return RedirectResponse(f"/bulk/job?id={job.id}", 303)
+
+
+def _find_job(site: Site, request: Request) -> Job:
+    job = site.bulk_jobs.find(request.state.session.name, request.query_params.get("id", ""))
+    if job is None:
+        raise AdminApiError(
+            "NOT_FOUND",
+            "This console does not have the bulk command, for example because it was restarted. "
+            "The audit log shows which transactions were changed. Open a new preview for the rest.",
+        )
+    return job
+
+
+def _page(site: Site, request: Request, job: Job, reason: str = "", error: str = "") -> Response:
+    return site.renderer.page(
+        request,
+        "bulk_progress" if job.task else "bulk_preview",
+        400 if error else 200,
+        job=job,
+        plan=job.run.plan,
+        text=COMMANDS[job.run.plan.kind],
+        reason=reason,
+        error=error,
+        rate=BULK_RATE_DEFAULT,
+        rate_max=BULK_RATE_MAX,
+    )

@@ -1,0 +1,191 @@
+"""Causes and bulk commands, in the console and on the command line."""
+
+import asyncio
+import csv
+import io
+import json
+import re
+from html import unescape
+
+import httpx
+import pytest
+from trypact.v1 import admin_pb2, initiator_pb2
+from trypact_coordinator.console import bulk
+from trypact_coordinator.console.pages import audit
+from trypact_coordinator.core.transaction import BranchState
+
+from tests.integration.cli.process import run
+from tests.integration.console.conftest import Browser, form_token_of, text_of
+from tests.integration.console.test_sign_in import sign_in
+from tests.integration.server.harness import Harness, branch
+from tests.integration.server.scripted_participant import refuses
+
+
+async def make_stuck(harness: Harness, branch_id: str, error: str, *xids: str) -> str:
+    """Start transactions whose Confirm is refused; return the id of their cause."""
+    harness.participant.on(branch_id, "Confirm", refuses(error))
+    for xid in xids:
+        decided = initiator_pb2.WAIT_UNTIL_DECIDED
+        await harness.execute(branch(branch_id), xid=xid, wait_until=decided)
+        await harness.coordinator._driver.wait(xid, lambda tx: tx.stuck)
+    await harness.coordinator.writer.flush()
+    shown = await harness.admin.ShowTransaction(admin_pb2.ShowTransactionRequest(xid=xids[0]))
+    return str(shown.transaction.summary.cause)
+
+
+async def skipped(harness: Harness, *xids: str) -> list[str]:
+    found = [await harness.coordinator.get(xid) for xid in xids]
+    return [tx.xid for tx in found if tx.branches[0].state is BranchState.SKIPPED]
+
+
+async def send(browser: Browser, preview: str, **fields: str) -> httpx.Response:
+    """Send the form of a preview."""
+    found = re.search(r'action="(/bulk/job[^"]+)"', preview)
+    assert found, text_of(preview)
+    form = {"token": form_token_of(preview), "reason": "ticket 7", "rate": "1000"} | fields
+    return await browser.client.post(unescape(found[1]), data=form)
+
+
+async def result_of(browser: Browser, started: httpx.Response) -> str:
+    assert started.status_code == 303, text_of(started.text)
+    await asyncio.gather(*(t for t in asyncio.all_tasks() if t.get_name() == "bulk command"))
+    return await browser.open(started.headers["location"])
+
+
+async def test_bulk_skip_changes_only_previewed_transactions_whose_cause_is_unchanged(
+    harness: Harness, browser: Browser
+) -> None:
+    cause = await make_stuck(harness, "money", "card 1 has expired", "a", "b", "changing")
+    await make_stuck(harness, "stock", "no such reservation", "other")
+    assert f'name="filter" value="cause={cause}"' in (await browser.client.get("/")).text
+    preview = (await browser.client.get(f"/bulk?command=skip-branch&filter=cause%3D{cause}")).text
+    assert "3 × inventory is not called again for Confirm of money" in text_of(preview)
+    assert "3 × inventory refused Confirm: card 1 has expired" in text_of(preview)
+    assert "This cannot be undone." in preview
+    assert await make_stuck(harness, "money", "card 2 has expired", "later") == cause
+    harness.participant.on("money", "Confirm", refuses("the account is closed"))
+    retry = admin_pb2.RetryTransactionRequest(xid="changing", reason="test")
+    await harness.admin.RetryTransaction(retry)
+    await harness.coordinator._driver.wait(
+        "changing", lambda tx: tx.stuck and "closed" in tx.branches[0].reason
+    )
+
+    page = await result_of(browser, await send(browser, preview))
+
+    assert "Finished: 2 changed, 1 rejected, 0 remaining." in page
+    assert "changing The branch is no longer stuck with the cause" in page
+    assert await skipped(harness, "a", "b", "changing", "later", "other") == ["a", "b"]
+    assert "ada: ticket 7" in await browser.open("/transaction?xid=a")
+    assert "skip-branch b money ticket 7 done" in await browser.open("/audit")
+
+
+async def test_bulk_commands_change_selected_rows_that_allow_them(
+    harness: Harness, browser: Browser
+) -> None:
+    for xid in ("a", "b", "unselected"):
+        await harness.begin(xid)
+    await harness.execute(branch(), xid="closed")
+
+    for name in ("pause", "resume", "cancel"):
+        address = f"/bulk?command={name}&filter=&xid=a&xid=b&xid=closed"
+        preview = (await browser.client.get(address)).text
+        assert "Not included: 1 transaction whose" in text_of(preview)
+        assert "Finished: 2 changed" in await result_of(browser, await send(browser, preview))
+
+    found = [await harness.coordinator.get(xid) for xid in ("a", "b", "unselected")]
+    assert [tx.decided for tx in found] == [True, True, False]
+
+
+async def test_bulk_command_needs_a_valid_form_and_can_be_stopped(
+    harness: Harness, browser: Browser
+) -> None:
+    xids = [f"x{number}" for number in range(60)]
+    await asyncio.gather(*map(harness.begin, xids))
+    await harness.coordinator.writer.flush()
+    preview = (await browser.client.get("/bulk?command=pause&filter=open%3Dtrue")).text
+    for fields, status in (({"reason": " "}, 400), ({"rate": "1001"}, 400), ({"token": "x"}, 403)):
+        assert (await send(browser, preview, **fields)).status_code == status
+
+    await send(browser, preview, rate="1")
+    assert "Pause is running" in await browser.open("/")
+    page = await result_of(browser, await send(browser, preview, stop="1"))
+
+    paused = sum([(await harness.coordinator.get(xid)).paused for xid in xids])
+    assert f"Stopped: {paused} changed, 0 rejected, {60 - paused} remaining." in page
+
+
+async def test_bulk_commands_are_not_offered_to_a_viewer(
+    harness: Harness, browser: Browser
+) -> None:
+    await make_stuck(harness, "money", "closed", "a", "b")
+    await harness.coordinator.tokens.create("root", ["admin"], "test")
+    await sign_in(browser, (await harness.coordinator.tokens.create("vi", ["viewer"], "test"))[1])
+
+    for address in ("/", "/transactions"):
+        assert "/bulk" not in (await browser.client.get(address)).text
+    assert "lacks the scope operator" in await browser.open("/bulk?command=pause", 403)
+
+
+async def test_tx_bulk_changes_nothing_until_the_preview_is_confirmed(harness: Harness) -> None:
+    cause = await make_stuck(harness, "money", "closed", "a", "b")
+    await make_stuck(harness, "stock", "no such reservation", "other")
+    server = harness.server.address
+    skip = ("tx", "bulk", "skip-branch", "--cause", cause, "--reason", "paid by hand")
+
+    unconfirmed = await run(*skip, server=server)
+    assert "2      inventory is not called again" in unconfirmed.out
+    assert "the preview was not confirmed" in unconfirmed.error
+    assert await skipped(harness, "a", "b") == []
+    confirmed = await run(*skip, server=server, stdin="y\n")
+    retried = await run("tx", "bulk", "retry", "other", "--reason", "r", "--yes", server=server)
+    unselected = await run("tx", "bulk", "cancel", "--reason", "r", "--yes", server=server)
+
+    assert confirmed.code == 0
+    assert confirmed.out.endswith("2 changed, 0 rejected, 0 remaining\n")
+    assert await skipped(harness, "a", "b", "other") == ["a", "b"]
+    assert retried.out.endswith("1 changed, 0 rejected, 0 remaining\n")
+    assert "the selection is missing" in unselected.error
+
+
+async def test_tx_bulk_stops_when_the_token_lacks_the_scope(harness: Harness) -> None:
+    cause = await make_stuck(harness, "money", "closed", "a", "b")
+    await harness.coordinator.tokens.create("root", ["admin"], "test")
+    _, token = await harness.coordinator.tokens.create("vi", ["viewer"], "test")
+
+    pause = ("tx", "bulk", "pause", "--cause", cause, "--reason", "r", "--yes")
+    denied = await run(*pause, server=harness.server.address, token=token)
+
+    assert denied.code == 3
+    assert "stopped with 2 of 2 transactions remaining" in denied.error
+
+
+async def test_lists_are_complete_or_report_what_is_missing(
+    harness: Harness, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cause = await make_stuck(harness, "money", "closed", "a", "b")
+    for letter in "uvwxyz":
+        await make_stuck(harness, letter, f"error {letter}", letter)
+    monkeypatch.setattr(bulk, "BULK_TRANSACTIONS_MAX", 7)
+    monkeypatch.setattr(audit, "_CSV_PAGE_SIZE", 2)
+    server = harness.server.address
+
+    causes = await run("tx", "causes", "--limit", "1", "-o", "json", server=server)
+    stuck = await run("tx", "stuck", "--limit", "3", "-o", "ids", server=server)
+    listed = await run("tx", "list", "--cause", cause, "--limit", "1", "-o", "ids", server=server)
+    overview = await browser.open("/")
+    paused = await run(
+        "tx", "bulk", "pause", "--filter", "stuck=true", "--reason", "r", "--yes", server=server
+    )
+    rows = await run("audit", "list", "--limit", "1", "-o", "csv", server=server)
+    download = await browser.client.get("/audit.csv?command=pause")
+
+    assert [(each["id"], each["transactions"]) for each in json.loads(causes.out)] == [(cause, 2)]
+    assert "(causes: 6, transactions: 6)" in causes.err
+    assert "5 more are not shown." in stuck.err
+    assert (listed.out, listed.err[:23]) == ("b\n", "More transactions match")
+    assert "8 transactions are stuck" in overview
+    assert "2 more causes of 2 transactions" in overview
+    assert "more cause" not in await browser.open("/?causes=more")
+    assert "Only the newest 7 were read." in paused.out
+    assert "More rows match" in rows.err
+    assert [row["command"] for row in csv.DictReader(io.StringIO(download.text))] == ["pause"] * 7
