@@ -23,7 +23,8 @@ def test_mariadb_databases_are_empty_and_separate(mariadb_server: MariaDbServer)
 
 def test_mysql_server_has_defaults_of_production(mysql_server: MySqlServer) -> None:
     facts = "plugin, authentication_string > '', @@log_bin, @@collation_server, @@sql_mode"
-    ((*found, sql_mode),) = mysql_server.execute(f"SELECT {facts} FROM mysql.user WHERE host = '%'")
+    root = "user = 'root' AND host = '%'"
+    ((*found, sql_mode),) = mysql_server.execute(f"SELECT {facts} FROM mysql.user WHERE {root}")
 
     assert found == ["caching_sha2_password", 1, 1, "utf8mb4_0900_ai_ci"]
     assert "ONLY_FULL_GROUP_BY" in str(sql_mode)
