@@ -4,7 +4,7 @@ The decisions that were lost may have reached callers and participants. The rest
 must not decide otherwise. In the end each transaction is atomic, or stuck for an operator.
 """
 
-from trypact_coordinator.core.transaction import Decision, Doubt, Operation, Transaction
+from trypact_coordinator.core.transaction import Decision, Doubt, Kind, Operation, Transaction
 from trypact_coordinator.ports import Write
 
 from tests.sim.cluster import ClusterSimulation
@@ -22,6 +22,10 @@ class LostCommitsOracle(Oracle):
     lost: frozenset[str] = frozenset()
     # Those that were undecided after the failover. Neither a deadline nor a budget cancels them.
     suspended: frozenset[str] = frozenset()
+
+    # Those that one run of the initiator commits, and another one rolls back. If the first request
+    # is lost without a trace, the second one decides.
+    disputed: frozenset[str] = frozenset()
 
     def _check_budgets(self, tx: Transaction) -> None:
         if tx.xid not in self.suspended:
@@ -53,7 +57,11 @@ class LostCommitsOracle(Oracle):
             super().on_decision(xid, decision)
             return
         before = self.reported_decisions.setdefault(xid, decision)
-        self.check(before is decision, "R9", f"{xid} is {decision.name} after {before.name}")
+        self.check(
+            before is decision or xid in self.disputed,
+            "R9",
+            f"{xid} is {decision.name} after {before.name}",
+        )
         other = Operation.CONFIRM if decision is Decision.CANCEL else Operation.CANCEL
         applied = [key for key, operation in self.effects if key[0] == xid and operation is other]
         self.check(not applied, "R9", f"{xid} is {decision.name}, but {applied} is {other.name}")
@@ -80,6 +88,9 @@ class LostCommits(ClusterSimulation):
         changed = [xid for xid, row in written.items() if store.transactions.get(xid) != row]
         self.oracle.lost = frozenset(changed)
         self.oracle.suspended = frozenset(tx.xid for tx in self.rows() if not tx.decided)
+        endings = {(job.spec.xid, job.ending) for job in self.jobs}
+        both = (xid for xid in changed if {(xid, "commit"), (xid, "rollback")} <= endings)
+        self.oracle.disputed = frozenset(both)
         self.note(f"failover without the latest records of {sorted(changed)}")
         for process in self.processes:
             process.crash("after a failover")
@@ -99,6 +110,11 @@ class LostCommits(ClusterSimulation):
                 self._check_complete_without_journal(xid)
             if xid not in rows or rows[xid].stuck:
                 self.exempt.add(xid)
+
+    def _kind_of(self, key: Key) -> Kind:
+        """The journal may lack a branch that was cancelled or refused."""
+        row = next(site.fence[key] for site in self.sites.values() if key in site.fence)
+        return Kind[row.kind.upper()]
 
     def _check_complete_without_journal(self, xid: str) -> None:
         effects = [key for key, count in self.oracle.effects.items() if count and key[0][0] == xid]
