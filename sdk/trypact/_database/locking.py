@@ -6,7 +6,7 @@ would deadlock with the transactions that add messages. PostgreSQL would abort o
 
 from typing import Any
 
-from sqlalchemy import Connection, Delete, RootTransaction
+from sqlalchemy import Connection, Delete, RootTransaction, Table, Update, update
 from sqlalchemy.ext.compiler import compiles
 
 from trypact._database.errors import error_code
@@ -58,6 +58,14 @@ def by_primary_key(statement: Delete) -> Delete:
     MySQL would scan a small table or another index, and wait for each uncommitted row in it.
     """
     return _DeleteByPrimaryKey(statement.table).where(statement.whereclause)  # type: ignore[arg-type]
+
+
+def update_by_primary_key(table: Table) -> Update:
+    """Return an UPDATE for a list of primary keys, which locks no entries of other rows."""
+    statement = update(table)
+    for dialect in ("mysql", "mariadb"):
+        statement = statement.with_hint("FORCE INDEX (PRIMARY)", dialect_name=dialect)
+    return statement
 
 
 class _DeleteByPrimaryKey(Delete):

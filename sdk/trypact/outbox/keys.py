@@ -8,8 +8,9 @@ next message due. So the cost of a poll does not grow with the backlog of a key.
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from sqlalchemy import Connection, Table, bindparam, func, select, update
+from sqlalchemy import Connection, Table, bindparam, func, select
 
+from trypact._database.locking import update_by_primary_key
 from trypact.outbox.message import OPEN_STATES, State
 
 _PAGE_MAX = 1_000
@@ -32,13 +33,18 @@ class Keys:
         self._lock = (
             select(columns.seq, columns.state).where(at_seqs).with_for_update(skip_locked=True)
         )
+        # These servers would scan the index of states, and lock entries that other relays update.
+        for server in ("mysql", "mariadb"):
+            self._lock = self._lock.with_hint(table, "FORCE INDEX (PRIMARY)", server)
         # Without row locks (SQLite), another relay may have claimed the message meanwhile.
         self._block = (
-            update(table)
+            update_by_primary_key(table)
             .where(at_seqs, columns.due_at <= bindparam("now"))
             .values(due_at=None, state=State.NEW.value, claim="")
         )
-        self._unblock = update(table).where(at_seqs, is_blocked).values(due_at=bindparam("at"))
+        self._unblock = (
+            update_by_primary_key(table).where(at_seqs, is_blocked).values(due_at=bindparam("at"))
+        )
         # The expression keeps the database from reading the whole index of the keys.
         self._blocked = (
             select(func.min(columns.seq)).where(is_blocked).group_by(columns.message_key + "")

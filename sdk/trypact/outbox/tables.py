@@ -31,6 +31,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import mysql
 
+from trypact._database.locking import update_by_primary_key
 from trypact.outbox.message import (
     CLOSED_STATES,
     GROUP_BYTES_MAX,
@@ -132,7 +133,7 @@ class Statements:
         self.last_seq = select(func.coalesce(func.max(columns.seq), 0))
         # Checks `due_at` again: without row locks (SQLite) another relay may have claimed the row.
         self.claim = (
-            update(table)
+            update_by_primary_key(table)
             .where(columns.seq.in_(bindparam("seqs", expanding=True)))
             .where(columns.due_at <= bindparam("now", type_=BigInteger))
             .values(
@@ -159,7 +160,7 @@ class Statements:
         still_claimed = columns.claim == bindparam("by")
         # One statement for all delivered messages of a batch.
         self.write_delivered = (
-            update(table)
+            update_by_primary_key(table)
             .where(columns.seq.in_(bindparam("seqs", expanding=True)), still_claimed)
             .values(
                 claim="",
