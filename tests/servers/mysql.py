@@ -129,7 +129,9 @@ class MariaDbServer(Server):
         # Changing the user resets the parent-death signal, so this prefix sets it again.
         as_user = command_prefix(user=give_to_server(self._folder, "mysql"))
         options = ("--no-defaults", "--innodb-log-file-size=8M")
-        _run([*as_user, str(install), *options, f"--datadir={data}", "--skip-test-db"])
+        # A server that starts deletes the temporary tables of all others in its `tmpdir`.
+        folders = (f"--datadir={data}", f"--tmpdir={self._folder}")
+        _run([*as_user, str(install), *options, *folders, "--skip-test-db"])
         return [*as_user, str(server), *options, "--skip-grant-tables", "--skip-log-bin"]
 
 
