@@ -11,7 +11,7 @@ from trypact.testing.environment import SETTINGS
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import AlreadyConfirmed
-from trypact_coordinator.core.events import Answer, DecideCommand, Ok, SkipCommand, Unknown
+from trypact_coordinator.core.events import Answer, DecideCommand, Ok, Refused, SkipCommand, Unknown
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.reconciliation import DifferenceKind
 from trypact_coordinator.core.sentences import stuck_reason
@@ -23,6 +23,7 @@ from trypact_coordinator.core.transaction import (
     Failure,
     FenceStatus,
     Kind,
+    Operation,
     Spec,
     Transaction,
 )
@@ -41,7 +42,7 @@ F = FenceStatus
 
 
 class Site:
-    """A coordinator, and two participants that accept every call but keep no rows themselves."""
+    """A coordinator, and two participants that store no rows except those of refusals."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self.loop = loop
@@ -50,8 +51,10 @@ class Site:
         self.rows: dict[tuple[str, str], FenceStatus] = {}
         self.errors: dict[str, Unknown] = {}
         self.calls: list[str] = []
+        # By branch id; the default is OK.
+        self.answers: dict[str, Answer] = {}
         for name in "ab":
-            self.store.put(Instance(name, "1", name, (("do", (Kind.SAGA,)),), T0))
+            self.store.put(Instance(name, "1", name, (("do", (Kind.SAGA, Kind.MESSAGE)),), T0))
 
     async def start(self) -> None:
         settings = replace(SETTINGS, reconcile_every_ms=RuntimeSettings().reconcile_every_ms)
@@ -70,7 +73,10 @@ class Site:
 
     async def _answer(self, call: Call) -> Answer:
         self.calls.append(f"{call.operation.name} {call.branch_id}")
-        return Ok()
+        answer = self.answers.get(call.branch_id, Ok())
+        if call.operation is Operation.TRY and isinstance(answer, Refused):
+            self.rows[call.xid, call.branch_id] = F.REFUSED
+        return answer
 
     async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
         name = query.participant
@@ -90,6 +96,17 @@ class Site:
         await self.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
         for branch in BRANCHES:
             await self.coordinator.try_branch("x", None, branch)
+        return await self._lose(rows)
+
+    async def lose_answer_of_pivot(self, **rows: FenceStatus) -> Transaction:
+        """Restart after a loss, with a transaction "x" whose pivot "b" was sent."""
+        self.answers["b"] = Unknown("connection reset", Failure.UNREACHABLE)
+        branches = (BRANCHES[0], replace(BRANCHES[1], pivot=True, after=("a",)))
+        await self.coordinator.execute(Spec("x", "n", 60_000, b"1"), branches, WaitUntil.BEGUN)
+        assert (await self.after(1)).pivot_sent
+        return await self._lose(rows)
+
+    async def _lose(self, rows: dict[str, FenceStatus]) -> Transaction:
         self.process.crash("with the primary")
         self.store.report_loss("a failover")
         self.rows |= {("x", branch_id): status for branch_id, status in rows.items()}
@@ -207,3 +224,70 @@ async def test_branch_that_a_cancelled_transaction_lacks_becomes_stuck(site: Sit
     tx = await site.after(0)
     assert stuck_reason(tx).endswith(": b2 is MISSING in the journal and TRIED at b")
     assert [row.entry.command for row in site.store.audit] == ["reconcile"]
+
+
+@on_virtual_time
+async def test_refused_replay_cancels_an_undecided_transaction(site: Site) -> None:
+    await site.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+    await site.coordinator.try_branch("x", None, BRANCHES[0])
+    site.answers["a"] = Refused("too little")
+
+    repaired = await site.coordinator.reconciler.repairer.replay("x", "a", Operation.TRY, AUDIT)
+
+    assert repaired.outcome is Outcome.REPAIRED
+    assert (await site.after(0)).decision is Decision.CANCEL
+
+
+@on_virtual_time
+async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> None:
+    message = BranchSpec("b", Kind.MESSAGE, "b.do")
+    await site.coordinator.execute(Spec("x", "n", 60_000, b"1"), (message,), WaitUntil.SETTLED)
+    await site.after(1)
+
+    async def replay(answer: Answer) -> Outcome:
+        site.answers["b"] = answer
+        repairer = site.coordinator.reconciler.repairer
+        return (await repairer.replay("x", "b", Operation.DELIVER, AUDIT)).outcome
+
+    assert await replay(Refused("unknown field", failed=True)) is Outcome.FAILED
+    assert await replay(Refused("the account is closed")) is Outcome.STUCK
+    tx = await site.after(0)
+    assert stuck_reason(tx).endswith(": b is DELIVERED in the journal and MISSING at b")
+    # The operator may have applied it by hand already.
+    assert await replay(Ok()) is Outcome.UNCHANGED
+    skip = SkipCommand("ada", "booked by hand", "b")
+    assert not (await site.coordinator.run_operator_command("x", skip)).stuck
+
+
+@on_virtual_time
+async def test_failed_pivot_cancels_after_a_loss(site: Site) -> None:
+    assert (await site.lose_answer_of_pivot(a=F.TRIED)).doubt is Doubt.NO_CANCEL_DUE
+
+    site.answers["b"] = Refused("unknown field", failed=True)
+
+    assert (await site.after(600)).decision is Decision.CANCEL
+
+
+@on_virtual_time
+async def test_operator_cancels_in_doubt_when_the_pivot_has_no_inspect(site: Site) -> None:
+    site.errors["b"] = Unknown("no Inspect", Failure.NO_HANDLER)
+    assert (await site.lose_answer_of_pivot(a=F.TRIED)).doubt is Doubt.NOT_INSPECTED
+
+    cancel = DecideCommand("ada", "b has refused it", Decision.CANCEL)
+    await site.coordinator.run_operator_command("x", cancel)
+
+    assert ((await site.after(15)).settled, site.calls) == (True, ["CANCEL a"])
+
+
+@on_virtual_time
+async def test_periodic_sample_does_not_stop_the_coordinator_after_a_bug(site: Site) -> None:
+    await site.execute("x")
+    # The inspector raises IndexError for this row.
+    site.rows["x", ""] = F.TRIED
+
+    await asyncio.wait([site.coordinator.fatal], timeout=400)
+
+    assert not site.coordinator.fatal.done()
+    del site.rows["x", ""]
+    await site.after(300)
+    assert len(site.coordinator.reconciler.comparer.sampled) == 2

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
+from trypact.protocol.limits import BRANCHES_MAX
 
 from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import PARTLY_DONE, CommandError
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
 # A request may wait for two instances of a participant, or for a slow handler.
 _TIMEOUT_MS_MIN = 60_000
+# Ends the comparison with a participant that never returns its last page.
+_FENCE_PAGES_MAX = 100_000
 # Stands for the lost transactions whose fences show an end. They need no repair.
 _LOST_AND_COMPLETE = "LOST_AND_COMPLETE"
 _REPAIRS = {
@@ -100,10 +103,21 @@ class _Run:
         task = progress.add_task("fences", total=len(names))
         for name in names:
             if name not in self.unchecked:
-                for _ in self._pages(participant=name, from_fence=True):
-                    progress.update(task, description=f"fence of {name}")
+                progress.update(task, description=f"fence of {name}")
+                self._compare_fence(name)
             progress.advance(task)
         self._mark_complete_transactions()
+
+    def _compare_fence(self, name: str) -> None:
+        from trypact.v1.admin_pb2 import UncheckedFence
+
+        cursors: set[str] = set()
+        for page in self._pages(participant=name, from_fence=True):
+            if page.next_cursor in cursors or len(cursors) == _FENCE_PAGES_MAX:
+                error = f"Inspect has repeated a cursor, or has more than {_FENCE_PAGES_MAX} pages"
+                self.unchecked[name] = UncheckedFence(participant=name, error=error)
+                return
+            cursors.add(page.next_cursor)
 
     def _participants(self) -> list[str]:
         from trypact.v1.registry_pb2 import ListParticipantsRequest
@@ -167,7 +181,7 @@ class _Run:
                 outcomes["NOT_ATTEMPTED"] += 1
                 continue
             request = admin_pb2.RepairTransactionRequest(**fields, **signed)
-            result = self._remote.call(admin.RepairTransaction, request, "the repair is incomplete")
+            result = self._send(request)
             outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
             outcomes[outcome] += 1
             if outcome in ("STUCK", "PENDING", "FAILED"):
@@ -184,6 +198,16 @@ class _Run:
             )
             click.echo("The alert for lost history ends.", file=sys.stderr)
         return left + outcomes["STUCK"]
+
+    def _send(self, request: Any) -> Any:
+        from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
+
+        if len(request.lost_branches) > BRANCHES_MAX:
+            # The coordinator would reject the request, which would end the other repairs too.
+            why = f"the fences have more than {BRANCHES_MAX} branches of it"
+            return RepairTransactionResponse(outcome=REPAIR_OUTCOME_FAILED, reason=why)
+        method = self._remote.admin().RepairTransaction
+        return self._remote.call(method, request, "the repair is incomplete")
 
     def _resolutions(self) -> Iterator[tuple[str, dict[str, Any]]]:
         kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _LOST_AND_COMPLETE}

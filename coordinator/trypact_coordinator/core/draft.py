@@ -189,7 +189,9 @@ class Draft:
         """Whether only a refusal may cancel; see `Policy.deadlines_suspended_before`."""
         tx = self.tx
         is_unconfirmed = tx.created_at < self.policy.deadlines_suspended_before and not tx.decided
-        return is_unconfirmed or tx.doubt is not None
+        # The fence has shown that the pivot had no result, so its next answer decides.
+        awaits_pivot = tx.doubt is Doubt.NO_CANCEL_DUE and tx.pivot_sent
+        return is_unconfirmed or (tx.doubt is not None and not awaits_pivot)
 
     def decide(self, decision: Decision, cancellation: Cancellation | None = None) -> None:
         """Make the decision, and settle the branches that need no call for it."""

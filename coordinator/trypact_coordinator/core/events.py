@@ -168,6 +168,8 @@ class Inspected(_Audited, frozen=True, gc=False):
     results: tuple[tuple[str, bytes], ...] = ()
     # Branches that only their fences have.
     lost_branches: tuple[Branch, ...] = ()
+    # The id of a branch whose participant has refused a replayed operation.
+    refused: str = ""
 
 
 class OperatorCommand(_Audited, frozen=True, gc=False):

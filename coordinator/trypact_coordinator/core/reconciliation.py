@@ -103,9 +103,10 @@ def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Differ
     if branch.state is _B.SKIPPED or branch.role is Role.NOTICE:
         return None
     replays: tuple[Replay, ...] = ()
-    if not tx.decided and _proves_earlier_decision(branch, fence):
+    if not tx.decided and _forces_decision(tx, branch, fence):
         kind = DifferenceKind.LOST_DECISION
-    elif _contradicts(tx, branch, fence):
+    # A stuck branch is not replayed, because an operator may be correcting it by hand.
+    elif branch.is_contradicted or _contradicts(tx, branch, fence):
         kind = DifferenceKind.CONTRADICTION
     elif operations := _lost_operations(tx, branch, fence):
         kind = DifferenceKind.LOST_OPERATIONS
@@ -115,11 +116,12 @@ def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Differ
     return Difference(kind, tx.xid, branch.spec, branch.state, fence, replays)
 
 
-def _proves_earlier_decision(branch: Branch, fence: FenceStatus) -> bool:
-    """Whether a row follows from a decision. The answers to Tries precede the decision."""
-    return decision_shown(branch, fence) is not None and not (
-        branch.role in VOTING and fence in (_F.TRIED, _F.REFUSED)
-    )
+def _forces_decision(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
+    """Whether a row shows a decision that an undecided transaction would not reach by itself."""
+    if branch.role in VOTING and fence in (_F.TRIED, _F.REFUSED):
+        # The answer to the Try causes the decision, unless it is the refusal of a replay.
+        return fence is _F.REFUSED and branch.tried and not tx.pivot_sent
+    return decision_shown(branch, fence) is not None
 
 
 def _contradicts(tx: Transaction, branch: Branch, fence: FenceStatus) -> bool:
@@ -175,14 +177,14 @@ def inspected(draft: Draft, event: Inspected) -> None:
     tx, fences = draft.tx, dict(event.fences)
     if tx.decided:
         _add_lost_branches(draft, event.lost_branches)
-        mark_contradictions(draft, fences)
+        mark_contradictions(draft, fences, event.refused)
     elif tx.doubt is not Doubt.PAYLOADS_LOST and (tx.is_in_doubt or _has_lost_decision(tx, fences)):
         _recover_decision(draft, fences, dict(event.results))
     draft.audit_changes(event.audit)
 
 
 def _has_lost_decision(tx: Transaction, fences: Mapping[str, FenceStatus]) -> bool:
-    return any(_proves_earlier_decision(b, fences.get(b.spec.id, _F.MISSING)) for b in tx.branches)
+    return any(_forces_decision(tx, b, fences.get(b.spec.id, _F.MISSING)) for b in tx.branches)
 
 
 def _add_lost_branches(draft: Draft, lost: Iterable[Branch]) -> None:
@@ -193,8 +195,10 @@ def _add_lost_branches(draft: Draft, lost: Iterable[Branch]) -> None:
             draft.write_forced(admits=True)
 
 
-def mark_contradictions(draft: Draft, fences: Mapping[str, FenceStatus | None]) -> None:
-    """Make the settled branches stuck whose fence shows the other decision.
+def mark_contradictions(
+    draft: Draft, fences: Mapping[str, FenceStatus | None], refused: str = ""
+) -> None:
+    """Make the settled branches stuck whose fence shows the other decision, or refuses a replay.
 
     Any other branch has a further call, which its fence refuses.
     """
@@ -202,7 +206,7 @@ def mark_contradictions(draft: Draft, fences: Mapping[str, FenceStatus | None]) 
         fence = fences.get(branch.spec.id)
         if fence and branch.state in SETTLED and not branch.stuck:
             found = difference_of(draft.tx, branch, fence)
-            if found and found.kind is DifferenceKind.CONTRADICTION:
+            if found and (found.kind is DifferenceKind.CONTRADICTION or branch.spec.id == refused):
                 _note_fence(draft, index, fence)
                 draft.update_branch(index, stuck=True)
                 draft.write_forced()
@@ -227,10 +231,7 @@ def _recover_decision(
         assume_tried(draft, results)
         draft.decide(Decision.CONFIRM)
     elif verdict is Decision.CANCEL:
-        for index, branch in enumerate(draft.branches):
-            # A pivot has no Cancel, and only its refusal permits this decision.
-            if branch.role is Role.PIVOT and branch.state is _B.TRYING:
-                draft.move_branch(index, BranchTrigger.REFUSED, in_flight=False, stuck=False)
+        assume_pivot_refused(draft)
         draft.decide(Decision.CANCEL, Cancellation(CancelCause.LOST_HISTORY))
     elif verdict is not draft.tx.doubt:
         draft.update(doubt=verdict)
@@ -258,6 +259,19 @@ def _verdict(draft: Draft) -> Decision | Doubt:
         b.spec.attempts_max or b.spec.retry_for_ms for b in branches if b.role in VOTING
     )
     return Doubt.NO_EVIDENCE if has_budget or draft.now >= tx.deadline_at else Doubt.NO_CANCEL_DUE
+
+
+def may_be_refused(branch: Branch) -> bool:
+    """Whether a branch is a pivot whose refusal the journal may have lost."""
+    is_sent = branch.role is Role.PIVOT and branch.state is _B.TRYING
+    return is_sent and branch.fence is not _F.TRY_PENDING
+
+
+def assume_pivot_refused(draft: Draft) -> None:
+    """Record the refusal of a pivot that was sent. It has no Cancel, so nothing else settles it."""
+    for index, branch in enumerate(draft.branches):
+        if branch.role is Role.PIVOT and branch.state is _B.TRYING:
+            draft.move_branch(index, BranchTrigger.REFUSED, in_flight=False, stuck=False)
 
 
 def assume_tried(draft: Draft, results: Mapping[str, bytes]) -> None:

@@ -72,7 +72,7 @@ def cancel_reason(tx: Transaction, *, conceals: bool = False) -> str:
         case CancelCause.CLOCK_STEP:
             return "the journal's clock was set forward beyond the deadline"
         case CancelCause.LOST_HISTORY:
-            return "the journal has lost history, and the participants' fences exclude a Confirm"
+            return "the participants' fences exclude a Confirm, after a restore or lost history"
         case CancelCause.GIVEN_UP:
             calls = "1 call" if why.calls == 1 else f"{why.calls} calls"
             last_error = why.detail or "the participant returned RETRY"

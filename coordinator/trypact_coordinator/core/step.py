@@ -49,7 +49,13 @@ from trypact_coordinator.core.events import (
     TimerFired,
 )
 from trypact_coordinator.core.policy import Policy, deadline
-from trypact_coordinator.core.reconciliation import assume_tried, inspected, mark_contradictions
+from trypact_coordinator.core.reconciliation import (
+    assume_pivot_refused,
+    assume_tried,
+    inspected,
+    mark_contradictions,
+    may_be_refused,
+)
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
@@ -421,6 +427,8 @@ def _decide_command(draft: Draft, event: DecideCommand) -> None:
         assume_tried(draft, {})
     elif event.decision is Decision.CONFIRM and not draft.all_tried():
         raise TryUnsettled
+    elif draft.tx.is_in_doubt and any(map(may_be_refused, draft.branches)):
+        assume_pivot_refused(draft)
     else:
         _require_cancellable(draft.tx)
     if event.decision is Decision.CONFIRM:

@@ -16,6 +16,7 @@ import trypact
 from sqlalchemy import Connection, text
 from trypact.clock import now_us
 from trypact.fence import FenceCleaner, SqlAlchemyFence, sqlite_engine
+from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 from trypact.ids import new_xid
 
 from tests.integration.cli.process import Result, run
@@ -210,6 +211,31 @@ async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> 
 
     assert "Not checked: bank: fence cleanup may have deleted the rows of 1 of" in applied.err
     assert (applied.code, site.bank.account) == (0, (990, 0))
+
+
+async def test_reconcile_repairs_a_participant_beside_a_hostile_one(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def inspect(query: InspectQuery) -> InspectedPage:
+        if query.branches:
+            return honest(query)
+        rows = [
+            InspectedRow("x", str(n), "other.move", "tcc", "TRIED", now_us()) for n in range(257)
+        ]
+        return InspectedPage(rows, now_us(), 0, "b" if query.cursor == "a" else "a")
+
+    honest = site.other.fence.inspect
+    monkeypatch.setattr(site.other.fence, "inspect", inspect)
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    await site.transfer("lost")
+    await site.written()
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+
+    applied = await site.cli("trypact reconcile --apply --reason restored")
+
+    assert "Not checked: other: Inspect has repeated a cursor" in applied.err
+    assert "x: failed: the fences have more than 256 branches of it" in applied.err
+    assert (applied.code, site.bank.account) == (6, (990, 0))
 
 
 async def lose_history(site: Site) -> None:

@@ -3,7 +3,9 @@
 import asyncio
 from collections.abc import Callable
 
-from trypact_coordinator.core.errors import CoordinatorError
+import structlog
+
+from trypact_coordinator.core.errors import CoordinatorError, JournalError
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.ports import Clock, Journal
 from trypact_coordinator.runtime.driver import Driver
@@ -12,6 +14,8 @@ from trypact_coordinator.runtime.reconciliation.comparison import Comparer
 from trypact_coordinator.runtime.reconciliation.fences import Fences
 from trypact_coordinator.runtime.reconciliation.repair import Repairer
 from trypact_coordinator.runtime.settings import RuntimeSettings
+
+log = structlog.get_logger(__name__)
 
 
 class Reconciler:
@@ -65,7 +69,14 @@ class Reconciler:
         await repeat(self._sample, interval_s, on_fatal)
 
     async def _sample(self) -> None:
-        if self._position()[0] == 0:
-            await self.comparer.sample()
-        else:
+        if self._position()[0] != 0:
             self.comparer.sampled = ()
+            return
+        try:
+            await self.comparer.sample()
+        except JournalError:
+            raise
+        except Exception:
+            # No transaction depends on the sample. A fatal error would stop every coordinator in
+            # turn, because the next one then compares the same rows.
+            log.exception("comparison of a sample failed; will retry")

@@ -125,6 +125,7 @@ class Repairer:
         reading: Reading,
         lost: Sequence[Branch] = (),
         audit: AuditEntry | None = None,
+        refused: str = "",
     ) -> Transaction:
         rows, results = reading.of(tx), []
         if not tx.decided and any(decision_shown(*row) is Decision.CONFIRM for row in rows):
@@ -135,7 +136,7 @@ class Repairer:
                     if isinstance(answer, Ok):
                         results.append((branch.spec.id, answer.result))
         fences = tuple((branch.spec.id, fence) for branch, fence in rows)
-        event = Inspected(fences, tuple(results), tuple(lost), audit=audit)
+        event = Inspected(fences, tuple(results), tuple(lost), refused, audit=audit)
         return await self._driver.request(tx.xid, event)
 
     async def resolve(
@@ -204,9 +205,14 @@ class Repairer:
                 return Repaired(Outcome.REPAIRED)
             case Pending():
                 return Repaired(Outcome.PENDING)
-            case Refused(reason) if operation is Operation.TRY:
-                await self._apply(tx, await self._fences.read([own]))
-                return Repaired(Outcome.STUCK, reason)
+            case Refused(reason=reason, failed=is_technical):
+                # After a technical refusal, another instance or release may process the call.
+                refused = "" if is_technical else branch_id
+                tx = await self._apply(tx, await self._fences.read([own]), refused=refused)
+                if operation is Operation.TRY and tx.decision is Decision.CANCEL:
+                    return Repaired(Outcome.REPAIRED, reason)
+                is_stuck = refused or any(b.stuck for b in tx.branches if b.spec.id == branch_id)
+                return Repaired(Outcome.STUCK if is_stuck else Outcome.FAILED, reason)
             case Unknown(error):
                 return Repaired(Outcome.FAILED, error)
             case other:
