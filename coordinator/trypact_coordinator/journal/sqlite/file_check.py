@@ -94,7 +94,7 @@ class FileCheck:
         try:
             # An immutable connection never reads a cached page again.
             self._main.execute("PRAGMA shrink_memory")
-            ((_, epoch, incarnation, batch, _),) = self._main.execute(SQL["read_term"]).fetchall()
+            ((_, epoch, incarnation, batch, *_),) = self._main.execute(SQL["read_term"]).fetchall()
         except (sqlite3.Error, ValueError):
             return None
         return epoch, incarnation, batch
@@ -108,7 +108,7 @@ class FileCheck:
         if now is None:
             return True
         try:
-            _, epoch, incarnation, batch, _ = self._writer.execute(SQL["read_term"]).fetchone()
+            _, epoch, incarnation, batch, *_ = self._writer.execute(SQL["read_term"]).fetchone()
         except sqlite3.Error:
             return True
         is_own = now[:2] in (before[:2], (epoch, incarnation))
