@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from trypact.testing.crashable_coordinator import CrashableCoordinator, CrashableJournal
 from trypact.testing.environment import SETTINGS
 from trypact.testing.virtual_loop import VirtualLoop
+from trypact.v1 import admin_pb2
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import AlreadyConfirmed
 from trypact_coordinator.core.events import Answer, DecideCommand, Ok, Refused, SkipCommand, Unknown
@@ -32,6 +33,7 @@ from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Instance,
 from trypact_coordinator.runtime.reconciliation.repair import Outcome
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.monitoring.metrics import Metrics
 
@@ -162,6 +164,8 @@ async def test_transaction_in_doubt_waits_for_the_fence_that_decides_it(site: Si
     tx = await site.after(3_600)
     assert (tx.doubt, tx.stuck, site.calls) == (Doubt.NOT_INSPECTED, True, [])
     assert stuck_reason(tx).endswith("and not known at b")
+    offered = {command.kind for command in allowed_commands(tx, T0, Policy())}
+    assert admin_pb2.COMMAND_KIND_CANCEL not in offered
     assert "start the participants whose state is not known" in explain(tx, T0)
     site.errors.clear()
     assert (await site.after(15)).decision is Decision.CANCEL

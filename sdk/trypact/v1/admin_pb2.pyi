@@ -182,7 +182,9 @@ class _CancelCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CancelCau
     CANCEL_CAUSE_CLOCK_STEP: _CancelCause.ValueType  # 8
     """The journal's clock was set forward beyond the deadline."""
     CANCEL_CAUSE_LOST_HISTORY: _CancelCause.ValueType  # 9
-    """The journal has lost history, and the fences show a Cancel or lack a successful Try."""
+    """The journal or a participant has lost history, and the fences show a Cancel or lack a
+    successful Try.
+    """
 
 class CancelCause(_CancelCause, metaclass=_CancelCauseEnumTypeWrapper):
     """Why a transaction was cancelled."""
@@ -203,7 +205,9 @@ CANCEL_CAUSE_NEVER_STARTED: CancelCause.ValueType  # 7
 CANCEL_CAUSE_CLOCK_STEP: CancelCause.ValueType  # 8
 """The journal's clock was set forward beyond the deadline."""
 CANCEL_CAUSE_LOST_HISTORY: CancelCause.ValueType  # 9
-"""The journal has lost history, and the fences show a Cancel or lack a successful Try."""
+"""The journal or a participant has lost history, and the fences show a Cancel or lack a
+successful Try.
+"""
 Global___CancelCause: _TypeAlias = CancelCause  # noqa: Y015
 
 class _CommandKind:

@@ -2,6 +2,7 @@
 
 Each command is tried on the immutable transaction, so the rules are those of the core. Confirm is
 never listed, because the state does not show whether a transaction without a Commit is complete.
+Neither is Cancel for a transaction in doubt, which a bulk command must not decide without evidence.
 """
 
 from collections.abc import Iterator
@@ -27,7 +28,6 @@ from trypact_coordinator.core.transaction import (
     Branch,
     BranchState,
     Decision,
-    Doubt,
     Transaction,
 )
 from trypact_coordinator.server.explain.progress import calls_in_backoff
@@ -80,7 +80,7 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
                 effect=f"Retries immediately: {', '.join(calls)}.",
             ),
         )
-    if not tx.decided:
+    if not (tx.decided or tx.is_in_doubt):
         yield _cancel(tx)
     yield from (_skip(tx, branch) for branch in tx.branches if branch.stuck)
     if not tx.paused:
@@ -100,7 +100,7 @@ def _cancel(tx: Transaction) -> _Candidate:
         for branch in tx.branches
         if branch.role in CANCELLABLE and branch.state in _HOLDS_RESERVATION
     ]
-    released = ", ".join(() if tx.doubt is Doubt.PAYLOADS_LOST else held) or "none"
+    released = ", ".join(held) or "none"
     description = admin_pb2.AllowedCommand(
         kind=admin_pb2.COMMAND_KIND_CANCEL,
         effect=f"The decision is Cancel. Reservations that are released: {released}.",
