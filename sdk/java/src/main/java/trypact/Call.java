@@ -40,7 +40,7 @@ public final class Call<P> {
     return fields.path("branch_id").asText();
   }
 
-  /** Returns another field of the request, such as "attempt", "decision" or "metadata". */
+  /** Returns another field of the request, such as "attempt", "metadata" or "traceparent". */
   public JsonNode field(String name) {
     return fields.path(name);
   }

@@ -111,7 +111,7 @@ public final class Participant {
     JsonNode fields;
     try {
       signatures.verify(headers, bytes);
-      fields = fieldsBeforePayload(bytes);
+      fields = fieldsBeforePayload(bytes).put("traceparent", headers.apply("traceparent"));
     } catch (SecurityException error) {
       String hint = bytes.length == 0 ? "; the body is empty, or a filter has read it" : "";
       LOG.log(WARNING, "rejected a call: " + error.getMessage() + hint);
@@ -232,7 +232,7 @@ public final class Participant {
    * Stops before the payload, which is the last field. A payload that Jackson rejects, such as a
    * number with 1001 digits, must be refused by its Try, and must not block its Cancel.
    */
-  private static JsonNode fieldsBeforePayload(byte[] body) throws IOException {
+  private static ObjectNode fieldsBeforePayload(byte[] body) throws IOException {
     ObjectNode fields = Json.MAPPER.createObjectNode();
     try (var parser = Json.MAPPER.createParser(body)) {
       parser.nextToken();

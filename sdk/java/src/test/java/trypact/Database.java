@@ -93,7 +93,9 @@ final class Database {
     String signature = "v1,b2xk " + new Signatures(SECRET).sign("id", now, body);
     var headers =
         Map.of("webhook-id", "id", "webhook-timestamp", now, "webhook-signature", signature);
-    return participant.handle(headers::get, new ByteArrayInputStream(body));
+    return participant.handle(
+        name -> name.equals("traceparent") ? "00-1-2-01" : headers.get(name),
+        new ByteArrayInputStream(body));
   }
 
   /** Sends a signed call of a tcc branch; returns the status and the body without spaces. */
