@@ -84,9 +84,8 @@ async def test_all_connections_give_up_when_the_server_hangs(
 ) -> None:
     async def copy(session: AsyncExitStack) -> None:
         async with session:
-            await copying.write(
-                "copy_term", [{"epoch": 1, "incarnation": "", "batch": 1, "loss": ""}]
-            )
+            term = {"epoch": 1, "incarnation": "", "batch": 1, "loss": "", "lost_epoch": 0}
+            await copying.write("copy_term", [term])
 
     async with Proxy(postgres_server.port) as proxy:
         url = proxy.url(postgres_url)
