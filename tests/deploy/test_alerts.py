@@ -32,7 +32,7 @@ HEALTHY: Series = {
     # Another participant's branches became stuck earlier.
     "trypact_branches_stuck_total{participant=coupon}": "3+0x90",
     "trypact_journal_lost_history": "0+0x90",
-    "trypact_fence_differences{participant=inventory}": None,
+    "trypact_fence_differences{participant=inventory}": "0+0x90",
     "trypact_tls_certificate_remaining_seconds": "2592000-60x90",
     # Taken over in time.
     "trypact_shards_without_coordinator": "0 16 0+0x88",

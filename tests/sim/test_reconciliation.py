@@ -139,7 +139,8 @@ def on_virtual_time(test: Callable[[Site], Awaitable[None]]) -> Callable[[], Non
 async def test_periodic_sample_reports_a_difference_until_it_is_repaired(site: Site) -> None:
     async def series() -> list[bytes]:
         lines = (await Metrics(site.coordinator).scrape(""))[0].splitlines()
-        return [line for line in lines if line.startswith(b"trypact_fence_differences")]
+        own = [line for line in lines if line.startswith(b"trypact_fence_differences")]
+        return [line for line in own if not line.endswith(b" 0.0")]
 
     await site.execute("x")
     site.rows["x", "a"] = F.TRIED

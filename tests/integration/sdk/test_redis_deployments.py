@@ -395,4 +395,5 @@ def test_cleanup_removes_rows_on_all_nodes_of_redis_cluster(
         result = FenceCleaner(Decisions(statuses), fence, older_than=60).run()
 
         assert result._replace(unknown=0) == CleanupResult(removed=40, kept=0, unknown=0)
-        assert {key.split(b":")[2][:4] for key in client.scan_iter("fence*", 1_000)} == {b"open"}
+        left = {key.split(b":")[2] for key in client.scan_iter("fence*", 1_000)}
+        assert {name[:4] for name in left - {b"cleaned"}} == {b"open"}

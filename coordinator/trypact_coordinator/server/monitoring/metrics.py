@@ -86,7 +86,8 @@ class _RuntimeCollector(Collector):
         coordinator = self._coordinator
         yield _family("trypact_transactions_in_memory", {(): len(coordinator)})
         yield _family("trypact_journal_lost_history", {(): int(bool(coordinator.history.loss))})
-        differing = Counter(d.branch.participant for d in coordinator.reconciler.comparer.sampled)
+        differing = Counter({view.name: 0 for view in coordinator.registry.overview()})
+        differing.update(d.branch.participant for d in coordinator.reconciler.comparer.sampled)
         yield _family("trypact_fence_differences", {(name,): n for name, n in differing.items()})
         yield _family(
             "trypact_journal_pruning_lag_seconds",
