@@ -298,7 +298,9 @@ async def test_changed_registration_applies_at_all_coordinators_when_its_command
         service.script["x", "confirm"] = [response(202, {"pending": True})] * 10_000
         async with second.server.coordinator.registry._changing:
             removal = asyncio.create_task(first.command("participant remove limits", code=5))
-            await until(lambda: first.server.coordinator.registry.route("limits") is None)
+            registry = first.server.coordinator.registry
+            # The route is gone before the first search for open transactions has ended.
+            await until(lambda: not (registry.route("limits") or registry._changing.locked()))
             await second.client.execute("pay", USE, xid="x", wait_until="decided")
         assert "registered again" in (await removal).err
         service.script.clear()
