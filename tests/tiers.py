@@ -77,7 +77,7 @@ DIFFERS_ON_MYSQL = re.compile(
     r"conformance/fence/test_(?!rules|sql_transactions|guard)|conformance/outbox/"
     r"|integration/(sdk|outbox)/|shop_sim/"
     r"|shop/test_(bulk_insert|concurrent_creation|databases|order_life|participants|schema|shards)"
-    r"|shop/test_(order_details|refunds)"
+    r"|shop/test_order_details"
 )
 _AND = " & "
 

@@ -197,6 +197,7 @@ def test_soak_records_coordinator_memory(processes: Processes, collected: Benchm
 
 
 @pytest.mark.linux
+@pytest.mark.soak
 def test_shop_load_processes_orders(processes: Processes, collected: BenchmarkResults) -> None:
     for step in shop(TINY):
         step.run(processes, collected)

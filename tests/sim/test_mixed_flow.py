@@ -63,7 +63,7 @@ class Flow(Simulation):
     ],
 )
 @pytest.mark.long
-@pytest.mark.soak_with("ok")
+@pytest.mark.soak_with("ok", "pending")
 def test_mixed_flow_is_atomic(charge: str, end: State, effects: dict[str, set[str]]) -> None:
     for events in itertools.count(1):
         flow = Flow(charge, events)
