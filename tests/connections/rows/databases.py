@@ -19,6 +19,7 @@ from sqlalchemy import Engine, MetaData, create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 from trypact import fence as fences
+from trypact.fence import cleanup
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
 
@@ -233,9 +234,11 @@ async def fence_row(
     async with AsyncExitStack() as stack:
         work = load(await stack.enter_async_context(failover(kind, fault, folder)))
         fence, handler = await open_fence(work.servers)
-        stock = trypact.Participant(
-            "stock", fence=fence, fence_retention=60 if load is Cleaned else None
-        )
+        retention = None
+        if load is Cleaned:
+            # Cleanup keeps the rows of transactions that are younger than the retention.
+            retention = cleanup.OLDER_THAN_MIN_S = 0.001
+        stock = trypact.Participant("stock", fence=fence, fence_retention=retention)
         stock.saga("take", request=bytes, compensation=False)(handler)
         address, work.client = await stack.enter_async_context(coordinator_and_client())
         server = await stack.enter_async_context(stock.serve(coordinator=address, grace=0.1))
