@@ -109,12 +109,23 @@ def _endpoints(value: object) -> str:
     return text
 
 
+# The console could not distinguish a path that starts like one of its own folders.
+_PUBLIC_URL = re.compile(
+    r"\w+://[^/?#]+(?!/(bulk|command|static)(/|$))(/[\w~-][\w.~-]*)*/?", re.ASCII
+)
+
+
 def check_public_url(value: object) -> str:
     """Return the URL of the console's reverse proxy. Raises ValueError."""
     url = _url(value)
     if has_secret(url):
         raise ValueError("must have no password or token, because alerts contain this URL")
-    return url
+    if not _PUBLIC_URL.fullmatch(url):
+        raise ValueError(
+            "must end with its host or with a path such as /trypact. The path may contain letters, "
+            "digits and -._~, and must not start with /bulk, /command or /static"
+        )
+    return url.rstrip("/")
 
 
 def _level(value: object) -> str:

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
@@ -28,6 +28,7 @@ from trypact_coordinator.console.pages.transactions import transactions
 from trypact_coordinator.console.rendering import FOLDER, THEMES, Renderer
 from trypact_coordinator.console.sessions import Sessions
 from trypact_coordinator.console.site import Site
+from trypact_coordinator.console.sub_path import SubPath
 
 _YEAR_S = 365 * 86_400
 
@@ -42,9 +43,10 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
         user: the name in the timeline for commands from this console.
         public_url: the URL of a reverse proxy in front of the console, if there is one.
     """
-    form_token = FormToken()
+    root = urlsplit(public_url).path.rstrip("/")
+    form_token = FormToken(public_url)
     sessions = Sessions(api, public_url)
-    site = Site(api, Renderer(form_token, user), form_token, sessions, BulkJobs(), user)
+    site = Site(api, Renderer(form_token, user, root), form_token, sessions, BulkJobs(), user)
 
     route = partial(_route, site)
 
@@ -54,8 +56,8 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
         await site.bulk_jobs.close()
         await api.close()
 
-    return Starlette(
-        middleware=[Middleware(Guard, public_url=public_url)],
+    app = Starlette(
+        middleware=[Middleware(Guard, public_url=public_url), Middleware(SubPath, root=root)],
         lifespan=lifespan,
         routes=[
             route("/", overview),
@@ -76,8 +78,12 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             Route("/theme", _set_theme),
             Route("/healthz", _show_health),
             Mount("/static", StaticFiles(directory=FOLDER / "static")),
+            Route(root or "/", RedirectResponse("/", 303)),
         ],
     )
+    # These redirects would name the host and the scheme behind a reverse proxy.
+    app.router.redirect_slashes = False
+    return app
 
 
 def _route(site: Site, path: str, page: Page, method: str = "GET", scope: str = "viewer") -> Route:

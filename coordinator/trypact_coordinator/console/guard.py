@@ -10,6 +10,7 @@
 import hmac
 import secrets
 from collections.abc import Mapping
+from urllib.parse import urlsplit
 
 from starlette.datastructures import MutableHeaders
 from starlette.requests import Request
@@ -23,7 +24,8 @@ HEADERS = {
     "base-uri 'none'",
     "x-content-type-options": "nosniff",
     "x-frame-options": "DENY",
-    "referrer-policy": "no-referrer",
+    # With "no-referrer", browsers would send forms with `Origin: null`.
+    "referrer-policy": "same-origin",
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
 }
@@ -56,9 +58,14 @@ class Guard:
 
 
 class FormToken:
-    """A secret that only pages of the same session contain. A restart of the console changes it."""
+    """A secret that only pages of the same session contain. A restart of the console changes it.
 
-    def __init__(self) -> None:
+    Args:
+        public_url: the URL of a reverse proxy in front of the console, if there is one.
+    """
+
+    def __init__(self, public_url: str) -> None:
+        self._public_url = public_url
         self._key = secrets.token_bytes(32)
 
     def of(self, request: Request) -> str:
@@ -68,16 +75,28 @@ class FormToken:
 
     def accepts(self, request: Request, token: str) -> bool:
         """Return whether a form was sent by a page of this session."""
-        return _is_same_origin(request.headers) and hmac.compare_digest(
+        return _is_same_origin(request.headers, self._public_url) and hmac.compare_digest(
             token.encode(), self.of(request).encode()
         )
 
 
-def _is_same_origin(headers: Mapping[str, str]) -> bool:
+def is_from_proxy(headers: Mapping[str, str], public_url: str) -> bool:
+    """Return whether a form was sent by a page at the public URL.
+
+    `Host` does not show this, because a reverse proxy may replace it, as nginx does by default.
+    """
+    url = urlsplit(public_url.lower())
+    default_port = ":443" if url.scheme == "https" else ":80"
+    return headers.get("origin") == f"{url.scheme}://{url.netloc.removesuffix(default_port)}"
+
+
+def _is_same_origin(headers: Mapping[str, str], public_url: str) -> bool:
     """Return whether the browser reports the console as the origin of a request."""
     site = headers.get("sec-fetch-site")
     if site is not None:
         return site == "same-origin"
     origin = headers.get("origin")
     # Programs without either header send no requests on behalf of a foreign page.
-    return origin is None or origin.partition("://")[2] == headers.get("host")
+    if origin is None or is_from_proxy(headers, public_url):
+        return True
+    return origin.partition("://")[2] == headers.get("host")

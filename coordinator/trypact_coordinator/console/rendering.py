@@ -36,9 +36,10 @@ class Renderer:
     Args:
         form_token: returns the token that forms contain.
         user: the name for the timeline.
+        root: the path that templates write before each address; see `SubPath`.
     """
 
-    def __init__(self, form_token: FormToken, user: str) -> None:
+    def __init__(self, form_token: FormToken, user: str, root: str) -> None:
         self._form_token = form_token
         self._templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(FOLDER / "templates"),
@@ -57,7 +58,7 @@ class Renderer:
             answer=answer_name,
             mark=lambda number: mark_name(number).lower().replace("_", "-"),
         )
-        self._templates.globals.update(ago=times.ago)
+        self._templates.globals.update(ago=times.ago, root=root)
         for name in self._templates.list_templates():
             # The first request would take 85 ms longer otherwise.
             self._templates.get_template(name)

@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
-from trypact_coordinator.console.guard import SESSION_COOKIE
+from trypact_coordinator.console.guard import SESSION_COOKIE, is_from_proxy
 
 LIFETIME_S = 12 * 3_600
 # A session without requests ends earlier. An open page sends requests for live updates.
@@ -71,7 +71,7 @@ class Sessions:
     """
 
     def __init__(self, api: AdminApi, public_url: str) -> None:
-        self._public_url = urlsplit(public_url)
+        self._public_url = public_url
         self._not_signed_in = Session(api)
         self._sessions: dict[str, Session] = {}
 
@@ -105,8 +105,10 @@ class Sessions:
             del self._sessions[of_token[0]]
         if len(self._sessions) > _SESSIONS_MAX:
             del self._sessions[next(iter(self._sessions))]
-        uses_tls = self._public_url.scheme == "https" and (
-            request.headers.get("host") == self._public_url.netloc
+        url = urlsplit(self._public_url)
+        uses_tls = url.scheme == "https" and (
+            request.headers.get("host") == url.netloc
+            or is_from_proxy(request.headers, self._public_url)
         )
         response.set_cookie(
             SESSION_COOKIE, session_id, secure=uses_tls, httponly=True, samesite="lax"

@@ -1,12 +1,16 @@
 """A console in the test process, connected to a coordinator over gRPC."""
 
+import asyncio
+import contextlib
 import re
+import socket
 from collections.abc import AsyncIterator
 from html import unescape
 from typing import Any
 
 import httpx
 import pytest_asyncio
+import uvicorn
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
@@ -84,6 +88,18 @@ async def execute_until_stuck(harness: Harness, xid: str, **begin: Any) -> str:
         if stuck and stuck[0].xid == xid:
             return xid
     raise AssertionError(f"transaction {xid} is not stuck")
+
+
+@contextlib.asynccontextmanager
+async def console_of(coordinator: Harness, public_url: str = "") -> AsyncIterator[str]:
+    """Serve the console of a coordinator, and yield its URL."""
+    listening = socket.create_server(("127.0.0.1", 0))
+    app = console(AdminApi(coordinator.server.address), "ada", public_url)
+    server = uvicorn.Server(uvicorn.Config(app, ws="none", log_config=None))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(server.serve(sockets=[listening]))
+        yield f"http://127.0.0.1:{listening.getsockname()[1]}"
+        server.should_exit = True
 
 
 async def overview_of(address: str) -> str:

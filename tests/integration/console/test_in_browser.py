@@ -1,21 +1,15 @@
 """The console in Chromium: keyboard, dialogs, updates, foreign pages and accessibility."""
 
-import asyncio
-import contextlib
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 import pytest_asyncio
-import uvicorn
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, BrowserContext, Page, async_playwright, expect
-from trypact_coordinator.console.admin_api import AdminApi
-from trypact_coordinator.console.app import console
 
-from tests.integration.console.conftest import execute_until_stuck
+from tests.integration.console.conftest import console_of, execute_until_stuck
 from tests.integration.server.harness import Harness, branch, run_harness
 from tests.servers.programs import require
 
@@ -37,18 +31,6 @@ async def coordinator() -> AsyncIterator[Harness]:
     async with run_harness() as started:
         await started.execute(branch(), xid="order-17", labels={"order": "17", "<i>": SCRIPT})
         yield started
-
-
-@contextlib.asynccontextmanager
-async def console_of(coordinator: Harness) -> AsyncIterator[str]:
-    """Serve the console of a coordinator, and yield its URL."""
-    listening = socket.create_server(("127.0.0.1", 0))
-    app = console(AdminApi(coordinator.server.address), "ada")
-    server = uvicorn.Server(uvicorn.Config(app, ws="none", log_config=None))
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(server.serve(sockets=[listening]))
-        yield f"http://127.0.0.1:{listening.getsockname()[1]}"
-        server.should_exit = True
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -19,7 +19,7 @@ async function update() {
   const headers = etag ? { "if-none-match": etag } : {};
   const response = await fetch(location.href, { headers, signal: AbortSignal.timeout(8000) });
   if (response.status !== 304 && !response.ok) throw new Error(`status ${response.status}`);
-  if (new URL(response.url).pathname === "/sign-in") return location.reload();
+  if (new URL(response.url).pathname.endsWith("/sign-in")) return location.reload();
   failures = 0;
   document.querySelector(".stale")?.remove();
   if (response.status === 304) return;
