@@ -76,6 +76,12 @@ async def check_shop(shop: Shop, purchases: Sequence[Purchase]) -> int:
         await check_parcels(purchase)
         await check_returns(purchase)
         check_history(purchase)
+    unlabelled = [
+        f"{tx.xid} ({tx.spec.name})"
+        for tx in shop.env.transactions()
+        if tx.branches and "order" not in dict(tx.spec.labels)
+    ]
+    assert not unlabelled, f"transactions lack the label of their order: {unlabelled}"
     # The refund of such a payment balances the books, but the buyer has lost a valid order.
     lost = [tx.xid for tx in shop.env.transactions() if cancel_reason(tx).startswith("not_locked")]
     assert not lost, f"the stock of an open order was released: {lost}"

@@ -50,3 +50,15 @@ async def test_parcel_is_received_and_settled_at_its_expire_times(market: Market
 async def test_membership_is_settled_at_its_expire_time(market: Market) -> None:
     purchase = await market.buy(sku_id=1007, money_paid_cents=None)
     assert await statuses_around_expiry(purchase) == ["RECEIVED", "COMPLETED"]
+
+
+async def test_transactions_of_an_order_have_its_label(market: Market) -> None:
+    purchase = await market.buy()
+    await pay(purchase)
+    await asyncio.sleep(2)
+    await ship(purchase)
+    assert await market.settle() == ["COMPLETED"]
+
+    found = {(tx.spec.name, dict(tx.spec.labels).get("order")) for tx in market.env.transactions()}
+    steps = ("submit", "dispatch", "pay", "ship", "receive", "settle")
+    assert found == {(f"order.{step}", str(purchase.order_id)) for step in steps}

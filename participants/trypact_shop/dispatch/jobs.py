@@ -77,7 +77,7 @@ class DispatchPublisher(TopicPublisher):
         self, action: Action[ParcelsRequest, None]
     ) -> Callable[[Any], Awaitable[PublishResult]]:
         """Return a function that calls an action of the warehouse with the parcels of orders."""
-        # The orders of a batch share their queries and one transaction.
+        # The orders of a batch share their queries. Each has a transaction, for its label.
         grouped = Grouped[int, None](partial(self._dispatch, action), size=250)
 
         async def dispatch(request: dict[str, Any]) -> PublishResult:
@@ -90,20 +90,29 @@ class DispatchPublisher(TopicPublisher):
         self, action: Action[ParcelsRequest, None], order_ids: Sequence[int]
     ) -> Sequence[None]:
         """Split orders, and call the action. The warehouse ignores repeated calls."""
-        if parcels := await self._split(order_ids):
-            branch = message(action, ParcelsRequest(parcels))
-            await self._client.execute(_NAME, [branch], wait_until="begun")
+        parcels: dict[int, list[Parcel]] = {}
+        for parcel in await self._split(order_ids):
+            parcels.setdefault(parcel.order_id, []).append(parcel)
+        await asyncio.gather(
+            *(
+                self._start(order_id, message(action, ParcelsRequest(of_order)))
+                for order_id, of_order in parcels.items()
+            )
+        )
         return [None] * len(order_ids)
+
+    async def _start(self, order_id: int, branch: trypact.Branch, xid: str | None = None) -> None:
+        """Start a transaction with the label of its order."""
+        labels = {"order": str(order_id)}
+        await self._client.execute(_NAME, [branch], xid=xid, labels=labels, wait_until="begun")
 
     async def _put_back(self, request: dict[str, Any]) -> PublishResult:
         """Let the warehouse put refunded pieces back. Services have no parcels."""
         order_id, lines = request["order_id"], [Line(**line) for line in request["lines"]]
         if lines and await self._split([order_id]):
-            await self._client.execute(
-                _NAME,
-                [message(warehouse.PUT_BACK, PutBackRequest(order_id, lines))],
-                xid=f"dispatch-{order_id}-put-back-{request['version']}",
-                wait_until="begun",
+            branch = message(warehouse.PUT_BACK, PutBackRequest(order_id, lines))
+            await self._start(
+                order_id, branch, f"dispatch-{order_id}-put-back-{request['version']}"
             )
         return Delivered()
 
@@ -111,7 +120,7 @@ class DispatchPublisher(TopicPublisher):
         """Let the warehouse record that the parcels of a shop's order have left."""
         if parcels := await self._split([request["order_id"]]):
             branch = message(warehouse.SHIP, ShipParcelsRequest(request["shop_order_id"], parcels))
-            await self._client.execute(_NAME, [branch], wait_until="begun")
+            await self._start(request["order_id"], branch)
         return Delivered()
 
     async def _split(self, order_ids: Sequence[int]) -> list[Parcel]:
