@@ -187,8 +187,9 @@ class Query(msgspec.Struct, frozen=True, gc=False):
     # Stuck with the cause that has this id.
     cause: str = ""
     paused: bool | None = None
-    # True: not closed, so undecided, unsettled or with outstanding deliveries.
+    # True: not closed. That includes scheduled transactions, unless `scheduled` is False.
     open: bool | None = None
+    scheduled: bool | None = None
     created_before: int | None = None
     created_after: int | None = None
     # Open, with calls in flight or due before this instant.
@@ -239,13 +240,15 @@ class OpenCount(msgspec.Struct, frozen=True, gc=False):
 
 
 class Backlog(msgspec.Struct, frozen=True, gc=False):
-    """Counts of open and stuck transactions."""
+    """Counts of open, stuck and scheduled transactions."""
 
     # States without open transactions are left out. CONFIRMED and CANCELLED ones have outstanding
     # deliveries.
     open: tuple[OpenCount, ...]
     # Transactions that need an operator.
     stuck: int
+    # These are not counted as open.
+    scheduled: int = 0
 
 
 class CauseCount(msgspec.Struct, frozen=True, gc=False):

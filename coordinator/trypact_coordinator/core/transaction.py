@@ -479,6 +479,14 @@ class Transaction(msgspec.Struct, frozen=True, gc=False):
         return bool(self.frozen) or self.is_in_doubt
 
     @property
+    def scheduled(self) -> bool:
+        """Whether it is settled, and only waits for the end of the `delay_ms` of deliveries."""
+        if self.due_at in (None, IN_FLIGHT, NO_TIMER) or not self.settled:
+            return False
+        is_unsent = all(b.state in SETTLED or not b.attempt for b in self.branches)
+        return is_unsent and not self.stuck
+
+    @property
     def refused_branch_id(self) -> str:
         """The branch whose refusal cancelled the transaction; empty if none did."""
         why = self.cancellation

@@ -98,7 +98,7 @@ async def _verify(content: AsyncGenerator[Header | StoredRow, None]) -> Verifica
             problems_total += len(problems)
             continue
         states[State(item.state)] += 1
-        conditions["open"] += item.due_at is not None
+        conditions["open"] += item.due_at is not None and not item.scheduled
         conditions["stuck"] += item.cause is not None
         conditions["paused"] += item.paused
         try:

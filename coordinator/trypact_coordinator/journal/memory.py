@@ -288,11 +288,12 @@ class MemoryJournal:
     async def backlog(self) -> Backlog:
         created_at: dict[State, list[int]] = {}
         for tx in self.transactions():
-            if tx.due_at is not None:
+            if tx.due_at is not None and not tx.scheduled:
                 created_at.setdefault(tx.state, []).append(tx.created_at)
         return Backlog(
             tuple(OpenCount(state, len(at), min(at)) for state, at in sorted(created_at.items())),
             sum(tx.stuck for tx in self.transactions()),
+            sum(tx.scheduled for tx in self.transactions()),
         )
 
     async def causes(self) -> Sequence[CauseCount]:

@@ -1,9 +1,9 @@
 """The columns of a transaction's row.
 
 The columns serve SQL: compare-and-set (version, epoch, write_id), recovery and retention (due_at,
-created_at, settled_at, cause) and filters (name, state, paused, labels, participants, initiator).
-The two blobs, `spec` and `progress`, are authoritative; `find_inconsistencies` compares the columns
-with them.
+created_at, settled_at, cause) and filters (name, state, paused, scheduled, labels, participants,
+initiator). The two blobs, `spec` and `progress`, are authoritative; `find_inconsistencies` compares
+the columns with them.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -43,6 +43,7 @@ class Row(msgspec.Struct, frozen=True, gc=False):
     # None unless the transaction is stuck.
     cause: str | None
     paused: bool
+    scheduled: bool
     progress: bytes
     created_at: int
     # The remaining columns are empty unless the record adds branches. `name`, `initiator` and
@@ -80,6 +81,7 @@ def row_of(write: Write) -> Row:
         settled_at=tx.settled_at if tx.settled else None,
         cause=cause_id(tx),
         paused=tx.paused,
+        scheduled=tx.scheduled,
         progress=encode_progress(tx),
         created_at=tx.created_at,
         spec=encode_spec(tx) if adds_branches else None,
@@ -206,6 +208,7 @@ class StoredRow(msgspec.Struct, frozen=True, array_like=True):
     settled_at: int | None
     cause: str | None
     paused: bool
+    scheduled: bool
     labels: tuple[str, ...]
     participants: tuple[str, ...]
     spec: bytes
@@ -225,6 +228,7 @@ _EXPECTED_COLUMNS: dict[str, Callable[[Transaction], object]] = {
     "settled_at": lambda tx: tx.settled_at if tx.settled else None,
     "cause": cause_id,
     "paused": lambda tx: tx.paused,
+    "scheduled": lambda tx: tx.scheduled,
     "labels": labels_of,
     "participants": participants_of,
 }

@@ -207,7 +207,8 @@ class SqlJournal(ABC):
     async def backlog(self) -> Backlog:
         rows = await self.fetch("count_open", {})
         ((stuck,),) = await self.fetch("count_stuck", {})
-        return Backlog(tuple(OpenCount(State(state), *rest) for state, *rest in rows), stuck)
+        counts = [OpenCount(State(state), *rest) for timed, state, *rest in rows if not timed]
+        return Backlog(tuple(counts), stuck, sum(count for timed, _, count, _ in rows if timed))
 
     async def causes(self) -> Sequence[CauseCount]:
         return [CauseCount(*row) for row in await self.fetch("count_causes", {})]

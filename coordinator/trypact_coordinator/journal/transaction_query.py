@@ -90,7 +90,7 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     parameters: dict[str, Any] = {
         "name": without_nul(query.name),
         "with_open": query.open is not False,
-        "with_closed": not query.open and query.state not in _UNSETTLED_STATES,
+        "with_closed": not (query.open or query.scheduled or query.state in _UNSETTLED_STATES),
         "ranges_max": RANGES_MAX if query.name or query.participant or query.state else 0,
     }
 
@@ -125,6 +125,8 @@ def to_sql(query: Query, cursor: str, dialect: Dialect) -> SqlFilter:
     ):
         if is_set is not None:
             add(holds if is_set else f"NOT ({holds})", flag if is_set else None)
+    if query.scheduled is not None:
+        add("scheduled" if query.scheduled else "NOT scheduled")
     if query.due_before is not None:
         add("due_at < {due_before}", IndexHint.DUE, due_before=query.due_before)
     if query.held:
@@ -161,6 +163,7 @@ def matches(tx: Transaction, query: Query) -> bool:
         and (query.stuck is None or tx.stuck == query.stuck)
         and (not query.cause or cause_id(tx) == query.cause)
         and (query.paused is None or tx.paused == query.paused)
+        and (query.scheduled is None or tx.scheduled == query.scheduled)
         and (query.open is None or (tx.due_at is not None) == query.open)
         and (query.created_before is None or tx.created_at < query.created_before)
         and (query.created_after is None or tx.created_at > query.created_after)

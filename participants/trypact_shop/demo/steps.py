@@ -255,9 +255,11 @@ class Demo:
         )
         self._show_endings()
         self._check_settlement()
+        # A transaction can become scheduled, or open again, between two searches.
+        searches = ("--open", "--scheduled", "--open")
         wait_for(
             "every transaction is closed",
-            lambda: not self._cluster.transactions("list", "--open"),
+            lambda: not any(self._cluster.transactions("list", each) for each in searches),
             _SETTLE_TIMEOUT_S,
             0,
         )

@@ -40,8 +40,10 @@ class _TransactionMarkEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Trans
     TRANSACTION_MARK_WAITING: _TransactionMark.ValueType  # 5
     """It waits for a time, for the report of a PENDING operation, or for its initiator."""
     TRANSACTION_MARK_CONFIRMED: _TransactionMark.ValueType  # 6
-    """Also while deliveries are outstanding."""
+    """Also while deliveries are outstanding, unless it is scheduled."""
     TRANSACTION_MARK_CANCELLED: _TransactionMark.ValueType  # 7
+    TRANSACTION_MARK_SCHEDULED: _TransactionMark.ValueType  # 8
+    """It is settled, and only waits for the end of the delay of its deliveries."""
 
 class TransactionMark(_TransactionMark, metaclass=_TransactionMarkEnumTypeWrapper):
     """The progress of a transaction, or the first reason why it needs attention."""
@@ -58,8 +60,10 @@ TRANSACTION_MARK_IN_PROGRESS: TransactionMark.ValueType  # 4
 TRANSACTION_MARK_WAITING: TransactionMark.ValueType  # 5
 """It waits for a time, for the report of a PENDING operation, or for its initiator."""
 TRANSACTION_MARK_CONFIRMED: TransactionMark.ValueType  # 6
-"""Also while deliveries are outstanding."""
+"""Also while deliveries are outstanding, unless it is scheduled."""
 TRANSACTION_MARK_CANCELLED: TransactionMark.ValueType  # 7
+TRANSACTION_MARK_SCHEDULED: TransactionMark.ValueType  # 8
+"""It is settled, and only waits for the end of the delay of its deliveries."""
 Global___TransactionMark: _TypeAlias = TransactionMark  # noqa: Y015
 
 class _AnswerKind:
@@ -317,6 +321,8 @@ class ListTransactionsRequest(_message.Message):
     xid, and those with a label of this value. `waiting=false` omits transactions that only wait
     for a time, a report or their initiator. Its pages can have fewer transactions than
     `page_size`. `cause=ID` finds the stuck transactions with this `Cause.id`.
+    `scheduled=true` finds those that only wait to send a delayed delivery; they match neither
+    `open=true` nor `open=false`.
     """
     command_kind: Global___CommandKind.ValueType
     """Include the `allowed_commands` of this kind, for the preview of a bulk command."""
@@ -949,6 +955,7 @@ class GetActivityResponse(_message.Message):
 
     OPEN_TRANSACTIONS_FIELD_NUMBER: _builtins.int
     STUCK_TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    SCHEDULED_TRANSACTIONS_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
     MEDIAN_DURATION_US_FIELD_NUMBER: _builtins.int
@@ -959,6 +966,8 @@ class GetActivityResponse(_message.Message):
     open_transactions: _builtins.int
     """Unset while the journal cannot be read. Updated every 2 seconds or less often."""
     stuck_transactions: _builtins.int
+    scheduled_transactions: _builtins.int
+    """These are not counted as open."""
     interval_ms: _builtins.int
     median_duration_us: _builtins.int
     """Duration of the transactions that were settled in these intervals; 0 without any."""
@@ -980,6 +989,7 @@ class GetActivityResponse(_message.Message):
         *,
         open_transactions: _builtins.int | None = ...,
         stuck_transactions: _builtins.int | None = ...,
+        scheduled_transactions: _builtins.int | None = ...,
         traffic: _abc.Iterable[Global___Traffic] | None = ...,
         interval_ms: _builtins.int = ...,
         median_duration_us: _builtins.int = ...,
@@ -988,16 +998,20 @@ class GetActivityResponse(_message.Message):
         asynchronous_standbys: _abc.Iterable[_builtins.str] | None = ...,
         problem: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "open_transactions", b"open_transactions", "stuck_transactions", b"stuck_transactions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_scheduled_transactions", b"_scheduled_transactions", "_stuck_transactions", b"_stuck_transactions", "open_transactions", b"open_transactions", "scheduled_transactions", b"scheduled_transactions", "stuck_transactions", b"stuck_transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_stuck_transactions", b"_stuck_transactions", "asynchronous_standbys", b"asynchronous_standbys", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "problem", b"problem", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_scheduled_transactions", b"_scheduled_transactions", "_stuck_transactions", b"_stuck_transactions", "asynchronous_standbys", b"asynchronous_standbys", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "problem", b"problem", "scheduled_transactions", b"scheduled_transactions", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__open_transactions: _TypeAlias = _typing.Literal["open_transactions"]  # noqa: Y015
     _WhichOneofArgType__open_transactions: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions"]  # noqa: Y015
+    _WhichOneofReturnType__scheduled_transactions: _TypeAlias = _typing.Literal["scheduled_transactions"]  # noqa: Y015
+    _WhichOneofArgType__scheduled_transactions: _TypeAlias = _typing.Literal["_scheduled_transactions", b"_scheduled_transactions"]  # noqa: Y015
     _WhichOneofReturnType__stuck_transactions: _TypeAlias = _typing.Literal["stuck_transactions"]  # noqa: Y015
     _WhichOneofArgType__stuck_transactions: _TypeAlias = _typing.Literal["_stuck_transactions", b"_stuck_transactions"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__open_transactions) -> _WhichOneofReturnType__open_transactions | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scheduled_transactions) -> _WhichOneofReturnType__scheduled_transactions | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stuck_transactions) -> _WhichOneofReturnType__stuck_transactions | None: ...
 

@@ -214,3 +214,19 @@ async def test_find_omits_transaction_that_is_no_longer_stuck(journal: Journal) 
 async def test_find_rejects_invalid_cursor(journal: Journal, cursor: str) -> None:
     with pytest.raises(InvalidArgument, match="page_token"):
         await journal.find(Query(), cursor, 10)
+
+
+async def test_scheduled_transaction_is_found_and_not_counted_as_open(journal: Journal) -> None:
+    timer = (BranchSpec("timer", Kind.MESSAGE, "order.expire", delay_ms=60_000),)
+    first, second = created("first", branches=timer), created("second", branches=timer)
+    await store(journal, first, second, paused(second), created("trying"))
+
+    for query, expected in (
+        (Query(scheduled=True), {"first"}),
+        (Query(scheduled=True, participant="order"), {"first"}),
+        (Query(open=True, scheduled=False), {"second", "trying"}),
+        (Query(open=True), {"first", "second", "trying"}),
+    ):
+        assert {tx.xid for tx in (await journal.find(query, "", 10)).transactions} == expected
+    backlog = await journal.backlog()
+    assert (backlog.scheduled, sum(group.count for group in backlog.open)) == (1, 2)

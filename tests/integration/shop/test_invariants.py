@@ -63,8 +63,7 @@ def sold(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[
         for name, cancelled in (("paid", False), ("paid-late", True)):
             request = orders.simple(name, buyer=1, money_paid_cents=0)
             answers.add(request, pay(cluster, orders.place(cluster, request), cancelled))
-        # The timers of the two orders stay open.
-        wait_for("all is done", lambda: len(cluster.transactions("list", "--open")) == 2, 20)
+        wait_for("all is done", lambda: not cluster.transactions("list", "--open"), 20)
         invariants.wait_for_warehouses(cluster)
         yield Sold(cluster, folder, answers)
         cluster.close()

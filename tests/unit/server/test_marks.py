@@ -43,10 +43,11 @@ def test_transaction_that_waits_for_its_initiator_or_a_report_is_waiting() -> No
     assert mark(pending) == "WAITING"
 
 
-def test_confirmed_transaction_with_a_delayed_delivery_waits_until_the_delivery_fails() -> None:
+def test_transaction_with_a_delayed_delivery_is_scheduled_until_it_is_sent() -> None:
     scenario = Scenario(STOCK, REMINDER).confirmed_tries()
     scenario.answers("stock", Operation.CONFIRM, Ok())
-    assert mark(scenario) == "CONFIRMED"
+    assert mark(scenario) == "SCHEDULED"
+    assert "It is scheduled, and sends mail.send in 59 minutes." in scenario.explain_after(1)
 
     scenario.apply(TimerFired(), after_s=3_600)
     scenario.answers("reminder", Operation.DELIVER, Unknown("gone"))

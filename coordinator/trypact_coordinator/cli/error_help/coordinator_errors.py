@@ -221,7 +221,8 @@ COORDINATOR_ERRORS = {
     ),
     "PARTICIPANT_IN_USE": ErrorHelp(
         "caller",
-        "Stop its instances, and wait until `trypact tx list --participant NAME --open` is empty.",
+        "Stop its instances, and wait until `trypact tx list --participant NAME --open` is empty. "
+        "Check `--scheduled` too.",
         "`trypact participant remove` removes only participants that nothing needs. A live "
         "instance would register again, and an open transaction still calls the participant.",
         "'inventory' has live instances: inventory-1",

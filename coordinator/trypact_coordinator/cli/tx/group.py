@@ -61,7 +61,8 @@ for _command in (*COMMANDS, bulk):
 @click.option("--stuck", is_flag=True, help="Stuck: an operator is needed.")
 @click.option("--cause", metavar="ID", help="Stuck with this cause; see `tx causes`.")
 @click.option("--paused", is_flag=True, help="Paused by an operator.")
-@click.option("--open", "open_", is_flag=True, help="Open: not settled, or with deliveries left.")
+@click.option("--open", "open_", is_flag=True, help="Open: neither closed nor scheduled.")
+@click.option("--scheduled", is_flag=True, help="Scheduled: only delayed deliveries are left.")
 @click.option("--since", type=duration_ms, metavar="DURATION", help="Started within, such as 1h.")
 @click.option(
     "--older-than", type=duration_ms, metavar="DURATION", help="Started longer ago than this."
@@ -96,6 +97,7 @@ def _filter(
     cause: str | None,
     paused: bool,
     open_: bool,
+    scheduled: bool,
     since: int | None,
     older_than: int | None,
 ) -> str:
@@ -120,7 +122,7 @@ def _filter(
         "cause": cause,
     }
     terms += [f"{key}={quoted(value)}" for key, value in texts.items() if value is not None]
-    flags = {"stuck": stuck, "paused": paused, "open": open_}
+    flags = {"stuck": stuck, "paused": paused, "open": open_, "scheduled": scheduled}
     terms += [f"{key}=true" for key, given in flags.items() if given]
     ages = {"newer_than": since, "older_than": older_than}
     terms += [f"{key}={write_ms(age)}" for key, age in ages.items() if age is not None]

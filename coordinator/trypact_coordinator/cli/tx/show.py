@@ -59,7 +59,12 @@ def _print_headline(tx: Any, now: int) -> None:
     state = views.state_name(summary.state)
     line = Text.assemble((summary.xid, "bold"), ("  " + summary.name if summary.name else ""))
     line.append(f"  {state}", style_of(state))
-    for flag, is_set in (("STUCK", bool(summary.stuck_reason)), ("PAUSED", summary.paused)):
+    flags = {
+        "STUCK": bool(summary.stuck_reason),
+        "PAUSED": summary.paused,
+        "SCHEDULED": views.mark_name(summary.mark) == "SCHEDULED",
+    }
+    for flag, is_set in flags.items():
         if is_set:
             line.append(f"  {flag}", style_of(flag))
     print_rich(line)

@@ -14,6 +14,7 @@ FILTER_KEYS = frozenset(
         "cause",
         "paused",
         "open",
+        "scheduled",
         "older_than",
         "newer_than",
     }

@@ -18,6 +18,7 @@ VIEWS = {
     "all": ("All", ""),
     "stuck": ("Stuck", "stuck=true"),
     "open": ("Open", "open=true"),
+    "scheduled": ("Scheduled", "scheduled=true"),
     "paused": ("Paused", "paused=true AND open=true"),
     "cancelled": ("Cancelled", "state=CANCELLED"),
     "hour": ("Last hour", "newer_than=1h"),

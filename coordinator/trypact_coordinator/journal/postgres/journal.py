@@ -414,6 +414,7 @@ def _columns(prefix: str, rows: Sequence[Row]) -> dict[str, Value]:
         f"{prefix}_settled_at": number_array([row.settled_at for row in rows]),
         f"{prefix}_cause": text_array([row.cause for row in rows]),
         f"{prefix}_paused": bool_array([row.paused for row in rows]),
+        f"{prefix}_scheduled": bool_array([row.scheduled for row in rows]),
         f"{prefix}_progress": ByteaArray([row.progress for row in rows]),
         f"{prefix}_spec": ByteaArray([row.spec for row in rows]),
         f"{prefix}_participants": nested_text_array([row.participants for row in rows]),

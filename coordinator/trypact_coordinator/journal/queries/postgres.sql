@@ -20,12 +20,12 @@ lease AS (
 inserted AS (
     INSERT INTO transactions (
         xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress,
-        created_at, spec, name, initiator, participants, labels, shard
+        created_at, spec, name, initiator, participants, labels, scheduled, shard
     )
     SELECT
         b.xid, b.version, b.epoch, b.write_id, b.state, b.due_at, b.settled_at, b.cause, b.paused,
         b.progress, b.created_at, b.spec, b.name, b.initiator, b.participants::text[],
-        b.labels::text[],
+        b.labels::text[], b.scheduled,
         %(insert_shard)s::bigint
     FROM lease, unnest(
         %(insert_xid)s::text[], %(insert_version)s::bigint[], %(insert_epoch)s::bigint[],
@@ -33,10 +33,10 @@ inserted AS (
         %(insert_settled_at)s::bigint[], %(insert_cause)s::text[], %(insert_paused)s::boolean[],
         %(insert_progress)b::bytea[], %(insert_created_at)s::bigint[], %(insert_spec)b::bytea[],
         %(insert_name)s::text[], %(insert_initiator)s::text[], %(insert_participants)s::text[],
-        %(insert_labels)s::text[]
+        %(insert_labels)s::text[], %(insert_scheduled)s::boolean[]
     ) AS b (
         xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress,
-        created_at, spec, name, initiator, participants, labels
+        created_at, spec, name, initiator, participants, labels, scheduled
     )
     WHERE NOT EXISTS (SELECT FROM outcomes o WHERE o.xid = b.xid OFFSET 0)
     ON CONFLICT (xid) DO NOTHING
@@ -49,15 +49,16 @@ updated AS (
         version = n.version, epoch = n.epoch, write_id = n.write_id, state = n.state,
         due_at = n.due_at, settled_at = n.settled_at, cause = n.cause, paused = n.paused,
         progress = n.progress, spec = coalesce(n.spec, t.spec),
-        participants = coalesce(n.participants::text[], t.participants)
+        participants = coalesce(n.participants::text[], t.participants), scheduled = n.scheduled
     FROM lease, unnest(
         %(update_xid)s::text[], %(update_version)s::bigint[], %(update_epoch)s::bigint[],
         %(update_write_id)s::bigint[], %(update_state)s::smallint[], %(update_due_at)s::bigint[],
         %(update_settled_at)s::bigint[], %(update_cause)s::text[], %(update_paused)s::boolean[],
-        %(update_progress)b::bytea[], %(update_spec)b::bytea[], %(update_participants)s::text[]
+        %(update_progress)b::bytea[], %(update_spec)b::bytea[], %(update_participants)s::text[],
+        %(update_scheduled)s::boolean[]
     ) AS n (
         xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress, spec,
-        participants
+        participants, scheduled
     )
     WHERE t.xid = ANY (ARRAY[n.xid]) AND t.version = n.version - 1
     RETURNING 1
@@ -355,12 +356,12 @@ SELECT t.xid, spec, progress, t.created_at FROM page, transactions t
 WHERE t.xid = ANY (ARRAY[page.xid]) ORDER BY page.created_at DESC, page.xid DESC;
 
 -- name: count_open
-SELECT state, count(*), min(created_at) FROM transactions
-WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
+SELECT scheduled, state, count(*), min(created_at) FROM transactions
+WHERE due_at IS NOT NULL GROUP BY state, scheduled ORDER BY state;
 
 -- name: count_open_by_coordinator
 SELECT s.holder, count(*) FROM transactions t JOIN shards s ON s.id = ANY (ARRAY[t.shard])
-WHERE t.due_at IS NOT NULL GROUP BY s.holder;
+WHERE t.due_at IS NOT NULL AND NOT t.scheduled GROUP BY s.holder;
 
 -- name: count_stuck
 SELECT count(*) FROM transactions WHERE cause IS NOT NULL;
@@ -484,7 +485,7 @@ ORDER BY xid LIMIT 10;
 -- name: rows_after
 SELECT
     xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, cause, paused,
-    labels, participants, spec, progress
+    scheduled, labels, participants, spec, progress
 FROM transactions WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 
 -- name: share_lock
@@ -512,11 +513,11 @@ WHERE xid > %(after)s ORDER BY xid LIMIT %(limit)s;
 -- name: copy_transaction
 INSERT INTO transactions (
     xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, cause, paused,
-    labels, participants, spec, progress, initiator, shard
+    scheduled, labels, participants, spec, progress, initiator, shard
 ) VALUES (
     %(xid)s, %(name)s, %(state)s, %(version)s, %(epoch)s, 0, %(due_at)s, %(created_at)s,
-    %(settled_at)s, %(cause)s, %(paused)s, %(labels)s::text[], %(participants)s::text[],
-    %(spec)s, %(progress)s, %(initiator)s, 0
+    %(settled_at)s, %(cause)s, %(paused)s, %(scheduled)s, %(labels)s::text[],
+    %(participants)s::text[], %(spec)s, %(progress)s, %(initiator)s, 0
 );
 
 -- name: copy_outcome

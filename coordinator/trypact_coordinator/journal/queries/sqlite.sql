@@ -6,10 +6,11 @@
 -- name: create_batch_view
 CREATE TEMP VIEW batch (
     xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress, spec,
-    participants, created_at, name, initiator, labels
+    participants, created_at, name, initiator, labels, scheduled
 ) AS
 SELECT
-    NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL;
+    NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+    NULL;
 
 -- name: create_check_term
 CREATE TEMP TRIGGER check_term INSTEAD OF INSERT ON batch WHEN NEW.xid IS NULL
@@ -23,12 +24,12 @@ CREATE TEMP TRIGGER insert_transaction INSTEAD OF INSERT ON batch WHEN NEW.versi
 BEGIN
     INSERT INTO transactions (
         xid, version, epoch, write_id, state, due_at, settled_at, cause, paused, progress, spec,
-        participants, created_at, name, initiator, labels
+        participants, created_at, name, initiator, labels, scheduled
     )
     SELECT
         NEW.xid, NEW.version, NEW.epoch, NEW.write_id, NEW.state, NEW.due_at, NEW.settled_at,
         NEW.cause, NEW.paused, NEW.progress, NEW.spec, NEW.participants, NEW.created_at, NEW.name,
-        NEW.initiator, NEW.labels
+        NEW.initiator, NEW.labels, NEW.scheduled
     WHERE NOT EXISTS (SELECT 1 FROM outcomes WHERE xid = NEW.xid)
     ON CONFLICT (xid) DO NOTHING;
     INSERT INTO labels (label, created_at, xid)
@@ -43,7 +44,7 @@ BEGIN
         version = NEW.version, epoch = NEW.epoch, write_id = NEW.write_id, state = NEW.state,
         due_at = NEW.due_at, settled_at = NEW.settled_at, cause = NEW.cause,
         paused = NEW.paused, progress = NEW.progress, spec = coalesce(NEW.spec, spec),
-        participants = coalesce(NEW.participants, participants)
+        participants = coalesce(NEW.participants, participants), scheduled = NEW.scheduled
     WHERE xid = NEW.xid AND version = NEW.version - 1;
 END;
 
@@ -156,8 +157,8 @@ FROM page CROSS JOIN transactions AS t ON t.xid = page.xid
 ORDER BY t.created_at DESC, t.xid DESC;
 
 -- name: count_open
-SELECT state, count(*), min(created_at) FROM transactions INDEXED BY transactions_due
-WHERE due_at IS NOT NULL GROUP BY state ORDER BY state;
+SELECT scheduled, state, count(*), min(created_at) FROM transactions INDEXED BY transactions_due
+WHERE due_at IS NOT NULL GROUP BY state, scheduled ORDER BY state;
 
 -- name: count_stuck
 SELECT count(*) FROM transactions INDEXED BY transactions_stuck WHERE cause IS NOT NULL;
@@ -223,7 +224,7 @@ VALUES (:version, :name, CAST(round((julianday('now') - 2440587.5) * 86400000) A
 -- name: rows_after
 SELECT
     xid, name, initiator, state, version, epoch, due_at, created_at, settled_at, cause, paused,
-    labels, participants, spec, progress
+    scheduled, labels, participants, spec, progress
 FROM transactions WHERE xid > :after ORDER BY xid LIMIT :limit;
 
 -- name: outcomes_after
@@ -233,10 +234,10 @@ WHERE xid > :after ORDER BY xid LIMIT :limit;
 -- name: copy_transaction
 INSERT INTO transactions (
     xid, name, state, version, epoch, write_id, due_at, created_at, settled_at, cause, paused,
-    labels, participants, spec, progress, initiator
+    scheduled, labels, participants, spec, progress, initiator
 ) VALUES (
     :xid, :name, :state, :version, :epoch, 0, :due_at, :created_at, :settled_at, :cause,
-    :paused, :labels, :participants, :spec, :progress, :initiator
+    :paused, :scheduled, :labels, :participants, :spec, :progress, :initiator
 );
 
 -- name: copy_outcome

@@ -63,7 +63,7 @@ def _statement(rows: int) -> str:
 
 
 def _term_values(epoch: int) -> tuple[_Value, ...]:
-    return (None, None, epoch, *[None] * 13)
+    return (None, None, epoch, *[None] * 14)
 
 
 def _row_values(row: Row) -> tuple[_Value, ...]:
@@ -84,4 +84,5 @@ def _row_values(row: Row) -> tuple[_Value, ...]:
         row.name,
         row.initiator,
         encode_labels(row.labels),
+        row.scheduled,
     )

@@ -123,6 +123,7 @@ def _read_page(connection: sqlite3.Connection, path: Path, after: str) -> list[A
 
 def _to_stored_row(row: tuple[Any, ...]) -> StoredRow:
     """Convert a row of `rows_after`: SQLite has neither booleans nor arrays."""
-    *head, paused, labels, participants, spec, progress = row
-    converted = (*head, bool(paused), json.loads(labels), participants.split(), spec, progress)
+    *head, paused, scheduled, labels, participants, spec, progress = row
+    flags = bool(paused), bool(scheduled)
+    converted = (*head, *flags, json.loads(labels), participants.split(), spec, progress)
     return msgspec.convert(converted, StoredRow)

@@ -44,6 +44,8 @@ def parse_filter(text: str, now: int) -> Query:
         # Clients join filters, which may have a term in common.
         if fields.setdefault(name, parsed) != parsed:
             raise InvalidArgument("filter", f"has {key.partition('.')[0]} twice")
+    if fields.get("open") and fields.setdefault("scheduled", False):
+        raise InvalidArgument("filter", "has open=true and scheduled=true", "one of them")
     return Query(**fields)
 
 
@@ -151,6 +153,7 @@ _KEYS: dict[str, tuple[str, _Parser]] = {
     "cause": ("cause", _text),
     "paused": ("paused", _boolean),
     "open": ("open", _boolean),
+    "scheduled": ("scheduled", _boolean),
     "older_than": ("created_before", _time_before),
     "newer_than": ("created_after", _time_before),
     "text": ("text", _text),

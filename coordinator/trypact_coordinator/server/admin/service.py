@@ -134,7 +134,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             page = await self._coordinator.find(query, cursor, limit - len(found))
             for number, tx in enumerate(page.transactions, 1):
                 if query.due_before is None or not is_waiting(tx, blocking_branches(tx)):
-                    found.append(summary(tx))
+                    found.append(summary(tx, self._coordinator.clock.now()))
                     if command_kind:
                         self._add_commands(found[-1], tx, command_kind)
                 if number % ROWS_IN_TURN == 0:
@@ -174,7 +174,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             current_caller().require(PAYLOADS)
             entry = audit_entry(self._coordinator, context, "read payloads", tx.xid)
             await self._coordinator.audit.write(entry)
-        transaction = detail(tx)
+        transaction = detail(tx, now)
         self._add_commands(transaction.summary, tx)
         if request.include_payloads:
             for shown, branch in zip(transaction.branches, tx.branches, strict=True):
@@ -233,6 +233,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         if backlog is not None:
             response.open_transactions = sum(group.count for group in backlog.open)
             response.stuck_transactions = backlog.stuck
+            response.scheduled_transactions = backlog.scheduled
         return response
 
     async def RetryTransaction(
@@ -300,7 +301,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         actor = current_caller().name or request.actor or ACTOR_DEFAULT
         event = command(actor=actor, reason=request.reason, audit=entry, **fields)
         tx = await self._coordinator.run_operator_command(wire.xid_of(request.xid), event)
-        return detail(tx)
+        return detail(tx, self._coordinator.clock.now())
 
     async def PingParticipant(
         self, request: admin_pb2.PingParticipantRequest, context: object
@@ -380,7 +381,7 @@ def _filter_hash(filter_: str) -> bytes:
 # ---------------------------------------------------------------- messages
 
 
-def summary(tx: Transaction) -> admin_pb2.TransactionSummary:
+def summary(tx: Transaction, now: int = 0) -> admin_pb2.TransactionSummary:
     """Convert a transaction for a list."""
     blocking = blocking_branches(tx)
     return admin_pb2.TransactionSummary(
@@ -396,7 +397,7 @@ def summary(tx: Transaction) -> admin_pb2.TransactionSummary:
         labels=dict(tx.spec.labels),
         branches=len(tx.branches),
         waiting_for=branch_detail(tx, blocking[0]) if blocking else None,
-        headline=headline(tx, blocking),
+        headline=headline(tx, blocking, now),
         mark=mark_of(tx, blocking),
     )
 
@@ -424,11 +425,11 @@ def branch_detail(tx: Transaction, branch: Branch) -> admin_pb2.BranchDetail:
     )
 
 
-def detail(tx: Transaction) -> admin_pb2.TransactionDetail:
+def detail(tx: Transaction, now: int = 0) -> admin_pb2.TransactionDetail:
     """Convert a transaction with its branches and timeline."""
     why = tx.cancellation
     return admin_pb2.TransactionDetail(
-        summary=summary(tx),
+        summary=summary(tx, now),
         decision=wire.number(tx.decision),
         reason=cancel_reason(tx),
         cancel_cause=wire.number(why.cause if why else None),

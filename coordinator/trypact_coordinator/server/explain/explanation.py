@@ -35,6 +35,7 @@ from trypact_coordinator.server.explain.progress import (
     first_failure_at,
     incomplete_branches,
     next_attempt_at,
+    next_delivery,
     plural,
 )
 from trypact_coordinator.text import one_line
@@ -151,6 +152,8 @@ def _outcome(tx: Transaction, now: int) -> str:
     duration = in_words(tx.settled_at - tx.created_at)
     when = f"{_ago(tx.settled_at, now)}, {duration} after it started"
     incomplete = _incomplete_summary(tx)
+    if tx.scheduled:
+        incomplete = f"{incomplete} It is scheduled, and {next_delivery(tx, now)}.".lstrip()
     if tx.state is State.CONFIRMED:
         return f"was confirmed {when}. {incomplete or 'All its branches are done.'}"
     undone = incomplete or "All its reservations were released."

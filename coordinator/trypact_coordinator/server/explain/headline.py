@@ -19,17 +19,24 @@ from trypact_coordinator.durations import in_words
 from trypact_coordinator.server.explain.progress import (
     failed_calls,
     incomplete_branches,
+    next_delivery,
 )
 from trypact_coordinator.text import one_line
 
 
-def headline(tx: Transaction, blocking: Sequence[Branch]) -> str:
+def headline(tx: Transaction, blocking: Sequence[Branch], now: int = 0) -> str:
     """Return what happened to a transaction, or what it waits for.
 
     Args:
         tx: the transaction.
         blocking: its `blocking_branches`.
+        now: the journal's time; by default the time at which the transaction was settled.
     """
+    text = _state(tx, blocking)
+    return f"{text}; {next_delivery(tx, now or tx.settled_at)}" if tx.scheduled else text
+
+
+def _state(tx: Transaction, blocking: Sequence[Branch]) -> str:
     if tx.frozen:
         return f"Frozen: {one_line(tx.frozen)}"
     if disagreement := dispute(tx):

@@ -21,6 +21,7 @@ from trypact_coordinator.core.transaction import (
     State,
     Transaction,
 )
+from trypact_coordinator.durations import in_words
 
 
 def next_attempt_at(tx: Transaction, branch: Branch) -> int:
@@ -87,6 +88,8 @@ def mark_of(tx: Transaction, blocking: Sequence[Branch]) -> admin_pb2.Transactio
     """
     if tx.stuck:
         return admin_pb2.TRANSACTION_MARK_STUCK
+    if tx.scheduled:
+        return admin_pb2.TRANSACTION_MARK_SCHEDULED
     if tx.state is State.CONFIRMED:
         return admin_pb2.TRANSACTION_MARK_CONFIRMED
     if tx.state is State.CANCELLED:
@@ -127,13 +130,24 @@ def incomplete_branches(tx: Transaction) -> list[str]:
     undelivered = states.count(BranchState.UNDELIVERED)
     skipped = states.count(BranchState.SKIPPED)
     parts = []
-    if pending:
+    if pending and not tx.scheduled:
         parts.append(f"{plural(pending, 'delivery is', 'deliveries are')} pending")
     if undelivered:
         parts.append(f"{plural(undelivered, 'delivery', 'deliveries')} failed permanently")
     if skipped:
         parts.append(f"{plural(skipped, 'branch was', 'branches were')} skipped by an operator")
     return parts
+
+
+def next_delivery(tx: Transaction, now: int) -> str:
+    """Describe the next call of a scheduled transaction: "sends order.expire in 14 minutes"."""
+    unsent = {branch.spec.id: branch for branch in tx.branches if branch.state not in SETTLED}
+    timed = [branch for branch in unsent.values() if unsent.keys().isdisjoint(branch.spec.after)]
+    first = min(timed, key=lambda branch: branch.due_at)
+    when = f"in {in_words(first.due_at - now)}" if first.due_at > now else "now"
+    more = len(unsent) - 1
+    others = f", then {plural(more, 'more delivery', 'more deliveries')}" if more else ""
+    return f"sends {first.spec.action} {when}{others}"
 
 
 def plural(number: int, one: str, many: str) -> str:

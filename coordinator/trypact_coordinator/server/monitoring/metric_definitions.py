@@ -59,8 +59,8 @@ METRICS = {
     ),
     "trypact_open_transactions": Metric(
         MetricType.GAUGE,
-        "Transactions that are not closed, by state. Those in the states confirmed and cancelled "
-        "are settled and have pending deliveries.",
+        "Transactions that are neither closed nor scheduled, by state. Those in the states "
+        "confirmed and cancelled are settled and have pending deliveries.",
         ("state",),
     ),
     "trypact_oldest_open_transaction_age_seconds": Metric(

@@ -42,6 +42,8 @@ CREATE TABLE transactions (
     -- The id of the cause; NULL unless the transaction is stuck.
     cause text COLLATE "C",
     paused boolean NOT NULL,
+    -- Only delayed deliveries remain, and none was sent.
+    scheduled boolean NOT NULL DEFAULT false,
     -- Each label is "key value".
     labels text[] NOT NULL,
     participants text[] NOT NULL,

@@ -36,6 +36,8 @@ CREATE TABLE transactions (
     -- The id of the cause; NULL unless the transaction is stuck.
     cause TEXT,
     paused INTEGER NOT NULL CHECK (paused IN (0, 1)),
+    -- Only delayed deliveries remain, and none was sent.
+    scheduled INTEGER NOT NULL DEFAULT 0 CHECK (scheduled IN (0, 1)),
     -- A JSON array of "key value".
     labels TEXT NOT NULL CHECK (json_type(labels) = 'array'),
     -- Names, with a space before and after each.
