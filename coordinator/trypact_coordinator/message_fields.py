@@ -64,3 +64,20 @@ def failure_name(number: int) -> str:
 def audit_row_name(row: Any) -> str:
     """Return the position of a row or a problem of the audit log, such as `3.17`."""
     return f"{row.chain}.{row.number}"
+
+
+_ANSWER_TEXTS = {
+    "OK": "succeeded",
+    "REFUSED": "refused",
+    "FAILED": "rejected",
+    "RETRY": "postponed",
+    "PENDING": "accepted",
+}
+
+
+def event_text(entry: Any) -> str:
+    """Return the event of a timeline entry for a reader: "Try failed" for "try unknown"."""
+    if not (entry.operation and entry.answer):
+        return str(entry.event)
+    result = _ANSWER_TEXTS.get(answer_name(entry.answer), "failed")
+    return f"{operation_name(entry.operation).capitalize()} {result}"

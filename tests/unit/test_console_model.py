@@ -99,7 +99,7 @@ def test_waterfall_shows_compensation_in_reverse_order() -> None:
 
     rows = waterfall(detail(scenario.tx), scenario.now).rows
 
-    assert [row.tone for row in rows] == [Tone.OK, Tone.OK, Tone.REFUSED]
+    assert [row.tone for row in rows] == [Tone.CANCELLED, Tone.CANCELLED, Tone.REFUSED]
     cancel = rows[0].bars[-1]
     assert (cancel.end - cancel.start, rows[2].error) == (SECOND, "no")
 

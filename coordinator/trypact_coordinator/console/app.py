@@ -20,6 +20,7 @@ from trypact_coordinator.console.guard import FormToken, Guard
 from trypact_coordinator.console.pages.audit import audit, download_audit
 from trypact_coordinator.console.pages.bulk import control_bulk, preview_bulk, show_bulk
 from trypact_coordinator.console.pages.command import run_command, show_command
+from trypact_coordinator.console.pages.history import history
 from trypact_coordinator.console.pages.overview import overview
 from trypact_coordinator.console.pages.participants import participants
 from trypact_coordinator.console.pages.sign_in import show_sign_in, sign_in, sign_out
@@ -62,6 +63,7 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
         routes=[
             route("/", overview),
             route("/transactions", transactions),
+            route("/history", history),
             route("/transaction", transaction),
             route("/transaction", transaction, "POST"),
             route("/command/{name}", show_command),

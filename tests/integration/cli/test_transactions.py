@@ -216,7 +216,7 @@ async def test_tx_watch_prints_timeline_until_closed(harness: Harness) -> None:
     assert (watching.returncode, err) == (0, b"")
     events = [b" ".join(line.split()[1:3]) for line in out.splitlines()]
     assert b"decided confirm" in events
-    assert events[-1] == b"deliver ok"
+    assert events[-1] == b"Deliver succeeded"
 
 
 async def test_tx_output_removes_terminal_control_characters(harness: Harness) -> None:

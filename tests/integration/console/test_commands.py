@@ -20,7 +20,7 @@ async def test_skip_branch_settles_a_stuck_transaction(browser: Browser, stuck: 
     assert response.status_code == 303
     page = await browser.open(response.headers["location"])
     assert "The branch was skipped." in page
-    assert "skipped money ada: refunded by hand" in page
+    assert "skipped (branch money) ada: refunded by hand" in page
     assert "is not possible" in await browser.open(SKIP, 409)
 
 

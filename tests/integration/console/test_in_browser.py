@@ -234,6 +234,7 @@ async def test_pages_are_accessible_and_fit_the_window(
         f"/command/skip-branch?branch=money&xid={xid}",
         f"/transaction?xid={xid}#payloads",
         f"/bulk?command=skip-branch&xid={xid}",
+        "/history?label=order&value=17",
         "/participants",
         "/audit",
         "/sign-in",

@@ -7,9 +7,12 @@ import grpc
 import pytest
 from trypact.v1 import registry_pb2
 from trypact_coordinator.console import admin_api
-from trypact_coordinator.console.pages import overview
+from trypact_coordinator.console.pages import history, overview
+from trypact_coordinator.core.events import Inspected, Recovered
+from trypact_coordinator.core.transaction import FenceStatus
 
-from tests.integration.console.conftest import Browser, text_of
+from tests.integration.cli.process import run
+from tests.integration.console.conftest import Browser, execute_until_stuck, text_of
 from tests.integration.server.harness import TCC, Harness, branch
 from tests.integration.server.scripted_participant import aborts, refuses
 
@@ -88,7 +91,67 @@ async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> Non
     assert page.startswith(f"Transactions {stuck} Stuck inventory refused Confirm: card 4711")
     assert "This operation must not be refused, so an operator is needed." in page
     assert "Skip branch money inventory is not called again for Confirm of money" in page
-    assert "confirm refused money card 4711 has expired" in page
+    assert "Confirm refused (branch money) card 4711 has expired" in page
+
+
+async def test_history_shows_a_label_oldest_first_and_names_what_is_missing(
+    harness: Harness, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.participant.on("no", "Try", refuses("sold_out"))
+    await execute_until_stuck(harness, "first", labels={"order": "17"})
+    await harness.execute(branch("no"), xid="second", labels={"order": "17"})
+    await harness.execute(branch(), xid="other", labels={"order": "18"})
+    await harness.coordinator.writer.flush()
+
+    address = (await browser.client.get("/transactions?q=17")).headers["location"]
+    page = await browser.open(address)
+    assert page.startswith("Transactions History of order 17 first is stuck")
+    assert page.index("card 4711 has expired") < page.index("inventory refused: sold_out")
+    assert "other" not in page
+    listing = ("tx", "list", "--label", "order=17", "--oldest-first", "-o", "ids")
+    assert (await run(*listing, server=harness.server.address)).out == "first\nsecond\n"
+
+    monkeypatch.setattr(history, "PAGE_SIZE", 1)
+    page = await browser.open(address)
+    assert "first is stuck and needs an operator. This page has only 1 transaction." in page
+
+
+@pytest.mark.long
+async def test_waterfall_counts_the_failures_of_each_operation(
+    harness: Harness, browser: Browser
+) -> None:
+    harness.participant.on("b", "Try", aborts(grpc.StatusCode.INTERNAL, "a bug"))
+    failing = branch()
+    failing.attempts_max = 2
+    await harness.execute(failing, xid="x")
+
+    assert "Try failed ×2 Cancel" in await browser.open("/transaction?xid=x")
+
+
+async def test_contradicted_transaction_shows_both_sides(
+    harness: Harness, browser: Browser
+) -> None:
+    await harness.execute(branch("money"), xid="x")
+    await harness.coordinator._driver.request("x", Inspected((("money", FenceStatus.CANCELLED),)))
+
+    page = await browser.open("/transaction?xid=x")
+
+    assert page.startswith("Transactions x Stuck")
+    assert "money is CONFIRMED in the journal and CANCELLED at inventory" in page
+
+
+async def test_transaction_in_doubt_shows_both_sides(harness: Harness, browser: Browser) -> None:
+    await harness.begin("x")
+    await harness.try_(branch("money"), xid="x")
+    driver = harness.coordinator._driver
+    driver.start_term(driver.epoch, lost_epoch=driver.epoch)
+    await driver.request("x", Recovered(driver.epoch))
+    await driver.request("x", Inspected(()))
+
+    page = await browser.open("/transaction?xid=x")
+
+    assert page.startswith("Transactions x Stuck")
+    assert "money is TRIED in the journal and not known at inventory" in page
 
 
 async def test_unknown_transaction_returns_404(browser: Browser) -> None:

@@ -129,6 +129,9 @@ async def test_viewer_cannot_run_commands(
     await harness.transactions.Begin(begin, metadata=metadata)
 
     await sign_in(browser, secrets["viewer"])
+    page = await browser.open("/transaction?xid=x")
+    assert "Commands need a token with the scope operator" in page
+    assert "Show payloads" not in page
     refused = await browser.submit("/command/cancel?xid=x", reason="r")
     assert "scope" in text_of(refused.text)
     browser.client.cookies.clear()

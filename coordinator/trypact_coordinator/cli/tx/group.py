@@ -69,17 +69,19 @@ for _command in (*COMMANDS, bulk):
 )
 @click.option("--filter", "filter_", metavar="FILTER", help="Such as: state=TRYING AND stuck=true.")
 @click.option("--limit", type=click.IntRange(1), default=50, help="Maximum number. [default 50]")
+@click.option("--oldest-first", is_flag=True, help="Print the same transactions in reverse order.")
 @output_option
 @remote_options
 def list_(
     output: Format, server: str, timeout: int, limit: int, filter_: str | None, **terms: Any
 ) -> None:
     """List transactions that match all given conditions, newest first."""
+    step = -1 if terms.pop("oldest_first") else 1
     text = _filter(filter_, **terms)
     with connected(server, timeout) as remote:
         rows, now = search(remote, text, limit)
     more = len(rows) > limit
-    _print_summaries(output, rows[:limit], now)
+    _print_summaries(output, rows[:limit][::step], now)
     if more:
         click.echo(f"More transactions match. Use --limit {limit * 10} to list more.", err=True)
 

@@ -14,11 +14,11 @@ from trypact_coordinator.cli.output import (
     style_of,
 )
 from trypact_coordinator.durations import briefly
-from trypact_coordinator.message_fields import answer_name, entry_kind_name
+from trypact_coordinator.message_fields import answer_name, entry_kind_name, event_text
 from trypact_coordinator.text import one_line
 
 _SIGNS = {
-    "CONFIRMED": "●", "DELIVERED": "●", "CANCELLED": "●", "NOT_NEEDED": "○", "REGISTERED": "○",
+    "CONFIRMED": "●", "DELIVERED": "●", "CANCELLED": "⊘", "NOT_NEEDED": "○", "REGISTERED": "○",
     "REFUSED": "✕", "UNDELIVERED": "✕", "SKIPPED": "◇",
 }  # fmt: skip
 _IN_PROGRESS = "◐"
@@ -78,7 +78,6 @@ def _print_headline(tx: Any, now: int) -> None:
     elif not tx.HasField("decided_at"):
         facts.append("decided by its pivot")
     facts.append("interactive" if tx.interactive else "one-shot")
-    facts.append(f"version {tx.version}, epoch {tx.epoch}")
     facts += [f"{key}={one_line(value)}" for key, value in sorted(summary.labels.items())]
     print_rich(Text(" · ".join(facts), "dim"))
 
@@ -133,7 +132,7 @@ def _print_timeline(tx: Any) -> None:
         style = _entry_style(entry)
         table.add_row(
             _offset(at),
-            Text(entry.event, style),
+            Text(event_text(entry), style),
             Text(entry.branch_id),
             Text(one_line(entry.detail)),
         )
@@ -153,7 +152,7 @@ def print_new_entries(tx: Any, printed: int) -> int:
     # A timeline beyond its limit drops entries from its middle and becomes shorter.
     for entry in tx.timeline[min(printed, len(tx.timeline)) :]:
         line = Text(f"{_offset(views.micros(entry, 'at') - started):>9}  ")
-        line.append(f"{entry.event:<15}", _entry_style(entry))
+        line.append(f"{event_text(entry):<17}", _entry_style(entry))
         line.append(f"  {entry.branch_id}  {one_line(entry.detail)}")
         print_rich(line)
     return len(tx.timeline)

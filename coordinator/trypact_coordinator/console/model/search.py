@@ -1,6 +1,7 @@
 """Translates the text of the search field into filters of the admin API."""
 
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 # Terms with these keys are filters of the admin API. All other keys are labels.
@@ -54,6 +55,18 @@ class Search:
         if value:
             found.append(f"label.{quoted(key)}={quoted(value)}")
         return [" AND ".join([*self.filters, term]) for term in found]
+
+    def labels_among(self, found: Iterable[Mapping[str, str]]) -> list[tuple[str, str]]:
+        """Return the keys and values that the search names, among the labels of its results."""
+        return sorted(
+            {
+                (key, value)
+                for labels in found
+                for key, value in labels.items()
+                if (self.words and self.words in (value, f"{key} {value}"))
+                or f"label.{quoted(key)}={quoted(value)}" in self.filters
+            }
+        )
 
 
 def parse_search(text: str) -> Search:

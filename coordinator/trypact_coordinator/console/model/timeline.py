@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.message_fields import micros
+from trypact_coordinator.message_fields import event_text, micros
 
 
 @dataclass
@@ -21,17 +21,25 @@ class Line:
 
 
 def combine_repeated(timeline: Iterable[admin_pb2.TimelineEntry]) -> list[Line]:
-    """Return the timeline with one line for consecutive entries that differ only in their time."""
+    """Return the timeline with one line for repeated entries that differ only in their time.
+
+    Answers of other branches may lie between them, because branches are retried in parallel.
+    """
     lines: list[Line] = []
+    # The last line of each branch since the last entry that was not an answer.
+    latest: dict[str, Line] = {}
     for entry in timeline:
         at = micros(entry, "at")
-        line = Line(at, at, entry.event, entry.branch_id, entry.detail)
-        last = lines[-1] if lines else None
+        line = Line(at, at, event_text(entry), entry.branch_id, entry.detail)
+        last = latest.get(entry.branch_id)
         if last and _content(last) == _content(line):
             last.last_at = at
             last.count += 1
         else:
+            if entry.kind != admin_pb2.ENTRY_KIND_ANSWERED:
+                latest.clear()
             lines.append(line)
+            latest[entry.branch_id] = line
     return lines
 
 

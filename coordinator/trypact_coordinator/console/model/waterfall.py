@@ -58,6 +58,8 @@ class Bar:
     failures: list[int] = field(default_factory=list)
     # The next scheduled call; 0 without one.
     next_at: int = 0
+    # At least the number of `failures`, because a long timeline omits entries.
+    failed_calls: int = 0
 
     @property
     def title(self) -> str:
@@ -72,6 +74,7 @@ class Tone(Enum):
     STUCK = "stuck"
     WAITING = "waiting"
     REFUSED = "refused"
+    CANCELLED = "cancelled"
     OPEN = "open"
     NOT_CALLED = "none"
 
@@ -103,13 +106,8 @@ class AxisLabel:
     position: float
     text: str
     is_minor: bool
-
-    @property
-    def anchor(self) -> str:
-        """The value of `text-anchor` that keeps the text on the axis."""
-        if self.position < 4:
-            return "start"
-        return "end" if self.position > 96 else "middle"
+    # The value of `text-anchor` that keeps the text on the axis.
+    anchor: str
 
 
 @dataclass
@@ -151,6 +149,7 @@ class _Calls:
     def __init__(self, tx: admin_pb2.TransactionDetail) -> None:
         self.begun_at = micros(tx.summary, "created_at")
         self.decided_at = micros(tx, "decided_at")
+        self.has_omissions = any(each.kind == admin_pb2.ENTRY_KIND_OMITTED for each in tx.timeline)
         self._entries: dict[str, list[admin_pb2.TimelineEntry]] = defaultdict(list)
         # (branch, operation) -> when it returned OK.
         self._ok_at: dict[tuple[str, str], int] = {}
@@ -184,6 +183,7 @@ class _Calls:
                 bar.outcome = Outcome.REFUSED
             elif bar.outcome is Outcome.FAILING:
                 bar.failures.append(at)
+                bar.failed_calls += 1
         return list(bars.values())
 
     def start_of(self, branch: admin_pb2.BranchDetail, operation: str) -> int:
@@ -217,6 +217,8 @@ def _add_outstanding_call(
         bar.end = max(now, bar.end)
     if next_at > now:
         bar.next_at = next_at
+    if bar.outcome is Outcome.FAILING and calls.has_omissions:
+        bar.failed_calls = max(bar.failed_calls, branch.attempts - (not next_at))
 
 
 def _is_delivery(branch: admin_pb2.BranchDetail) -> bool:
@@ -234,6 +236,8 @@ def _tone(
         return Tone.REFUSED
     if state in ("NOT_NEEDED", "SKIPPED"):
         return Tone.NOT_CALLED
+    if state == "CANCELLED":
+        return Tone.CANCELLED
     if state in _SETTLED_STATES:
         return Tone.OK
     if tx.summary.stuck_reason and branch.id == tx.summary.waiting_for.id:
@@ -263,10 +267,14 @@ def _labels(
         if not at:
             continue
         position = scale.position(at)
-        # The approximate width of the text in percent.
-        width = 1.2 * len(text) + 2
-        left = min(max(position - width / 2, 0), 100 - width)
+        # The approximate width of the text in percent of the narrowest axis, which has 340 px.
+        width = 2 * len(text) + 2
+        anchor, left = "middle", position - width / 2
+        if left < 0:
+            anchor, left = "start", position
+        elif left + width > 100:
+            anchor, left = "end", position - width
         if all(left + width < start or stop < left for start, stop in taken):
             taken.append((left, left + width))
-            labels.append(AxisLabel(position, text, index >= important))
+            labels.append(AxisLabel(position, text, index >= important, anchor))
     return labels

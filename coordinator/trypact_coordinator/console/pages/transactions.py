@@ -26,7 +26,7 @@ VIEWS = {
 
 
 async def transactions(site: Site, request: Request) -> Response:
-    """List transactions. A search by value that finds a single one redirects to it."""
+    """List transactions. A search by value redirects to a single result, or to its history."""
     parameters = request.query_params
     text, page_token = parameters.get("q", "").strip(), parameters.get("page", "")
     view = parameters.get("view", "all")
@@ -39,11 +39,17 @@ async def transactions(site: Site, request: Request) -> Response:
     if search.words and not search.filters and view == "all" and len(found.transactions) == 1:
         address = urlencode({"xid": found.transactions[0].xid})
         return RedirectResponse(f"/transaction?{address}", 303)
+    labels = search.labels_among(each.labels for each in found.transactions)
+    if search.words and not search.filters and "view" not in parameters and len(labels) == 1:
+        ((key, value),) = labels
+        if all(each.labels.get(key) == value for each in found.transactions):
+            return RedirectResponse(f"/history?{urlencode({'label': key, 'value': value})}", 303)
     return site.renderer.page(
         request,
         "transactions",
         text=text,
         search=search,
+        labels=labels,
         view=view,
         views=VIEWS,
         counts={"stuck": activity.stuck_transactions, "open": activity.open_transactions},

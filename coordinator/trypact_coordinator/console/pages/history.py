@@ -1,0 +1,31 @@
+"""The transactions with one label, such as `order=17`, oldest first."""
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from trypact_coordinator.console.model.search import quoted
+from trypact_coordinator.console.site import Site
+from trypact_coordinator.message_fields import micros
+
+PAGE_SIZE = 200
+
+
+async def history(site: Site, request: Request) -> Response:
+    """Show the newest transactions with a label in the order of their start."""
+    key, value = request.query_params.get("label", ""), request.query_params.get("value", "")
+    page_token = request.query_params.get("page", "")
+    term = f"label.{quoted(key)}={quoted(value)}"
+    found = await site.api.search([term], PAGE_SIZE, page_token)
+    # A stuck transaction may be on another page.
+    stuck = await site.api.search([term, "stuck=true"], 1)
+    return site.renderer.page(
+        request,
+        "history",
+        key=key,
+        value=value,
+        summaries=found.transactions[::-1],
+        stuck=stuck,
+        older=found.next_page_token,
+        has_newer=bool(page_token),
+        now=micros(found, "now"),
+    )
