@@ -135,6 +135,28 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         default: {$ref: "#/components/responses/Error"}
 
+  /v1/transactions/{xid}/branches/{branch_id}/cancel:
+    parameters:
+      - $ref: "#/components/parameters/xid"
+      - $ref: "#/components/parameters/branch_id"
+    post:
+      operationId: cancelDelivery
+      summary: Cancel a delayed message or notice of a decided transaction
+      responses:
+        "200":
+          description: Whether the delivery is cancelled.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [cancelled]
+                properties:
+                  cancelled:
+                    type: boolean
+                    description: False if it is due or may have been sent. Nothing has changed then.
+        "503": {$ref: "#/components/responses/Unavailable"}
+        default: {$ref: "#/components/responses/Error"}
+
   /v1/transactions/{xid}/branches/{branch_id}/report:
     parameters:
       - $ref: "#/components/parameters/xid"

@@ -37,6 +37,7 @@ from trypact_coordinator.core.events import (
     Answer,
     Answered,
     CallEnded,
+    CancelDeliveryRequested,
     CommitRequested,
     DecideCommand,
     Event,
@@ -267,6 +268,8 @@ class Scenario:
                 return self._commit(options, branches)
             case ["rollback", *reason]:
                 return RollbackRequested(" ".join(reason), branches)
+            case ["cancel-delivery", branch_id]:
+                return CancelDeliveryRequested(branch_id)
             case ["pause"]:
                 return PauseCommand(**actor)
             case ["resume"]:

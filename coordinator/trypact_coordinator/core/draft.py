@@ -320,6 +320,9 @@ class Draft:
         attempt = branch.attempt + 1 if is_retry else 1
         if branch.spec.pivot and not is_retry:
             self._record_pivot_sent(branch)
+        elif branch.spec.delay_ms and not is_retry:
+            # So that no coordinator cancels it after a crash, even if its clock is behind.
+            self.write_forced()
         timeout_us = self.policy.call_timeout_us(branch.spec.action)
         answer_due_at = self.now + timeout_us
         self.branches[index] = replace(

@@ -139,6 +139,15 @@ class RollbackRequested(msgspec.Struct, frozen=True, gc=False):
     actor: str = ""
 
 
+class CancelDeliveryRequested(msgspec.Struct, frozen=True, gc=False):
+    """The initiator requested that a delayed message or notice is not sent."""
+
+    # As submitted: for a message to a topic, it stands for the messages to all subscribers.
+    branch_id: str
+    # The name of the initiator's token.
+    actor: str = ""
+
+
 class TimerFired(msgspec.Struct, frozen=True, gc=False):
     """The instant `StepResult.wake_at` was reached."""
 
@@ -220,6 +229,7 @@ Event = (
     | CallEnded
     | CommitRequested
     | RollbackRequested
+    | CancelDeliveryRequested
     | TimerFired
     | Idle
     | Recovered

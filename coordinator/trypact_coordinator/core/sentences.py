@@ -163,6 +163,8 @@ def entry_detail(tx: Transaction, entry: Entry) -> str:
             return f"by {actor}: {cancel_reason(tx)}"
         case EntryKind.DECIDED_CANCEL:
             return cancel_reason(tx)
+        case EntryKind.DELIVERY_CANCELLED:
+            return f"by {actor or 'the initiator'}"
         case EntryKind.RECOVERED:
             return f"epoch {entry.number}"
         case EntryKind.INSPECTED:

@@ -47,7 +47,7 @@ class BranchTrigger(StrEnum):
     RELEASE = "nothing to cancel"
     # Confirmed, and the role has no Confirm operation.
     KEEP = "nothing to confirm"
-    # The delivery is for the other decision.
+    # The delivery is for the other decision, or its initiator has cancelled it.
     NOT_APPLICABLE = "not needed"
     GIVE_UP = "give up"
     SKIP = "skip"

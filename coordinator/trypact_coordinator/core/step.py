@@ -26,11 +26,13 @@ from trypact_coordinator.core.errors import (
     PivotSent,
     TransactionFrozen,
     TryUnsettled,
+    UnknownBranch,
     XidConflict,
 )
 from trypact_coordinator.core.events import (
     Answered,
     CallEnded,
+    CancelDeliveryRequested,
     CommitRequested,
     DecideCommand,
     Event,
@@ -59,7 +61,7 @@ from trypact_coordinator.core.reconciliation import (
 from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
-from trypact_coordinator.core.topics import as_submitted, not_yet_admitted
+from trypact_coordinator.core.topics import as_submitted, expansion_of, not_yet_admitted
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
     LOST_FINGERPRINT,
@@ -71,6 +73,7 @@ from trypact_coordinator.core.transaction import (
     Cancellation,
     Decision,
     Doubt,
+    Entry,
     EntryKind,
     Spec,
     State,
@@ -309,6 +312,32 @@ def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
     draft.decide(Decision.CANCEL, Cancellation(CancelCause.ROLLBACK, event.reason, event.actor))
 
 
+def _cancel_delivery_requested(draft: Draft, event: CancelDeliveryRequested) -> None:
+    """Cancel a delayed delivery for all its receivers, unless it is due or was sent to one of them.
+
+    The first call of a delayed delivery follows a forced record, so a REGISTERED one was not sent.
+    The due time is checked too, because a failover of the journal can lose that record.
+    """
+    tx = draft.tx
+    if tx.pruned:
+        return
+    branches = expansion_of(draft.branches, event.branch_id)
+    if not branches:
+        raise UnknownBranch(f"transaction {tx.xid} has no branch {event.branch_id!r}")
+    if not branches[0].spec.delay_ms:
+        raise InvalidArgument("branch_id", "has no delay", "a message or notice with a delay")
+    if not tx.decided:
+        raise NotDecided
+    if all(b.state is BranchState.REGISTERED and draft.now < b.due_at for b in branches):
+        for branch in branches:
+            draft.move_branch(draft.find(branch.spec.id)[0], BranchTrigger.NOT_APPLICABLE, due_at=0)
+            entry = Entry(
+                draft.now, EntryKind.DELIVERY_CANCELLED, branch.spec.id, actor=event.actor
+            )
+            draft.entries.append(entry)
+        draft.write_forced()
+
+
 def _require_undecided(tx: Transaction) -> None:
     if tx.decision is Decision.CONFIRM:
         raise AlreadyConfirmed
@@ -492,6 +521,7 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
     CallEnded: _call_ended,
     CommitRequested: _commit_requested,
     RollbackRequested: _rollback_requested,
+    CancelDeliveryRequested: _cancel_delivery_requested,
     TimerFired: _timer_fired,
     Idle: _idle,
     Recovered: _recovered,
@@ -506,6 +536,6 @@ _HANDLERS: dict[type[Any], Callable[[Draft, Any], None]] = {
 
 # Events with a caller. The caller gets an error if the state does not allow them.
 _OF_INITIATORS = (Registered, CallEnded, CommitRequested, RollbackRequested)
-_REQUESTS = (*_OF_INITIATORS, OperatorCommand)
+_REQUESTS = (*_OF_INITIATORS, CancelDeliveryRequested, OperatorCommand)
 
 __all__ = ["begin", "freeze", "lost_transaction", "step", "step_together", "tombstone"]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from trypact.protocol.limits import TOPIC_BRANCH_ID_BYTES_MAX
 
 from trypact_coordinator.core.errors import BranchConflict, InvalidArgument, UnknownTopic
-from trypact_coordinator.core.transaction import Branch, BranchSpec
+from trypact_coordinator.core.transaction import Branch, BranchSpec, BranchState
 from trypact_coordinator.core.validation import check_id, check_topic
 
 # Returns the subscribed actions of a topic, ordered by participant.
@@ -80,6 +80,17 @@ def not_yet_admitted(
         if submitted.id not in known:
             new.append(spec)
     return tuple(new)
+
+
+def expansion_of(branches: Iterable[Branch], branch_id: str) -> list[Branch]:
+    """Return the branches that were submitted with an id: several for a message to a topic."""
+    return [branch for branch in branches if as_submitted(branch.spec).id == branch_id]
+
+
+def is_never_sent(branches: Iterable[Branch], branch_id: str) -> bool:
+    """Whether the delivery that was submitted with an id was not sent, and never will be."""
+    states = {branch.state for branch in expansion_of(branches, branch_id)}
+    return states == {BranchState.NOT_NEEDED}
 
 
 def as_submitted(spec: BranchSpec) -> BranchSpec:

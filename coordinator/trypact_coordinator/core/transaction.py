@@ -328,6 +328,7 @@ class EntryKind(IntEnum):
     CANCEL_BY_OPERATOR = 19
     SKIPPED = 20
     INSPECTED = 21
+    DELIVERY_CANCELLED = 22
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

@@ -40,6 +40,7 @@ from trypact_coordinator.core.errors import (
 from trypact_coordinator.core.events import (
     Answered,
     CallEnded,
+    CancelDeliveryRequested,
     CommitRequested,
     Ok,
     OperatorCommand,
@@ -55,7 +56,7 @@ from trypact_coordinator.core.sentences import already_cancelled
 from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
 from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.topics import not_yet_admitted
+from trypact_coordinator.core.topics import is_never_sent, not_yet_admitted
 from trypact_coordinator.core.transaction import (
     CONNECTION_FAULTS,
     NEVER,
@@ -655,6 +656,14 @@ class Coordinator:
         new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.initiator_request(xid, RollbackRequested(reason, new))
         return await self._driver.wait(xid, CONDITION_FOR[until])
+
+    async def cancel_delivery(
+        self, xid: str, branch_id: str, rights: Rights = UNRESTRICTED
+    ) -> bool:
+        """Cancel a delayed delivery durably; return False if it may have been sent."""
+        await self._authorize(xid, rights)
+        tx = await self._driver.request(xid, CancelDeliveryRequested(branch_id, rights.name))
+        return is_never_sent(tx.branches, branch_id)
 
     async def get(
         self, xid: str, rights: Rights = UNRESTRICTED, call: JoinedCall | None = None

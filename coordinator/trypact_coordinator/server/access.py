@@ -41,6 +41,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "EndCall": (INITIATOR,),
         "Commit": (INITIATOR,),
         "Rollback": (INITIATOR,),
+        "CancelDelivery": (INITIATOR,),
         "Get": (INITIATOR,),
         "Wait": (INITIATOR,),
         "GetDecision": (INITIATOR, PARTICIPANT),

@@ -149,6 +149,14 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         )
         return initiator_pb2.RollbackResponse(outcome=wire.transaction_outcome(tx))
 
+    async def CancelDelivery(
+        self, request: initiator_pb2.CancelDeliveryRequest, context: object
+    ) -> initiator_pb2.CancelDeliveryResponse:
+        """Cancel a delayed message or notice."""
+        xid, branch_id = wire.xid_of(request.xid), wire.branch_id_of(request.branch_id)
+        cancelled = await self._coordinator.cancel_delivery(xid, branch_id, _rights())
+        return initiator_pb2.CancelDeliveryResponse(cancelled=cancelled)
+
     async def Get(
         self, request: initiator_pb2.GetRequest, context: object
     ) -> initiator_pb2.GetResponse:

@@ -116,6 +116,14 @@ def wait_for(
     return (yield from rpc_client.call_for_outcome(_rpc.WAIT, request, xid, request_timeout))
 
 
+def cancel_delivery(rpc_client: RpcClient, xid: str, branch_id: str) -> RpcSteps[bool]:
+    """Cancel a delayed message or notice; return False if it may have been sent."""
+    require_text("xid", xid)
+    require_text("branch_id", branch_id)
+    request = initiator_pb2.CancelDeliveryRequest(xid=xid, branch_id=branch_id)
+    return (yield from rpc_client.call(_rpc.CANCEL_DELIVERY, request)).cancelled
+
+
 def decision(rpc_client: RpcClient, xid: str, cancel_if_unknown: bool) -> RpcSteps[DecisionStatus]:
     """Return the decision for an xid, after cancelling it if unknown and requested."""
     require_text("xid", xid)

@@ -219,6 +219,15 @@ class Client:
             _requests.wait_for(self._rpc_client, xid, wait_until, request_timeout)
         )
 
+    async def cancel_delivery(self, xid: str, branch_id: str) -> bool:
+        """Cancel a message or notice with a `delay`. It is safe to repeat.
+
+        Returns True if it was not sent and never will be, and False if it is due or may have been
+        sent. A message to a topic is cancelled for all subscribers or for none. Raises NotDecided,
+        UnknownTransaction, UnknownBranch, and NotAllowed unless the token is that of the initiator.
+        """
+        return await self._run(_requests.cancel_delivery(self._rpc_client, xid, branch_id))
+
     async def decision(self, xid: str, *, cancel_if_unknown: bool = False) -> DecisionStatus:
         """Return the decision for an xid.
 

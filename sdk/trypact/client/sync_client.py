@@ -162,6 +162,10 @@ class SyncClient:
         """Return the decision for each xid, in the same order; see `Client.decisions`."""
         return self._run(_requests.decisions(self._rpc_client, xids, began_until_us))
 
+    def cancel_delivery(self, xid: str, branch_id: str) -> bool:
+        """Cancel a message or notice with a `delay`; see `Client.cancel_delivery`."""
+        return self._run(_requests.cancel_delivery(self._rpc_client, xid, branch_id))
+
     def attempt(self, key: str) -> Attempt:
         """Return the xid for an operation that may be tried again after it was cancelled."""
         return self._run(_requests.attempt(self._rpc_client, key))

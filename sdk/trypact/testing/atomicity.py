@@ -119,7 +119,10 @@ def _partial_effects(
     spec = branch.spec
     if spec.is_delivery:
         is_due = _ON.get(spec.on, tx.decision) is tx.decision
-        if spec.kind is Kind.MESSAGE and is_due and Operation.DELIVER not in started:
+        if is_due and branch.state is BranchState.NOT_NEEDED:
+            if Operation.DELIVER in started:
+                yield "was delivered, although it was cancelled"
+        elif spec.kind is Kind.MESSAGE and is_due and Operation.DELIVER not in started:
             yield "was never delivered"
         if not is_due and Operation.DELIVER in started:
             yield f"was delivered, although the decision is {tx.decision.name}"

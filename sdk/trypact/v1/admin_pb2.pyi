@@ -134,6 +134,8 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     ENTRY_KIND_SKIPPED: _EntryKind.ValueType  # 20
     ENTRY_KIND_INSPECTED: _EntryKind.ValueType  # 21
     """The branch's fence was read, because of lost history or a contradiction."""
+    ENTRY_KIND_DELIVERY_CANCELLED: _EntryKind.ValueType  # 22
+    """The initiator cancelled a delayed message or notice."""
 
 class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper):
     """What an entry of a timeline records."""
@@ -162,6 +164,8 @@ ENTRY_KIND_CANCEL_BY_OPERATOR: EntryKind.ValueType  # 19
 ENTRY_KIND_SKIPPED: EntryKind.ValueType  # 20
 ENTRY_KIND_INSPECTED: EntryKind.ValueType  # 21
 """The branch's fence was read, because of lost history or a contradiction."""
+ENTRY_KIND_DELIVERY_CANCELLED: EntryKind.ValueType  # 22
+"""The initiator cancelled a delayed message or notice."""
 Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
 
 class _CancelCause:

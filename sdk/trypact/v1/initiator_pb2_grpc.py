@@ -75,6 +75,11 @@ class TransactionServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.RollbackRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_initiator__pb2.RollbackResponse.FromString,
                 _registered_method=True)
+        self.CancelDelivery = channel.unary_unary(
+                '/trypact.v1.TransactionService/CancelDelivery',
+                request_serializer=trypact_dot_v1_dot_initiator__pb2.CancelDeliveryRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_initiator__pb2.CancelDeliveryResponse.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/trypact.v1.TransactionService/Get',
                 request_serializer=trypact_dot_v1_dot_initiator__pb2.GetRequest.SerializeToString,
@@ -167,6 +172,14 @@ class TransactionServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CancelDelivery(self, request, context):
+        """Cancels a message or notice with a delay, after the decision and before it is due. The decision
+        and the other branches do not change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Get(self, request, context):
         """Returns the current state of a transaction.
         """
@@ -240,6 +253,11 @@ def add_TransactionServiceServicer_to_server(servicer, server):
                     servicer.Rollback,
                     request_deserializer=trypact_dot_v1_dot_initiator__pb2.RollbackRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_initiator__pb2.RollbackResponse.SerializeToString,
+            ),
+            'CancelDelivery': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelDelivery,
+                    request_deserializer=trypact_dot_v1_dot_initiator__pb2.CancelDeliveryRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_initiator__pb2.CancelDeliveryResponse.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
@@ -462,6 +480,33 @@ class TransactionService(object):
             '/trypact.v1.TransactionService/Rollback',
             trypact_dot_v1_dot_initiator__pb2.RollbackRequest.SerializeToString,
             trypact_dot_v1_dot_initiator__pb2.RollbackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelDelivery(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.TransactionService/CancelDelivery',
+            trypact_dot_v1_dot_initiator__pb2.CancelDeliveryRequest.SerializeToString,
+            trypact_dot_v1_dot_initiator__pb2.CancelDeliveryResponse.FromString,
             options,
             channel_credentials,
             insecure,

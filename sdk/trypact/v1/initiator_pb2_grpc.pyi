@@ -65,6 +65,10 @@ class TransactionServiceStub:
     """
     Rollback: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]
     """Decides Cancel."""
+    CancelDelivery: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.CancelDeliveryRequest, _initiator_pb2.CancelDeliveryResponse]
+    """Cancels a message or notice with a delay, after the decision and before it is due. The decision
+    and the other branches do not change.
+    """
     Get: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.GetRequest, _initiator_pb2.GetResponse]
     """Returns the current state of a transaction."""
     Wait: _grpc.UnaryUnaryMultiCallable[_initiator_pb2.WaitRequest, _initiator_pb2.WaitResponse]
@@ -115,6 +119,10 @@ class TransactionServiceAsyncStub(TransactionServiceStub):
     """
     Rollback: _aio.UnaryUnaryMultiCallable[_initiator_pb2.RollbackRequest, _initiator_pb2.RollbackResponse]  # type: ignore[assignment]
     """Decides Cancel."""
+    CancelDelivery: _aio.UnaryUnaryMultiCallable[_initiator_pb2.CancelDeliveryRequest, _initiator_pb2.CancelDeliveryResponse]  # type: ignore[assignment]
+    """Cancels a message or notice with a delay, after the decision and before it is due. The decision
+    and the other branches do not change.
+    """
     Get: _aio.UnaryUnaryMultiCallable[_initiator_pb2.GetRequest, _initiator_pb2.GetResponse]  # type: ignore[assignment]
     """Returns the current state of a transaction."""
     Wait: _aio.UnaryUnaryMultiCallable[_initiator_pb2.WaitRequest, _initiator_pb2.WaitResponse]  # type: ignore[assignment]
@@ -204,6 +212,16 @@ class TransactionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_initiator_pb2.RollbackResponse, _abc.Awaitable[_initiator_pb2.RollbackResponse]]:
         """Decides Cancel."""
+
+    @_abc_1.abstractmethod
+    def CancelDelivery(
+        self,
+        request: _initiator_pb2.CancelDeliveryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_initiator_pb2.CancelDeliveryResponse, _abc.Awaitable[_initiator_pb2.CancelDeliveryResponse]]:
+        """Cancels a message or notice with a delay, after the decision and before it is due. The decision
+        and the other branches do not change.
+        """
 
     @_abc_1.abstractmethod
     def Get(

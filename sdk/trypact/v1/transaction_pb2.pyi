@@ -136,7 +136,7 @@ class _BranchStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BranchSta
     BRANCH_STATE_UNDELIVERED: _BranchState.ValueType  # 11
     """A notice whose last delivery failed."""
     BRANCH_STATE_NOT_NEEDED: _BranchState.ValueType  # 12
-    """A message or notice for the other decision."""
+    """A message or notice for the other decision, or one that its initiator has cancelled."""
     BRANCH_STATE_SKIPPED: _BranchState.ValueType  # 13
     """Skipped by an operator."""
 
@@ -158,7 +158,7 @@ BRANCH_STATE_DELIVERED: BranchState.ValueType  # 10
 BRANCH_STATE_UNDELIVERED: BranchState.ValueType  # 11
 """A notice whose last delivery failed."""
 BRANCH_STATE_NOT_NEEDED: BranchState.ValueType  # 12
-"""A message or notice for the other decision."""
+"""A message or notice for the other decision, or one that its initiator has cancelled."""
 BRANCH_STATE_SKIPPED: BranchState.ValueType  # 13
 """Skipped by an operator."""
 Global___BranchState: _TypeAlias = BranchState  # noqa: Y015

@@ -239,6 +239,14 @@ async def test_outcome_is_unknown_while_the_journal_hangs(
     assert (await http.put("1", json=ORDER)).status_code == 200
 
 
+async def test_delayed_message_is_cancelled(http: httpx.AsyncClient) -> None:
+    timer = {"id": "timer", "kind": "message", "action": "inventory.tell", "delay_ms": 3_600_000}
+    assert (await http.put("17", json={"name": "order", "branches": [timer]})).status_code == 200
+
+    assert (await http.post("17/branches/timer/cancel")).json() == {"cancelled": True}
+    assert (await http.get("17")).json()["branches"][0]["state"] == "not_needed"
+
+
 async def test_report_completes_a_pending_try(harness: Harness, http: httpx.AsyncClient) -> None:
     harness.participant.on("reserve", "Try", pends())
     for xid in ("ok", "refused"):

@@ -12,6 +12,19 @@ from tests.integration.sdk.conftest import World
 from tests.integration.sdk.test_client import Frozen, freeze
 
 
+async def test_delayed_message_is_cancelled(world: World, client: trypact.Client) -> None:
+    async with client.transaction("order.submit", xid="17") as tx:
+        await tx.try_("bank.freeze", freeze(30))
+        tx.message("bank.mail", {}, id="timer", delay=3_600)
+
+    assert [await client.cancel_delivery("17", "timer") for _ in range(2)] == [True, True]
+    outcome = await client.wait("17")
+    assert (outcome.state, outcome.branch("timer").state) == (
+        State.CONFIRMED,
+        BranchState.NOT_NEEDED,
+    )
+
+
 async def test_interactive_block_commits_at_its_end(world: World, client: trypact.Client) -> None:
     async with client.transaction("order.submit", xid="17") as tx:
         money = await tx.try_("bank.freeze", freeze(30), returns=Frozen)

@@ -157,6 +157,7 @@ ROWS = [
     ),
     Row("Rollback", "", OWNER, xid),
     Row("Rollback", "foreign", set(), lambda c: {**xid(c), "deliveries": FOREIGN}),
+    Row("CancelDelivery", "", OWNER, lambda c: {**xid(c), "branch_id": "b"}),
     Row("Get", "", OWNER, xid),
     Row("Get", "joined", INITIATORS, lambda c: {**xid(c), **call(c)}),
     Row("Get", "no secret", OWNER, lambda c: {**xid(c), "call_id": "sell"}),
@@ -245,6 +246,8 @@ def over_http(method: str, fields: dict[str, Any]) -> tuple[str, str, object] | 
             request = "POST", f"{path}/commit", {"branches": fields["branch_ids"], **deliveries}
         case "Rollback":
             request = "POST", f"{path}/rollback", deliveries
+        case "CancelDelivery":
+            request = "POST", f"{path}/branches/{fields['branch_id']}/cancel", {}
         case "Get":
             request = "GET", path, None
         case "ReportBranch":
@@ -380,6 +383,7 @@ ERRORS = {
     ("Execute", "other content"): "XID_CONFLICT",
     ("Try", "after the owner's"): "INVALID_ARGUMENT",
     ("Try", "owner's branch"): "INVALID_ARGUMENT",
+    ("CancelDelivery", ""): "INVALID_ARGUMENT",
     ("ReportBranch", "unknown branch"): "UNKNOWN_BRANCH",
     ("AddParticipant", ""): "INVALID_ARGUMENT",
     ("AddParticipant", "foreign topic"): "INVALID_ARGUMENT",

@@ -21,6 +21,7 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Decision,
     Doubt,
+    EntryKind,
     Failure,
     Operation,
     Role,
@@ -324,6 +325,8 @@ def _incomplete(tx: Transaction) -> Iterator[str]:
             f"Skipped by an operator, without the participant's confirmation: {_listed(skipped)}. "
             "The timeline has the operator's name and reason."
         )
+    if ids := [e.branch_id for e in tx.timeline if e.kind is EntryKind.DELIVERY_CANCELLED]:
+        yield f"The initiator cancelled these deliveries before they were due: {_listed(ids)}."
     for branch in tx.branches:
         if branch.state is BranchState.UNDELIVERED:
             yield (

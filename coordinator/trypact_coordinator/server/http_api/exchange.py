@@ -137,6 +137,11 @@ class Exchange:
         """Return the state of a transaction."""
         return responses.transaction((await self._call_in_time("Get", request)).outcome)
 
+    async def cancel_delivery(self, request: Any) -> Response:
+        """Cancel a delayed message or notice."""
+        reply = await self._call_in_time("CancelDelivery", request)
+        return responses.cancelled_delivery(reply.cancelled)
+
     async def report(self, request: Any) -> Response:
         """Complete a pending operation."""
         reply = await self._call_in_time("ReportBranch", request)

@@ -73,6 +73,9 @@ _ROUTES: Mapping[tuple[bytes, ...], Mapping[str, _Route]] = {
     (b"transactions", b"rollback"): {
         "POST": _Route("Rollback", requests.rollback, Exchange.rollback, has_until=True)
     },
+    (b"transactions", b"branches", b"", b"cancel"): {
+        "POST": _Route("CancelDelivery", requests.cancel_delivery, Exchange.cancel_delivery)
+    },
     (b"transactions", b"branches", b"", b"report"): {
         "POST": _Route("ReportBranch", requests.report, Exchange.report)
     },
@@ -223,7 +226,8 @@ def _route_of(method: str, path: bytes) -> tuple[_Route, list[str]]:
             404,
             _INVALID,
             "There is no such path. Use /v1/transactions/XID, optionally followed by /commit, "
-            "/rollback, /branches/ID or /branches/ID/report, and write a slash in an id as %2F.",
+            "/rollback, /branches/ID, /branches/ID/cancel or /branches/ID/report, and write a "
+            "slash in an id as %2F.",
         )
     if method not in routes:
         allowed = ", ".join(routes)

@@ -210,6 +210,12 @@ def get(body: Any, xid: str) -> initiator_pb2.GetRequest:
     return initiator_pb2.GetRequest(xid=xid)
 
 
+def cancel_delivery(body: Any, xid: str, branch_id: str) -> initiator_pb2.CancelDeliveryRequest:
+    """Return the request that cancels a delayed delivery."""
+    _object({})(body, "")
+    return initiator_pb2.CancelDeliveryRequest(xid=xid, branch_id=branch_id)
+
+
 def report(body: Any, xid: str, branch_id: str) -> initiator_pb2.ReportBranchRequest:
     """Return the request that completes a pending operation."""
     fields = _REPORT(body, "")

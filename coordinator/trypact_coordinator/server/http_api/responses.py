@@ -138,6 +138,11 @@ def result(branch: transaction_pb2.BranchOutcome) -> Response:
     return Response(200, _encode(_result(branch.result)))
 
 
+def cancelled_delivery(cancelled: bool) -> Response:
+    """Return the response to the cancellation of a delayed delivery."""
+    return Response(200, _encode({"cancelled": cancelled}))
+
+
 def report(decision: int, accepted: bool) -> Response:
     """Return the response to a report."""
     return Response(200, _encode({"decision": _DECISIONS[decision], "accepted": accepted}))
