@@ -6,7 +6,7 @@ import pytest
 from trypact.clock import now_us
 from trypact_shop.v1 import order_pb2
 
-from tests.shop_sim.actions import Purchase, ship
+from tests.shop_sim.actions import Purchase, receive, ship
 from tests.shop_sim.conftest import Market
 from tests.shop_sim.test_races import pay
 
@@ -52,11 +52,22 @@ async def test_membership_is_settled_at_its_expire_time(market: Market) -> None:
     assert await statuses_around_expiry(purchase) == ["RECEIVED", "COMPLETED"]
 
 
-async def test_transactions_of_an_order_have_its_label(market: Market) -> None:
+async def scheduled(market: Market) -> list[str]:
+    """Return the names of the transactions that wait for a timer, 3 s from now."""
+    await asyncio.sleep(3)
+    return [tx.spec.name for tx in market.env.transactions() if tx.scheduled]
+
+
+async def test_transactions_of_an_order_have_its_label_and_no_needless_timer(
+    market: Market,
+) -> None:
     purchase = await market.buy()
     await pay(purchase)
     await asyncio.sleep(2)
     await ship(purchase)
+    assert await scheduled(market) == ["order.ship"]
+    await receive(purchase)
+    assert await scheduled(market) == ["order.receive"]
     assert await market.settle() == ["COMPLETED"]
 
     found = {(tx.spec.name, dict(tx.spec.labels).get("order")) for tx in market.env.transactions()}

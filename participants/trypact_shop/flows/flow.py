@@ -60,7 +60,7 @@ class Flow(ABC):
         Raises TransactionCancelled after TRANSACTIONS_MAX transactions without a business answer,
         and other TrypactErrors while the outcome is unknown.
         """
-        first_xid = self._first_xid(self.key)
+        first_xid = self.first_xid(self.key)
         try:
             return await self._run_attempts(client, first_xid)
         except trypact.errors.XidConflict:
@@ -76,7 +76,7 @@ class Flow(ABC):
 
         Raises TrypactErrors if it is unknown whether the flow was started.
         """
-        xid = (await client.attempt(self._first_xid(self.key))).xid
+        xid = (await client.attempt(self.first_xid(self.key))).xid
         # `wait_for_flow` returns the refusal.
         with suppress(trypact.TransactionCancelled):
             await self._execute(client, xid, BACKGROUND_TIMEOUT_S, "begun")
@@ -85,10 +85,10 @@ class Flow(ABC):
     @classmethod
     async def find(cls, client: trypact.Client, key: str) -> str:
         """Return the xid of the last transaction of the flow with a key; "" if none was started."""
-        return (await client.attempt(cls._first_xid(key))).last_xid
+        return (await client.attempt(cls.first_xid(key))).last_xid
 
     @classmethod
-    def _first_xid(cls, key: str) -> str:
+    def first_xid(cls, key: str) -> str:
         """Return the xid of a flow's first transaction, which is the key of its attempts."""
         return f"{cls.name}-{key}"
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -327,6 +328,11 @@ class OrderChanges:
         )
         await self._begin(timer)
         await self.locally(deliveries.record_settle_timer, order_id, timer.return_within_s)
+
+    async def cancel_timer(self, xid: str, branch_id: str) -> None:
+        """Cancel a timer, unless it has fired or does not exist, as for a booking."""
+        with suppress(trypact.errors.UnknownTransaction, trypact.errors.UnknownBranch):
+            await self._client.cancel_delivery(xid, branch_id)
 
     async def locally(
         self, change: Callable[..., _Result], *arguments: Any, **more: Any

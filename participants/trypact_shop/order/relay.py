@@ -26,6 +26,7 @@ class FlowPublisher(TopicPublisher):
             "order.settle_timer": self._start_settle_timer,
             "order.refund": self._refund,
             "order.return_due": self._start_return_timer,
+            "order.cancel_timer": self._cancel_timer,
         }
 
     async def _cancel(self, request: dict[str, Any]) -> PublishResult:
@@ -63,6 +64,11 @@ class FlowPublisher(TopicPublisher):
     async def _start_return_timer(self, request: dict[str, Any]) -> PublishResult:
         """Start `order.return`."""
         await self._changes.start_return_timer(**request)
+        return Delivered()
+
+    async def _cancel_timer(self, request: dict[str, Any]) -> PublishResult:
+        """Cancel a timer that no longer matters."""
+        await self._changes.cancel_timer(**request)
         return Delivered()
 
 

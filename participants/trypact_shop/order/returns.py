@@ -25,6 +25,8 @@ from trypact.outbox import Message
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Forbidden, Invalid, NotFound, PreconditionFailed
+from trypact_shop.flows.return_timer import ReturnTimer
+from trypact_shop.order import timers
 from trypact_shop.order.marks import lock, with_version
 from trypact_shop.order.queries import return_of
 from trypact_shop.order.shards import by_order
@@ -310,6 +312,9 @@ def _move(
         .where(order_return.c.return_id == row.return_id)
         .values(values | {"state": target, "version": version, "update_time": func.now()})
     )
+    if row.state in _OVERDUE:
+        xid = ReturnTimer.first_xid(f"{row.return_id}-{row.version}")
+        timers.cancel(connection, xid, key=str(row.return_id))
     if target != row.state:
         _log(connection, row.return_id, version, target, step=step, remark=remark)
     reverse = _REVERSE.get(target, Reverse.OPEN)

@@ -555,7 +555,7 @@ def test_order_timer_requests_the_cancellation_of_unpaid_orders(
     assert harness.call("deliver", "expire", {"order_id": 7}, "c", Kind.MESSAGE) == Ok()
     requested = harness.rows("trypact_outbox")["trypact_outbox"]
     assert [(row["topic"], row["message_key"]) for row in requested] == (
-        [] if is_paid else [("order.cancel", "7")]
+        [("order.cancel_timer", "")] if is_paid else [("order.cancel", "7")]
     )
 
 

@@ -105,7 +105,7 @@ def test_order_timer_requests_the_receipt_of_shipped_orders(
     assert orders.call("deliver", "receive_due", harnesses.RECEIVE, "c", Kind.MESSAGE) == Ok()
     requested = orders.rows("trypact_outbox")["trypact_outbox"]
     assert [(row["topic"], row["message_key"]) for row in requested] == (
-        [] if is_received else [("order.receive", "1007")]
+        [("order.cancel_timer", "")] if is_received else [("order.receive", "1007")]
     )
 
 

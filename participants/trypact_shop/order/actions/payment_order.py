@@ -8,7 +8,8 @@ from trypact import Call, Refuse
 
 from trypact_shop.contracts.amounts import yuan
 from trypact_shop.contracts.order import EndRequest, PayRequest
-from trypact_shop.order import deliveries
+from trypact_shop.flows.submit import xid_of
+from trypact_shop.order import deliveries, timers
 from trypact_shop.order.marks import Change, illegal, lock, mark, settle, settling
 from trypact_shop.order.shards import by_order
 from trypact_shop.order.tables import Status, StatusEx, orders
@@ -45,9 +46,10 @@ class _Move(ABC):
             )
 
     def confirm(self, call: Call[Any], connection: Connection) -> None:
-        """Change the status."""
+        """Change the status, and cancel the time limit for the payment."""
         after = {"status": self.target, "status_ex": StatusEx.NONE, "expire_time": 0}
         self._settle(call, connection, after | self.also(call.request))
+        timers.cancel(connection, xid_of(call.request.order_id))
 
     def cancel(self, call: Call[Any], connection: Connection) -> None:
         """Remove the mark."""

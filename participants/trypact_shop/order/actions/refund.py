@@ -10,7 +10,8 @@ from sqlalchemy import Connection, Row, bindparam, insert, select, update
 from trypact import Call
 
 from trypact_shop.contracts.order import RefundRequest
-from trypact_shop.order import returns
+from trypact_shop.flows.settle_timer import SettleTimer
+from trypact_shop.order import returns, timers
 from trypact_shop.order.marks import (
     IN_BATCH,
     THIS,
@@ -68,6 +69,10 @@ class Refund:
             )
             must_change(released, 1, f"order {request.order_id}")
         connection.execute(insert(order_refund).values(_refund(request)))
+        closed = {each["this"] for each in changed if each["new_status"] == Status.CLOSED}
+        for row in rows:
+            if row.level == 2 and row.order_id in closed:
+                _cancel_timer(connection, row)
         if request.return_id:
             returns.end_refunded(connection, request.return_id)
 
@@ -75,6 +80,17 @@ class Refund:
         """Remove the mark."""
         change = Change(call.request.order_id, call.xid)
         settle(connection, "refund", [change], _RELEASE, expected=1)
+
+
+def _cancel_timer(connection: Connection, shop_order: Row[Any]) -> None:
+    """Cancel the receipt or the settlement of a shop's order; the row is from before its refund."""
+    order_id, key = shop_order.order_id, str(shop_order.payment_order_id)
+    if shop_order.status == Status.SHIPPED:
+        timers.cancel_of_operation(connection, order_id, "ship")
+    elif shop_order.status == Status.RECEIVED:
+        timers.cancel_of_operation(connection, order_id, "receive")
+        # Goods without a shipment are received with the payment.
+        timers.cancel(connection, SettleTimer.first_xid(key), f"timer-{order_id}", key)
 
 
 def refunded_orders(rows: Sequence[Row[Any]], request: RefundRequest) -> list[dict[str, Any]]:

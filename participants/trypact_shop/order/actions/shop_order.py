@@ -8,7 +8,7 @@ from sqlalchemy import ColumnElement, Connection, Row, and_, func, insert, or_, 
 from trypact import Call, Refuse
 
 from trypact_shop.contracts.order import ORDER_CHANGED, ReceiveRequest, SettleRequest, ShipRequest
-from trypact_shop.order import deliveries
+from trypact_shop.order import deliveries, timers
 from trypact_shop.order.marks import (
     IN_BATCH,
     THIS,
@@ -149,7 +149,8 @@ class Receive(_ShopMove):
         super().try_(call, connection)
 
     def record(self, request: ReceiveRequest, connection: Connection) -> None:
-        """Write the time of the receipt."""
+        """Write the time of the receipt, and cancel the automatic receipt."""
+        timers.cancel_of_operation(connection, request.shop_order_id, "ship")
         parcel = by_order(order_ship.c.order_id, request.shop_order_id)
         connection.execute(update(order_ship).where(parcel).values(receive_time=func.now()))
 
