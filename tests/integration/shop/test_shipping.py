@@ -104,7 +104,8 @@ def test_order_timer_requests_the_receipt_of_shipped_orders(
         orders.confirm("receive", harnesses.RECEIVE, "b")
     assert orders.call("deliver", "receive_due", harnesses.RECEIVE, "c", Kind.MESSAGE) == Ok()
     requested = orders.rows("trypact_outbox")["trypact_outbox"]
-    assert [(row["topic"], row["message_key"]) for row in requested] == (
+    # The first message cancels the time limit for the payment.
+    assert [(row["topic"], row["message_key"]) for row in requested[1:]] == (
         [("order.cancel_timer", "")] if is_received else [("order.receive", "1007")]
     )
 
