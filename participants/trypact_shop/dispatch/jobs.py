@@ -112,7 +112,7 @@ class DispatchPublisher(TopicPublisher):
         if lines and await self._split([order_id]):
             branch = message(warehouse.PUT_BACK, PutBackRequest(order_id, lines))
             await self._start(
-                order_id, branch, f"dispatch-{order_id}-put-back-{request['version']}"
+                order_id, branch, xid=f"dispatch-{order_id}-put-back-{request['version']}"
             )
         return Delivered()
 
