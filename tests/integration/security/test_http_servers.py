@@ -146,7 +146,7 @@ async def test_console_theme_leads_to_the_first_page_when_its_target_is_foreign(
 ) -> None:
     async with web_console("127.0.0.1") as client:
         response = await client.get(f"/theme?back={quote_from_bytes(back)}")
-    assert (response.status_code, response.headers["location"]) == (303, "/")
+    assert (response.status_code, response.headers["location"]) == (303, "/console/")
 
 
 @pytest.mark.parametrize("requests_max", REQUESTS_MAX)
