@@ -20,6 +20,7 @@ from trypact._database.errors import (
 )
 from trypact._database.locking import begin_read_committed, is_in_transaction
 from trypact._database.schema import create_table, lacking
+from trypact._database.sqlite_writers import begin_immediate
 from trypact._database.transactions import is_autocommit, schemas_of
 from trypact._local_transactions.guard import (
     IDLE,
@@ -248,7 +249,7 @@ def _begin_immediate(connection: Connection) -> None:
         # The engine has the event hook of SQLAlchemy's documentation, which began a deferred
         # transaction. It has no writes yet and can be restarted.
         connection.exec_driver_sql("ROLLBACK")
-    connection.exec_driver_sql("BEGIN IMMEDIATE")
+    begin_immediate(connection)
 
 
 def _require_full_sync(connection: Any, in_transaction: bool) -> None:

@@ -11,6 +11,7 @@ from sqlalchemy.exc import InvalidatePoolError
 
 from trypact._database.engine_connections import watch_engine
 from trypact._database.sqlite_file import LOG
+from trypact._database.sqlite_writers import BUSY_TIMEOUT_MS, begin_immediate
 from trypact._local_transactions.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._optional_imports import requires_extra
 from trypact.protocol.private_files import create_private
@@ -19,8 +20,6 @@ from trypact.protocol.urls import url_problem
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-# Shorter than the coordinator's call timeout.
-BUSY_TIMEOUT_MS = 4_000
 # A PostgreSQL connection that was idle for longer is tested before its next use.
 TESTED_AFTER_S = 1.0
 # One connection for each of a participant's workers, and as many for the service's own queries.
@@ -34,7 +33,8 @@ def sqlite_engine(database: str | Path | URL, **arguments: Any) -> Engine:
     """Return an engine for a SQLite file: WAL, synchronous=FULL, foreign keys, BEGIN IMMEDIATE.
 
     Every transaction takes the write lock at its start, so it cannot fail later because of a
-    concurrent writer. Once the file is deleted or replaced, transactions raise FenceUnavailable.
+    concurrent writer. The engine's transactions queue for this lock, for at most 4 s. Once the
+    file is deleted or replaced, transactions raise FenceUnavailable.
     A new file gets the mode 0600; an existing file keeps its mode.
 
     Args:
@@ -106,8 +106,10 @@ def _set_up_sqlite(engine: Engine) -> None:
 
     @event.listens_for(engine, "begin")
     def _begun(connection: Connection) -> None:
-        reads = connection.get_execution_options().get(READ_ONLY)
-        connection.exec_driver_sql("BEGIN" if reads else "BEGIN IMMEDIATE")
+        if connection.get_execution_options().get(READ_ONLY):
+            connection.exec_driver_sql("BEGIN")
+        else:
+            begin_immediate(connection)
 
 
 def _file(database: str | Path | URL) -> URL:

@@ -1,5 +1,6 @@
 """Deadlocks, timeouts and settings of one database each."""
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
@@ -12,12 +13,14 @@ from psycopg.rows import dict_row
 from sqlalchemy import Connection, Engine, MetaData, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
+from trypact._database import sqlite_writers
 from trypact.call import PENDING, FenceRequest, Ok
 from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
 from trypact.fence import (
     PsycopgFence,
     SqlAlchemyFence,
+    async_sqlite_engine,
     fence_table,
     sqlite_engine,
 )
@@ -449,6 +452,58 @@ def test_sqlite_engine_is_durable_and_checks_foreign_keys(tmp_path: Path) -> Non
     engine.dispose()
 
     assert found == {"journal_mode": "wal", "synchronous": 2, "foreign_keys": 1}
+
+
+def test_sqlite_engine_does_not_let_a_thread_overtake_a_waiting_writer(tmp_path: Path) -> None:
+    engine, is_waiting, order = sqlite_engine(tmp_path / "shop.db"), threading.Event(), []
+
+    def write(name: str) -> None:
+        with engine.begin():
+            order.append(name)
+
+    waiter = threading.Thread(target=write, args=["waiter"])
+    with engine.begin():
+        event.listen(engine, "before_cursor_execute", lambda *_: is_waiting.set())
+        waiter.start()
+        is_waiting.wait()
+    write("newcomer")
+    waiter.join()
+    engine.dispose()
+
+    assert order == ["waiter", "newcomer"]
+
+
+async def test_async_sqlite_engine_serves_writers_in_order(tmp_path: Path) -> None:
+    engine, order = async_sqlite_engine(tmp_path / "shop.db"), []
+    first, *others = [await engine.connect() for _ in range(9)]
+
+    async def write(number: int) -> None:
+        async with others[number].begin():
+            order.append(number)
+
+    async with asyncio.TaskGroup() as writers, first.begin():
+        for number in range(len(others)):
+            writers.create_task(write(number))
+    for connection in (first, *others):
+        await connection.close()
+    await engine.dispose()
+
+    assert order == list(range(len(others)))
+
+
+def test_sqlite_engine_restores_busy_timeout_after_a_long_wait_in_the_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sqlite_writers, "_NOTABLE_WAIT_MS", 0)
+    engine = sqlite_engine(tmp_path / "shop.db")
+    with engine.begin(), engine.connect() as blocked:
+        raw: Any = blocked.connection.driver_connection
+        raw.execute("PRAGMA busy_timeout = 7")
+        with pytest.raises(DBAPIError, match="database is locked"):
+            blocked.begin()
+
+        assert raw.execute("PRAGMA busy_timeout").fetchone() == (7,)
+    engine.dispose()
 
 
 def test_sqlite_fence_enables_full_synchronous_mode(tmp_path: Path) -> None:
