@@ -108,6 +108,8 @@ LIMIT_DESCRIPTIONS = {
     "BULK_RATE_DEFAULT": "Transactions that a bulk command changes per second, by default",
     "BULK_RATE_MAX": "Transactions that a bulk command changes per second",
     "PAGE_SIZE_MAX": "Transactions on one page of a search, and xids in one `GetDecisions`",
+    "REMAINING_COUNT_MAX": "Matches that are counted after a page of a search; a list then reports "
+    "at least this number",
     "ENDPOINT_BYTES_MAX": "A participant's endpoint",
     "ENDPOINT_ADDRESSES_MAX": "Addresses of an endpoint's host name to which the coordinator "
     "connects",

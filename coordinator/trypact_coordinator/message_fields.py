@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from trypact.protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2, transaction_pb2
 
 
@@ -81,3 +82,8 @@ def event_text(entry: Any) -> str:
         return str(entry.event)
     result = _ANSWER_TEXTS.get(answer_name(entry.answer), "failed")
     return f"{operation_name(entry.operation).capitalize()} {result}"
+
+
+def remaining_text(remaining: int) -> str:
+    """Return the field `remaining` of a page in words: "230 more", "at least 10,000 more"."""
+    return f"{'at least ' if remaining >= REMAINING_COUNT_MAX else ''}{remaining:,} more"

@@ -416,6 +416,10 @@ class AuditStorage(Protocol):
         """Return a page of a search, newest first, after a cursor: (at, chain, number)."""
         ...
 
+    async def count(self, query: AuditQuery, before: tuple[int, int, int], limit: int) -> int:
+        """Count the rows that `find` would return."""
+        ...
+
     async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
         """Return a page of all rows, last chain and number first, after a (chain, number)."""
         ...
@@ -620,6 +624,10 @@ class Journal(Protocol):
 
         A slow search delays neither `load` nor the sweeper's queries.
         """
+        ...
+
+    async def count(self, query: Query, cursor: str, limit: int) -> int:
+        """Count the matches of a search after a cursor, up to `limit`."""
         ...
 
     async def backlog(self) -> Backlog:

@@ -11,7 +11,14 @@ from trypact.protocol.admin_socket import local_socket
 
 from trypact_coordinator.cli.connection import connected, remote_options
 from trypact_coordinator.cli.errors import CommandError
-from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
+from trypact_coordinator.cli.output import (
+    Column,
+    Format,
+    ago,
+    output_option,
+    print_remaining,
+    print_rows,
+)
 from trypact_coordinator.cli.token import access_stub
 
 _PAGE_SIZE = 500
@@ -54,6 +61,7 @@ def list_(
         list_audit = access_stub(remote).ListAudit
         while True:
             request.page_size = min(limit - len(rows), _PAGE_SIZE)
+            request.count_remaining = limit - len(rows) <= _PAGE_SIZE
             page = remote.call(list_audit, request, "the audit log could not be listed")
             rows += page.rows
             request.page_token = page.next_page_token
@@ -83,8 +91,7 @@ def list_(
         id_of=views.audit_row_name,
         empty="The audit log has no such row.",
     )
-    if page.next_page_token:
-        click.echo(f"More rows match. Use --limit {limit * 10} to list more.", err=True)
+    print_remaining(page.remaining, limit)
 
 
 @audit.command()

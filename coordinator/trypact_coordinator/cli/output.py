@@ -194,3 +194,12 @@ def ahead(at: int, now: int) -> str:
     if not at:
         return "-"
     return f"in {briefly(at - now)}" if at > now else "now"
+
+
+def print_remaining(remaining: int, limit: int) -> None:
+    """Report on stderr how many matches a list omits because of its --limit, if any."""
+    from trypact_coordinator.message_fields import remaining_text
+
+    if remaining:
+        advice = f"Use --limit {limit + remaining} to list them."
+        click.echo(f"Not listed: {remaining_text(remaining)}. {advice}", err=True)

@@ -134,6 +134,7 @@ class AdminApi:
         page_token: str = "",
         *,
         command_kind: Any = None,
+        count_remaining: bool = False,
     ) -> admin_pb2.ListTransactionsResponse:
         """List the transactions that match all filters, newest first."""
         request = admin_pb2.ListTransactionsRequest(
@@ -141,6 +142,7 @@ class AdminApi:
             page_size=page_size,
             page_token=page_token,
             command_kind=command_kind,
+            count_remaining=count_remaining,
         )
         response: admin_pb2.ListTransactionsResponse = await self._list(
             self._admin.ListTransactions, request

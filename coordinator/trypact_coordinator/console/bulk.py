@@ -43,15 +43,20 @@ class Plan:
     _headlines: dict[str, str] = field(default_factory=dict)
     # Transactions that were selected, but whose state does not allow the command.
     excluded: int = 0
-    # More than BULK_TRANSACTIONS_MAX match, and the older ones were not read.
-    is_cut_off: bool = False
+    # The transactions beyond BULK_TRANSACTIONS_MAX, as in `ListTransactionsResponse.remaining`.
+    remaining: int = 0
+
+    @property
+    def capacity(self) -> int:
+        """The number of transactions that can still be added."""
+        return BULK_TRANSACTIONS_MAX - len(self.commands) - self.excluded
 
     def add(self, summaries: Iterable[admin_pb2.TransactionSummary]) -> None:
         """Add transactions that were read with their allowed commands."""
         for summary in summaries:
-            if len(self.commands) + self.excluded == BULK_TRANSACTIONS_MAX:
-                self.is_cut_off = True
-                return
+            if not self.capacity:
+                self.remaining += 1
+                continue
             commands = [
                 # A copy, because a part of a response keeps the whole response in memory.
                 admin_pb2.AllowedCommand.FromString(command.SerializeToString())

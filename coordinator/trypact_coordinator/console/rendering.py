@@ -13,7 +13,13 @@ from starlette.responses import HTMLResponse, Response
 from trypact_coordinator.console.guard import FormToken
 from trypact_coordinator.console.model import times
 from trypact_coordinator.console.model.commands import COMMANDS
-from trypact_coordinator.message_fields import answer_name, kind_name, mark_name, micros
+from trypact_coordinator.message_fields import (
+    answer_name,
+    kind_name,
+    mark_name,
+    micros,
+    remaining_text,
+)
 
 FOLDER = Path(__file__).parent
 THEMES = ("light", "dark")
@@ -58,7 +64,7 @@ class Renderer:
             answer=answer_name,
             mark=lambda number: mark_name(number).lower().replace("_", "-"),
         )
-        self._templates.globals.update(ago=times.ago, root=root)
+        self._templates.globals.update(ago=times.ago, root=root, remaining_text=remaining_text)
         for name in self._templates.list_templates():
             # The first request would take 85 ms longer otherwise.
             self._templates.get_template(name)

@@ -285,6 +285,9 @@ class MemoryJournal:
         more = len(found) > limit
         return Page(tuple(page), write_cursor(page[-1].created_at, page[-1].xid) if more else "")
 
+    async def count(self, query: Query, cursor: str, limit: int) -> int:
+        return len((await self.find(query, cursor, limit)).transactions)
+
     async def backlog(self) -> Backlog:
         created_at: dict[State, list[int]] = {}
         for tx in self.transactions():
@@ -500,6 +503,9 @@ class MemoryAudit:
         ]
         found.sort(key=_age, reverse=True)
         return found[:limit]
+
+    async def count(self, query: AuditQuery, before: tuple[int, int, int], limit: int) -> int:
+        return len(await self.find(query, before, limit))
 
     async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
         self._journal.require_open()

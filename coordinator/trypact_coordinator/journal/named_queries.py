@@ -16,6 +16,10 @@ class NamedQueries(Protocol):
         """Return the rows of a query that only reads. Raises JournalUnavailable."""
         ...
 
+    async def count_rows(self, query: str, parameters: dict[str, Any]) -> int:
+        """Return the number of rows that `fetch` would return."""
+        ...
+
     async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
         """Check the lease, run statements and append an audit entry, all in one commit.
 

@@ -46,16 +46,22 @@ class SqlAudit:
     async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int
     ) -> Sequence[AuditRow]:
-        at, chain, number = before
-        cursor = {"before_at": at, "chain": chain, "number": number, "limit": limit}
-        rows = await self._database.fetch("find_audit", {**asdict(query), **cursor})
+        rows = await self._database.fetch("find_audit", _search(query, before, limit))
         return [audit_row(row) for row in rows]
+
+    async def count(self, query: AuditQuery, before: tuple[int, int, int], limit: int) -> int:
+        return await self._database.count_rows("find_audit", _search(query, before, limit))
 
     async def rows_before(self, position: tuple[int, int], limit: int) -> Sequence[AuditRow]:
         chain, number = position
         parameters = {"chain": chain, "number": number, "limit": limit}
         rows = await self._database.fetch("audit_rows_before", parameters)
         return [audit_row(row) for row in rows]
+
+
+def _search(query: AuditQuery, before: tuple[int, int, int], limit: int) -> dict[str, Any]:
+    at, chain, number = before
+    return {**asdict(query), "before_at": at, "chain": chain, "number": number, "limit": limit}
 
 
 def audit_row(columns: Sequence[Any]) -> AuditRow:

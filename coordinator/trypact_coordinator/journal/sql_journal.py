@@ -96,6 +96,14 @@ class SqlJournal(ABC):
     async def fetch(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
         return await self._read(self._sql[query], parameters, _POOLS.get(query, Pool.REQUESTS))
 
+    async def count_rows(self, query: str, parameters: dict[str, Any]) -> int:
+        return await self._count(self._sql[query], parameters, _POOLS.get(query, Pool.REQUESTS))
+
+    async def _count(self, sql: str, parameters: dict[str, Any], pool: Pool) -> int:
+        counting = f"SELECT count(*) FROM ({sql.rstrip().removesuffix(';')}) AS counted"  # noqa: S608
+        ((count,),) = await self._read(counting, parameters, pool)
+        return int(count)
+
     async def load(self, xid: str) -> Transaction | None:
         rows = await self.fetch("load", {"xid": xid})
         return decode(*rows[0]) if rows else None
@@ -180,12 +188,8 @@ class SqlJournal(ABC):
         return found
 
     async def find(self, query: Query, cursor: str, limit: int) -> Page:
-        where = to_sql(query, cursor, self._dialect)
-        sql = self._sql["find_in_groups" if where.index_hint is IndexHint.GROUPS else "find"]
-        sql = sql.format(source=self._dialect.sources.get(where.index_hint), **asdict(where))
         # One row more than the page shows whether there is a next page.
-        parameters = {**where.parameters, "held_shards": self._held_shards, "limit": limit + 1}
-        rows = await self._read(sql, parameters, Pool.SEARCHES)
+        rows = await self._read(*self._search(query, cursor, limit + 1), Pool.SEARCHES)
         page = rows[:limit]
         transactions = []
         for number, row in enumerate(page, 1):
@@ -197,6 +201,16 @@ class SqlJournal(ABC):
             tuple(tx for tx in transactions if tx is not None),
             write_cursor(last[3], last[0]) if last else "",
         )
+
+    async def count(self, query: Query, cursor: str, limit: int) -> int:
+        return await self._count(*self._search(query, cursor, limit), Pool.SEARCHES)
+
+    def _search(self, query: Query, cursor: str, limit: int) -> tuple[str, dict[str, Any]]:
+        """Return the SQL and the parameters of a search."""
+        where = to_sql(query, cursor, self._dialect)
+        sql = self._sql["find_in_groups" if where.index_hint is IndexHint.GROUPS else "find"]
+        sql = sql.format(source=self._dialect.sources.get(where.index_hint), **asdict(where))
+        return sql, {**where.parameters, "held_shards": self._held_shards, "limit": limit}
 
     async def report_loss(self, found: str) -> None:
         await self.commit([("report_loss", {"loss": found})])

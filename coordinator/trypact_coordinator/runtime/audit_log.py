@@ -18,6 +18,7 @@ from trypact.protocol.limits import (
     AUDIT_TARGETS_MAX,
     AUDITED_CALLS_MAX,
     AUDITED_CALLS_WITHOUT_EFFECT_MAX,
+    REMAINING_COUNT_MAX,
 )
 from trypact.protocol.text import shorten
 
@@ -124,6 +125,10 @@ class AuditLog:
     ) -> Sequence[AuditRow]:
         """Return a page of a search, newest first, after a cursor: (at, chain, number)."""
         return await self._storage.find(query, before, limit)
+
+    async def count(self, query: AuditQuery, before: tuple[int, int, int]) -> int:
+        """Count the matches of a search after a cursor, up to REMAINING_COUNT_MAX."""
+        return await self._storage.count(query, before, REMAINING_COUNT_MAX)
 
     # ------------------------------------------------------------ writing
 

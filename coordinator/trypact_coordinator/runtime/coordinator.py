@@ -20,6 +20,7 @@ from trypact.protocol.limits import (
     ACTOR_BYTES_MAX,
     PAGE_SIZE_MAX,
     REASON_BYTES_MAX,
+    REMAINING_COUNT_MAX,
     RESULT_BYTES_MAX,
 )
 
@@ -801,6 +802,10 @@ class Coordinator:
         page = await self._journal.find(query, cursor, limit)
         current = tuple(self._driver.peek(tx.xid) or tx for tx in page.transactions)
         return Page(current, page.next_cursor)
+
+    async def count(self, query: Query, cursor: str) -> int:
+        """Count the matches of a search after a cursor, up to REMAINING_COUNT_MAX."""
+        return await self._journal.count(query, cursor, REMAINING_COUNT_MAX)
 
     async def open_by_coordinator(self) -> Mapping[int, int]:
         """Return the number of open transactions that each coordinator drives, by its epoch."""

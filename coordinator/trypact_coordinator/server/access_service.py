@@ -138,9 +138,12 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         limit = request.page_size or _PAGE_SIZE_DEFAULT
         # One row more than the page shows whether there is a next page.
         rows = await self._audit.find(query, _decode_cursor(request.page_token), limit + 1)
+        token = _encode_cursor(rows[limit - 1]) if len(rows) > limit else ""
+        is_counted = token and request.count_remaining
         return access_pb2.ListAuditResponse(
             rows=map(_audit_row, rows[:limit]),
-            next_page_token=_encode_cursor(rows[limit - 1]) if len(rows) > limit else "",
+            next_page_token=token,
+            remaining=await self._audit.count(query, _decode_cursor(token)) if is_counted else 0,
             now=wire.timestamp(self._clock.now()),
         )
 

@@ -314,6 +314,7 @@ class ListTransactionsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     FILTER_FIELD_NUMBER: _builtins.int
     COMMAND_KIND_FIELD_NUMBER: _builtins.int
+    COUNT_REMAINING_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """At most 1000; 0 means 50."""
     page_token: _builtins.str
@@ -330,6 +331,8 @@ class ListTransactionsRequest(_message.Message):
     """
     command_kind: Global___CommandKind.ValueType
     """Include the `allowed_commands` of this kind, for the preview of a bulk command."""
+    count_remaining: _builtins.bool
+    """Count the matches after this page, which costs about as much as finding them."""
     def __init__(
         self,
         *,
@@ -337,10 +340,11 @@ class ListTransactionsRequest(_message.Message):
         page_token: _builtins.str = ...,
         filter: _builtins.str = ...,
         command_kind: Global___CommandKind.ValueType = ...,
+        count_remaining: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_kind", b"command_kind", "filter", b"filter", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_kind", b"command_kind", "count_remaining", b"count_remaining", "filter", b"filter", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -353,8 +357,13 @@ class ListTransactionsResponse(_message.Message):
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty on the last page."""
+    remaining: _builtins.int
+    """With `count_remaining`, the matches after this page. 10000 means at least that many. For
+    `waiting=false` it is an upper bound.
+    """
     @_builtins.property
     def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionSummary]: ...
     @_builtins.property
@@ -367,10 +376,11 @@ class ListTransactionsResponse(_message.Message):
         transactions: _abc.Iterable[Global___TransactionSummary] | None = ...,
         next_page_token: _builtins.str = ...,
         now: _timestamp_pb2.Timestamp | None = ...,
+        remaining: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "now", b"now", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "now", b"now", "remaining", b"remaining", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -152,6 +152,7 @@ async def test_audit_is_found_by_its_fields_and_time(journal: Journal) -> None:
     cursor = (newest.entry.at, newest.chain, newest.number)
     rest = await journal.audit.find(AuditQuery(), cursor, 5)
     assert [row.entry.at for row in rest] == [2, 1]
+    assert [await journal.audit.count(AuditQuery(), cursor, limit) for limit in (1, 5)] == [1, 2]
 
 
 async def test_each_term_has_a_chain_that_continues_the_last_one(open_another: Opener) -> None:

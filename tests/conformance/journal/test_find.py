@@ -135,7 +135,9 @@ async def test_find_pages_contain_every_match_once(
         cursor = page.next_cursor
         if not cursor:
             break
+        assert await seeded.count(query, cursor, 100) == len(all_matches.transactions) - len(xids)
     assert xids == [tx.xid for tx in all_matches.transactions]
+    assert await seeded.count(query, "", 1) == 1
 
 
 @pytest.mark.parametrize("ranges_max", [2_000, 1], ids=["by groups", "too many groups"])

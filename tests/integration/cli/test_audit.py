@@ -55,7 +55,7 @@ async def test_audit_lists_commands_by_actor_command_xid_and_day(tmp_path: Path)
             found = await run("audit", "list", option, value, "-o", "json", server=server)
             assert [row["command"] for row in json.loads(found.out)] == expected, option
         table = await run("audit", "list", "--limit", "1", server=server)
-        assert "More rows match" in table.err
+        assert table.err == "Not listed: 2 more. Use --limit 3 to list them.\n"
 
         written = await run("audit", "list", "-o", "csv", server=server)
         rows = list(csv.DictReader(io.StringIO(written.out)))

@@ -182,10 +182,10 @@ async def test_lists_are_complete_or_report_what_is_missing(
     assert [(each["id"], each["transactions"]) for each in json.loads(causes.out)] == [(cause, 2)]
     assert "(causes: 6, transactions: 6)" in causes.err
     assert "5 more are not shown." in stuck.err
-    assert (listed.out, listed.err[:23]) == ("b\n", "More transactions match")
+    assert (listed.out, listed.err) == ("b\n", "Not listed: 1 more. Use --limit 2 to list them.\n")
     assert "8 transactions are stuck" in overview
     assert "2 more causes of 2 transactions" in overview
     assert "more cause" not in await browser.open("/?causes=more")
-    assert "Only the newest 7 were read." in paused.out
-    assert "More rows match" in rows.err
+    assert "Only the newest 7 were read, and 1 more match." in paused.out
+    assert "Not listed: 6 more." in rows.err
     assert [row["command"] for row in csv.DictReader(io.StringIO(download.text))] == ["pause"] * 7

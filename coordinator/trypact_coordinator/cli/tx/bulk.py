@@ -4,7 +4,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 import click
-from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX, BULK_TRANSACTIONS_MAX
+from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
 
 from trypact_coordinator.cli.connection import Remote, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, USAGE, CommandError
@@ -79,7 +79,9 @@ def _plan(remote: Remote, name: str, xids: list[str], terms: list[str]) -> "Plan
     plan = Plan(find_command_kind(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED)
     if terms:
         filter_ = " AND ".join([*terms, scope_of(plan.kind)])
-        plan.add(search(remote, filter_, BULK_TRANSACTIONS_MAX, command_kind=plan.kind)[0])
+        found = search(remote, filter_, plan.capacity, command_kind=plan.kind)
+        plan.add(found.rows)
+        plan.remaining = found.remaining
     for xid in xids:
         request = admin_pb2.ShowTransactionRequest(xid=xid)
         shown = remote.call(remote.admin().ShowTransaction, request, _NOTHING_CHANGED)
@@ -88,12 +90,14 @@ def _plan(remote: Remote, name: str, xids: list[str], terms: list[str]) -> "Plan
 
 
 def _print_preview(name: str, plan: "Plan") -> None:
+    from trypact_coordinator.message_fields import remaining_text
+
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
     if plan.excluded:
         click.echo(f"Not included, because their state does not allow it now: {plan.excluded}")
-    if plan.is_cut_off:
+    if plan.remaining:
         read = len(plan.commands) + plan.excluded
-        click.echo(f"More transactions match. Only the newest {read} were read.")
+        click.echo(f"Only the newest {read} were read, and {remaining_text(plan.remaining)} match.")
     for title, groups in (("CAUSE", plan.causes()), ("EFFECT", plan.effects())):
         if groups:
             print_table(["COUNT", title], [[str(count), text] for text, count in groups])

@@ -23,6 +23,7 @@ from trypact_coordinator.cli.output import (
     output_option,
     print_json,
     print_prose,
+    print_remaining,
     print_rows,
 )
 from trypact_coordinator.cli.tx.actions import COMMANDS, raise_combined
@@ -79,11 +80,9 @@ def list_(
     step = -1 if terms.pop("oldest_first") else 1
     text = _filter(filter_, **terms)
     with connected(server, timeout) as remote:
-        rows, now = search(remote, text, limit)
-    more = len(rows) > limit
-    _print_summaries(output, rows[:limit][::step], now)
-    if more:
-        click.echo(f"More transactions match. Use --limit {limit * 10} to list more.", err=True)
+        rows, now, remaining = search(remote, text, limit)
+    _print_summaries(output, rows[::step], now)
+    print_remaining(remaining, limit)
 
 
 def _filter(
@@ -166,22 +165,25 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
     """List stuck transactions, paused ones, and those with repeatedly failing calls."""
     with connected(server, timeout) as remote:
-        stuck_rows, _ = search(remote, "stuck=true")
-        paused_rows, _ = search(remote, "paused=true AND open=true")
-        called_rows, now = search(remote, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
-    failing_rows = [row for row in called_rows if row.waiting_for.attempts > 1]
+        stuck_rows = search(remote, "stuck=true").rows
+        paused_rows = search(remote, "paused=true AND open=true").rows
+        called = search(remote, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
+    failing_rows = [row for row in called.rows if row.waiting_for.attempts > 1]
     found = {row.xid: row for row in (*stuck_rows, *paused_rows, *failing_rows)}
     if limit is None and output in (Format.TABLE, Format.WIDE):
         limit = _TABLE_ROWS
     rows = sorted(found.values(), key=_urgency)[:limit]
-    _print_stuck(output, rows, now)
+    _print_stuck(output, rows, called.now)
     if omitted := len(found) - len(rows):
         advice = f"Use --limit {len(found)} to list all, or `trypact tx causes` for a summary."
         click.echo(f"{omitted} more are not shown. {advice}", err=True)
-    if len(called_rows) > _CALLED_SCAN_MAX:
+    if called.remaining:
+        from trypact_coordinator.message_fields import remaining_text
+
         click.echo(
             f"Of the transactions that are neither stuck nor paused, only the newest "
-            f"{_CALLED_SCAN_MAX} with calls were searched for failures.",
+            f"{_CALLED_SCAN_MAX} with calls were searched for failures; "
+            f"{remaining_text(called.remaining)} were not.",
             err=True,
         )
 

@@ -1,39 +1,47 @@
 """Reads the pages of a search for transactions."""
 
 import sys
-from typing import Any
+from typing import Any, NamedTuple
 
 from trypact_coordinator.cli.connection import Remote
 
 _PAGE_SIZE = 500
 
 
+class Found(NamedTuple):
+    """The result of a search."""
+
+    rows: list[Any]
+    # The coordinator's time.
+    now: int
+    # The matches beyond the limit, as in `ListTransactionsResponse.remaining`.
+    remaining: int
+
+
 def search(
     remote: Remote, filter_: str, limit: int = sys.maxsize, *, command_kind: Any = None
-) -> tuple[list[Any], int]:
-    """Return matching transactions and the coordinator's time.
-
-    Returns `limit` + 1 transactions if more than `limit` match.
-    """
+) -> Found:
+    """Return the newest `limit` transactions that match a filter."""
     from trypact.v1 import admin_pb2
 
     from trypact_coordinator.cli.json_output import micros
 
     admin = remote.admin()
     rows: list[Any] = []
-    token, left = "", limit + 1
+    token, left = "", limit
     while True:
         request = admin_pb2.ListTransactionsRequest(
             page_size=min(left, _PAGE_SIZE),
             page_token=token,
             filter=filter_,
             command_kind=command_kind,
+            count_remaining=left <= _PAGE_SIZE,
         )
         page = remote.call(admin.ListTransactions, request, "the transactions could not be listed")
         rows += page.transactions
-        token, left = page.next_page_token, limit + 1 - len(rows)
+        token, left = page.next_page_token, limit - len(rows)
         if not token or left <= 0:
-            return rows, micros(page, "now")
+            return Found(rows, micros(page, "now"), page.remaining)
 
 
 def quoted(text: str) -> str:

@@ -21,10 +21,9 @@ _FILTERS = ("actor", "command", "xid", "day")
 async def audit(site: Site, request: Request) -> Response:
     """Show the rows that match the filters, newest first."""
     filters = _filters(request)
-    page_token = request.query_params.get("page", "")
-    found, verified = await asyncio.gather(
-        site.api.audit(_search(filters, _PAGE_SIZE, page_token)), site.api.verify_audit()
-    )
+    search = _search(filters, _PAGE_SIZE, request.query_params.get("page", ""))
+    search.count_remaining = True
+    found, verified = await asyncio.gather(site.api.audit(search), site.api.verify_audit())
     return site.renderer.page(
         request,
         "audit",
@@ -32,6 +31,7 @@ async def audit(site: Site, request: Request) -> Response:
         query=urlencode({name: value for name, value in filters.items() if value}),
         rows=found.rows,
         next_page_token=found.next_page_token,
+        remaining=found.remaining,
         now=micros(found, "now"),
         verified=verified,
         row_name=audit_row_name,

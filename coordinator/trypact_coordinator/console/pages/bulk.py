@@ -35,9 +35,13 @@ async def preview_bulk(site: Site, request: Request) -> Response:
 
 async def _add_matching(api: AdminApi, plan: Plan, filter_: str) -> None:
     token = ""
-    while not plan.is_cut_off:
-        page = await api.search([filter_], _PAGE_SIZE, token, command_kind=plan.kind)
+    while plan.capacity:
+        size, is_last = min(plan.capacity, _PAGE_SIZE), plan.capacity <= _PAGE_SIZE
+        page = await api.search(
+            [filter_], size, token, command_kind=plan.kind, count_remaining=is_last
+        )
         plan.add(page.transactions)
+        plan.remaining = page.remaining
         if not (token := page.next_page_token):
             return
 

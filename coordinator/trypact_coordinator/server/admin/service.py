@@ -118,8 +118,11 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             query = replace(query, due_before=query.due_before + self._retry_within_us)
         async with self._searching():
             summaries, cursor = await self._find(query, cursor, limit, request.command_kind)
+            is_counted = cursor and request.count_remaining
+            remaining = await self._coordinator.count(query, cursor) if is_counted else 0
         return admin_pb2.ListTransactionsResponse(
             transactions=summaries,
+            remaining=remaining,
             next_page_token=_encode_token(cursor, request.filter, now),
             now=wire.timestamp(self._coordinator.clock.now()),
         )
