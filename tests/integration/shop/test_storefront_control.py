@@ -102,7 +102,7 @@ def test_storefront_refuses_or_completes_orders_when_the_platform_stops_services
         opening = payment_pb2.OpenPaymentRequest(order_id=order_id)
         gateway.pay(payment_pb2_grpc.PaymentServiceStub(channel).OpenPayment(opening).url)
     wait_for("the order waits", lambda: "is being confirmed" in buyer.open(page), TIMEOUT)
-    assert f'order%3D{order_id}">Show its transactions' in buyer.page
+    assert f'/history?label=order&amp;value={order_id}">Show its transactions' in buyer.page
     for service in ("inventory", "balance", "balance"):
         platform.post(PANEL, service=service, action="start")
 
