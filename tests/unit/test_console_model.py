@@ -104,6 +104,17 @@ def test_waterfall_shows_compensation_in_reverse_order() -> None:
     assert (cancel.end - cancel.start, rows[2].error) == (SECOND, "no")
 
 
+def test_waterfall_plans_the_cancel_when_it_waits_for_a_try() -> None:
+    scenario = Scenario(STOCK).answers("stock", Operation.TRY, Unknown("gone"), 1)
+    scenario.apply(DecideCommand(actor="a", reason="r", decision=Decision.CANCEL))
+
+    tried, cancel = waterfall(detail(scenario.tx), scenario.now).rows[0].bars
+
+    assert (tried.outcome, tried.next_at) == (Outcome.FAILING, 0)
+    assert (cancel.operation, cancel.outcome) == ("cancel", Outcome.PLANNED)
+    assert cancel.next_at > scenario.now
+
+
 def test_waterfall_of_empty_transaction_has_no_rows() -> None:
     cancel = DecideCommand(actor="a", reason="r", decision=Decision.CANCEL)
     scenario = Scenario(interactive=True).apply(cancel)

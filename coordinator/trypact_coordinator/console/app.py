@@ -32,6 +32,12 @@ from trypact_coordinator.console.site import Site
 from trypact_coordinator.console.sub_path import SubPath
 
 _YEAR_S = 365 * 86_400
+# gRPC status -> HTTP status and title, for errors of the request and not of the coordinator.
+_REJECTIONS = {
+    "NOT_FOUND": (404, "Not found"),
+    "INVALID_ARGUMENT": (400, "The request is not valid"),
+    "PERMISSION_DENIED": (403, "Permission denied"),
+}
 
 Page = Callable[[Site, Request], Awaitable[Response]]
 
@@ -66,8 +72,8 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/history", history),
             route("/transaction", transaction),
             route("/transaction", transaction, "POST"),
-            route("/command/{name}", show_command),
-            route("/command/{name}", run_command, "POST"),
+            route("/command/{name}", show_command, scope="operator"),
+            route("/command/{name}", run_command, "POST", scope="operator"),
             route("/bulk", preview_bulk, scope="operator"),
             route("/bulk/job", show_bulk, scope="operator"),
             route("/bulk/job", control_bulk, "POST", scope="operator"),
@@ -115,11 +121,9 @@ def _redirect_to_sign_in(request: Request) -> Response:
 
 
 def _error_page(site: Site, request: Request, error: AdminApiError) -> Response:
-    status = {"NOT_FOUND": 404, "INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403}.get(
-        error.status, 503
-    )
+    status, title = _REJECTIONS.get(error.status, (503, ""))
     return site.renderer.page(
-        request, "error", status, server=site.api.server, error=f"{error.status}: {error}"
+        request, "error", status, server=site.api.server, title=title, error=error
     )
 
 

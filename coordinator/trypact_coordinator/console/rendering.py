@@ -58,6 +58,8 @@ class Renderer:
         self._templates.globals.update(user=user, us=micros, count=_count, command_texts=COMMANDS)
         self._templates.filters.update(
             duration=times.duration,
+            date=times.date,
+            time_of_day=times.time_of_day,
             date_and_time=times.date_and_time,
             with_code=_with_code,
             kind=kind_name,

@@ -91,7 +91,8 @@ async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> Non
     assert page.startswith(f"Transactions {stuck} Stuck inventory refused Confirm: card 4711")
     assert "This operation must not be refused, so an operator is needed." in page
     assert "Skip branch money inventory is not called again for Confirm of money" in page
-    assert "Confirm refused (branch money) card 4711 has expired" in page
+    assert "Confirm refused (branch money)" in page
+    assert page.count("card 4711 has expired") == 2
 
 
 async def test_history_shows_a_label_oldest_first_and_names_what_is_missing(
@@ -126,6 +127,9 @@ async def test_waterfall_counts_the_failures_of_each_operation(
     await harness.execute(failing, xid="x")
 
     assert "Try failed ×2 Cancel" in await browser.open("/transaction?xid=x")
+    shown = (await run("tx", "show", "x", server=harness.server.address)).out
+    assert shown.count("Try failed") == 1
+    assert "a bug (2 times, last at +" in " ".join(shown.split())
 
 
 async def test_contradicted_transaction_shows_both_sides(
@@ -138,6 +142,8 @@ async def test_contradicted_transaction_shows_both_sides(
 
     assert page.startswith("Transactions x Stuck")
     assert "money is CONFIRMED in the journal and CANCELLED at inventory" in page
+    assert "All its branches are done" not in page
+    assert 'class="row stuck"' in (await browser.client.get("/transaction?xid=x")).text
 
 
 async def test_transaction_in_doubt_shows_both_sides(harness: Harness, browser: Browser) -> None:
@@ -152,6 +158,7 @@ async def test_transaction_in_doubt_shows_both_sides(harness: Harness, browser: 
 
     assert page.startswith("Transactions x Stuck")
     assert "money is TRIED in the journal and not known at inventory" in page
+    assert "The deadline still applies" not in page
 
 
 async def test_unknown_transaction_returns_404(browser: Browser) -> None:

@@ -130,10 +130,12 @@ async def test_viewer_cannot_run_commands(
 
     await sign_in(browser, secrets["viewer"])
     page = await browser.open("/transaction?xid=x")
-    assert "Commands need a token with the scope operator" in page
+    assert "Commands They need a token with the scope operator" in page
     assert "Show payloads" not in page
-    refused = await browser.submit("/command/cancel?xid=x", reason="r")
-    assert "scope" in text_of(refused.text)
+    assert "lacks the scope operator" in await browser.open("/command/cancel?xid=x", 403)
+    token = form_token_of((await browser.client.get("/")).text)
+    form = {"token": token, "reason": "r"}
+    assert (await browser.client.post("/command/cancel?xid=x", data=form)).status_code == 403
     browser.client.cookies.clear()
     await sign_in(browser, secrets["operator"])
     done = await browser.submit("/command/cancel?xid=x", reason="r")

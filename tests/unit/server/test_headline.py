@@ -1,6 +1,7 @@
 """`headline` describes a transaction in one sentence."""
 
 from trypact_coordinator.core.events import (
+    CancelDeliveryRequested,
     DecideCommand,
     Ok,
     PauseCommand,
@@ -10,7 +11,7 @@ from trypact_coordinator.core.events import (
     Unknown,
 )
 from trypact_coordinator.core.step import freeze
-from trypact_coordinator.core.transaction import Decision, Operation
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
 from trypact_coordinator.server.explain.headline import headline
 from trypact_coordinator.server.explain.progress import blocking_branches
 
@@ -44,6 +45,18 @@ def test_headline_of_confirmed_transaction_has_its_duration_and_deliveries() -> 
 
     scenario.answers("points", Operation.DELIVER, Unknown("gone"), 1)
     assert headline_of(scenario) == "Confirmed in 1 second; Deliver fails at member: gone"
+
+
+def test_headline_of_messages_names_delivered_and_cancelled_ones() -> None:
+    timer = BranchSpec(id="timer", kind=Kind.MESSAGE, action="order.expire", delay_ms=60_000)
+    scenario = Scenario(POINTS, timer)
+    assert headline_of(scenario) == "Confirmed; 2 deliveries are pending"
+
+    scenario.answers("points", Operation.DELIVER, Ok(), 1)
+    assert headline_of(scenario) == "Delivered member.add_points; sends order.expire in 1 minute"
+
+    scenario.apply(CancelDeliveryRequested("timer"))
+    assert headline_of(scenario) == "Delivered member.add_points; timer order.expire cancelled"
 
 
 def test_headline_of_cancelled_transaction_has_the_reason() -> None:

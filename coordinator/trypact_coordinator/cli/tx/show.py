@@ -16,6 +16,7 @@ from trypact_coordinator.cli.output import (
 from trypact_coordinator.durations import briefly
 from trypact_coordinator.message_fields import answer_name, entry_kind_name, event_text
 from trypact_coordinator.text import one_line
+from trypact_coordinator.timeline import combine_repeated
 
 _SIGNS = {
     "CONFIRMED": "●", "DELIVERED": "●", "CANCELLED": "⊘", "NOT_NEEDED": "○", "REGISTERED": "○",
@@ -127,14 +128,16 @@ def _print_timeline(tx: Any) -> None:
     table.add_column("EVENT", no_wrap=True)
     table.add_column("BRANCH", no_wrap=True)
     table.add_column("DETAIL", overflow="fold")
-    for entry in tx.timeline:
-        at = views.micros(entry, "at") - started
-        style = _entry_style(entry)
+    for line in combine_repeated(tx.timeline):
+        detail = Text(one_line(line.first.detail))
+        if line.count > 1:
+            times = f"({line.count} times, last at {_offset(line.last_at - started)})"
+            detail.append(f" {times}" if detail else times, "dim")
         table.add_row(
-            _offset(at),
-            Text(event_text(entry), style),
-            Text(entry.branch_id),
-            Text(one_line(entry.detail)),
+            _offset(line.first_at - started),
+            Text(line.event, _entry_style(line.first)),
+            Text(line.first.branch_id),
+            detail,
         )
     print_rich(table)
 

@@ -33,6 +33,16 @@ def ago(at: int, now: int) -> str:
     return "now" if now - at < 1_000_000 else f"{duration(now - at)} ago"
 
 
+def date(at: int) -> str:
+    """Format the day of an instant: `Tue 22 Dec 2026`."""
+    return datetime.fromtimestamp(at / 1_000_000, UTC).strftime("%a %d %b %Y")
+
+
+def time_of_day(at: int) -> str:
+    """Format the time of an instant: `05:40:31`."""
+    return datetime.fromtimestamp(at / 1_000_000, UTC).strftime("%H:%M:%S")
+
+
 def date_and_time(at: int) -> str:
     """Format an instant: `Tue 22 Dec 2026, 05:40:31 UTC`."""
-    return datetime.fromtimestamp(at / 1_000_000, UTC).strftime("%a %d %b %Y, %H:%M:%S UTC")
+    return f"{date(at)}, {time_of_day(at)} UTC"

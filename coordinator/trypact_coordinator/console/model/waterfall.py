@@ -149,6 +149,7 @@ class _Calls:
     def __init__(self, tx: admin_pb2.TransactionDetail) -> None:
         self.begun_at = micros(tx.summary, "created_at")
         self.decided_at = micros(tx, "decided_at")
+        self.is_cancelled = tx.decision == transaction_pb2.DECISION_CANCEL
         self.has_omissions = any(each.kind == admin_pb2.ENTRY_KIND_OMITTED for each in tx.timeline)
         self._entries: dict[str, list[admin_pb2.TimelineEntry]] = defaultdict(list)
         # (branch, operation) -> when it returned OK.
@@ -206,11 +207,15 @@ def _add_outstanding_call(
     operation = _OUTSTANDING.get(state, "deliver" if _is_delivery(branch) and next_at else "")
     if not operation:
         return
+    # A Cancel waits until a Try with an unknown result can no longer be running.
+    cancel_waits = operation == "try" and calls.is_cancelled
+    if cancel_waits:
+        operation = "cancel"
     bar = bars[-1] if bars and bars[-1].operation == operation else None
     if bar is None:
         start = calls.start_of(branch, operation)
         bar = Bar(operation, start, start)
-        if next_at > now and not branch.attempts:
+        if next_at > now and (cancel_waits or not branch.attempts):
             bar.outcome = Outcome.PLANNED
         bars.append(bar)
     if bar.outcome is not Outcome.PLANNED:
@@ -232,6 +237,9 @@ def _tone(
     tx: admin_pb2.TransactionDetail, branch: admin_pb2.BranchDetail, bars: Sequence[Bar]
 ) -> Tone:
     state = branch_state_name(branch.state)
+    # Only a stuck branch can be skipped. It may be settled, if its fence contradicts the journal.
+    if any(command.branch_id == branch.id for command in tx.summary.allowed_commands):
+        return Tone.STUCK
     if state in ("REFUSED", "UNDELIVERED"):
         return Tone.REFUSED
     if state in ("NOT_NEEDED", "SKIPPED"):

@@ -6,10 +6,10 @@ from starlette.responses import Response
 from trypact_coordinator.console.admin_api import AdminApiError
 from trypact_coordinator.console.forms import read_form
 from trypact_coordinator.console.model.commands import COMMANDS, find_command_text
-from trypact_coordinator.console.model.timeline import combine_repeated
 from trypact_coordinator.console.model.waterfall import waterfall
 from trypact_coordinator.console.site import Site
 from trypact_coordinator.message_fields import micros
+from trypact_coordinator.timeline import combine_repeated
 
 
 async def transaction(site: Site, request: Request) -> Response:
@@ -38,6 +38,8 @@ async def transaction(site: Site, request: Request) -> Response:
         now=now,
         with_payloads=with_payloads,
         explanation=response.explanation.split("\n\n"),
+        # The branches and the timeline do not repeat an error that the explanation quotes in full.
+        is_quoted=lambda error: f"“{error}”" in response.explanation,
         commands=[(COMMANDS[each.kind], each) for each in tx.summary.allowed_commands],
         waterfall=waterfall(tx, now),
         timeline=combine_repeated(tx.timeline),

@@ -30,7 +30,7 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Transaction,
 )
-from trypact_coordinator.server.explain.progress import calls_in_backoff
+from trypact_coordinator.server.explain.progress import calls_in_backoff, deadline_note
 
 # The commands are tried only, so these are never written to a timeline.
 _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}
@@ -84,12 +84,11 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
         yield _cancel(tx)
     yield from (_skip(tx, branch) for branch in tx.branches if branch.stuck)
     if not tx.paused:
-        deadline = "" if tx.decided or tx.pivot_sent else " The deadline still applies."
         yield (
             PauseCommand(**_UNRECORDED),
             admin_pb2.AllowedCommand(
                 kind=admin_pb2.COMMAND_KIND_PAUSE,
-                effect=f"No calls are made until the transaction is resumed.{deadline}",
+                effect=f"No calls are made until the transaction is resumed.{deadline_note(tx)}",
             ),
         )
 

@@ -21,7 +21,6 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Decision,
     Doubt,
-    EntryKind,
     Failure,
     Operation,
     Role,
@@ -32,6 +31,8 @@ from trypact_coordinator.durations import in_words
 from trypact_coordinator.server.explain.progress import (
     blocking_branches,
     calls_in_backoff,
+    cancelled_deliveries,
+    deadline_note,
     failed_calls,
     first_failure_at,
     incomplete_branches,
@@ -155,6 +156,8 @@ def _outcome(tx: Transaction, now: int) -> str:
     incomplete = _incomplete_summary(tx)
     if tx.scheduled:
         incomplete = f"{incomplete} It is scheduled, and {next_delivery(tx, now)}.".lstrip()
+    if any(branch.is_contradicted for branch in tx.branches):
+        incomplete = f"{incomplete} A participant's data may not match this outcome.".lstrip()
     if tx.state is State.CONFIRMED:
         return f"was confirmed {when}. {incomplete or 'All its branches are done.'}"
     undone = incomplete or "All its reservations were released."
@@ -189,8 +192,7 @@ def _suspension(tx: Transaction) -> Iterator[str]:
             "coordinator makes no further calls and no decision for it."
         )
     elif tx.paused and not tx.settled:
-        deadline = "" if tx.decided or tx.pivot_sent else " The deadline still applies."
-        yield f"An operator paused it: no calls are made until it is resumed.{deadline}"
+        yield f"An operator paused it: no calls are made until it is resumed.{deadline_note(tx)}"
     elif tx.paused and _is_open(tx):
         yield "An operator paused it: nothing is delivered until it is resumed."
 
@@ -325,7 +327,7 @@ def _incomplete(tx: Transaction) -> Iterator[str]:
             f"Skipped by an operator, without the participant's confirmation: {_listed(skipped)}. "
             "The timeline has the operator's name and reason."
         )
-    if ids := [e.branch_id for e in tx.timeline if e.kind is EntryKind.DELIVERY_CANCELLED]:
+    if ids := [branch.spec.id for branch in cancelled_deliveries(tx)]:
         yield f"The initiator cancelled these deliveries before they were due: {_listed(ids)}."
     for branch in tx.branches:
         if branch.state is BranchState.UNDELIVERED:

@@ -17,6 +17,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.server.explain.progress import (
+    cancelled_deliveries,
     failed_calls,
     incomplete_branches,
     next_delivery,
@@ -69,10 +70,21 @@ def _outstanding_call(tx: Transaction, branch: Branch) -> str:
 
 
 def _confirmed(tx: Transaction, blocking: Sequence[Branch]) -> str:
-    duration = f"Confirmed in {in_words(tx.settled_at - tx.created_at)}"
+    parts = [f"Confirmed in {in_words(tx.settled_at - tx.created_at)}"]
+    if tx.branches and all(branch.spec.is_delivery for branch in tx.branches):
+        # Such a transaction is confirmed at once, so only its deliveries are of interest.
+        delivered = [branch for branch in tx.branches if branch.state is BranchState.DELIVERED]
+        parts = [f"Delivered {_actions(delivered)}" if delivered else "Confirmed"]
+    if cancelled := cancelled_deliveries(tx):
+        parts.append(f"timer {_actions(cancelled)} cancelled")
     if blocking and failed_calls(tx, blocking[0]):
-        return f"{duration}; {_outstanding_call(tx, blocking[0])}"
-    return "; ".join([duration, *incomplete_branches(tx)])
+        return "; ".join([*parts, _outstanding_call(tx, blocking[0])])
+    return "; ".join([*parts, *incomplete_branches(tx)])
+
+
+def _actions(branches: Sequence[Branch]) -> str:
+    more = len(branches) - 1
+    return branches[0].spec.action + (f" and {more} more" if more else "")
 
 
 def _cancelled(tx: Transaction) -> str:

@@ -17,6 +17,7 @@ from trypact_coordinator.core.transaction import (
     AnswerKind,
     Branch,
     BranchState,
+    EntryKind,
     Operation,
     State,
     Transaction,
@@ -137,6 +138,17 @@ def incomplete_branches(tx: Transaction) -> list[str]:
     if skipped:
         parts.append(f"{plural(skipped, 'branch was', 'branches were')} skipped by an operator")
     return parts
+
+
+def cancelled_deliveries(tx: Transaction) -> list[Branch]:
+    """Return the delayed deliveries that the initiator cancelled before they were due."""
+    ids = {entry.branch_id for entry in tx.timeline if entry.kind is EntryKind.DELIVERY_CANCELLED}
+    return [branch for branch in tx.branches if branch.spec.id in ids]
+
+
+def deadline_note(tx: Transaction) -> str:
+    """Return a sentence to append if the deadline can cancel a transaction during a pause."""
+    return "" if tx.decided or tx.pivot_sent or tx.is_in_doubt else " The deadline still applies."
 
 
 def next_delivery(tx: Transaction, now: int) -> str:

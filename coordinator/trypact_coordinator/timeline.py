@@ -1,4 +1,4 @@
-"""Combines repeated entries of a transaction's timeline."""
+"""Combines repeated entries of a transaction's timeline, for the console and the CLI."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -12,12 +12,19 @@ from trypact_coordinator.message_fields import event_text, micros
 class Line:
     """One or more equal entries."""
 
-    first_at: int
+    first: admin_pb2.TimelineEntry
     last_at: int
-    event: str
-    branch_id: str
-    detail: str
     count: int = 1
+
+    @property
+    def first_at(self) -> int:
+        """The time of the first entry."""
+        return micros(self.first, "at")
+
+    @property
+    def event(self) -> str:
+        """The event in words."""
+        return event_text(self.first)
 
 
 def combine_repeated(timeline: Iterable[admin_pb2.TimelineEntry]) -> list[Line]:
@@ -30,7 +37,7 @@ def combine_repeated(timeline: Iterable[admin_pb2.TimelineEntry]) -> list[Line]:
     latest: dict[str, Line] = {}
     for entry in timeline:
         at = micros(entry, "at")
-        line = Line(at, at, event_text(entry), entry.branch_id, entry.detail)
+        line = Line(entry, at)
         last = latest.get(entry.branch_id)
         if last and _content(last) == _content(line):
             last.last_at = at
@@ -44,4 +51,4 @@ def combine_repeated(timeline: Iterable[admin_pb2.TimelineEntry]) -> list[Line]:
 
 
 def _content(line: Line) -> tuple[str, str, str]:
-    return line.event, line.branch_id, line.detail
+    return line.event, line.first.branch_id, line.first.detail
