@@ -80,9 +80,18 @@ async def test_list_shows_views_pages_and_errors(harness: Harness, browser: Brow
 
     page = await browser.open("/transactions?view=cancelled")
     assert "Cancelled x25 test inventory refused: sold_out" in page
-    assert page.endswith("Older")
+    assert page.endswith("Older (1 more)")
     assert "No transactions found" in await browser.open("/transactions?view=stuck")
     assert "'red' is no state" in await browser.open("/transactions?q=state=red")
+
+
+async def test_views_count_the_matches_of_the_search(harness: Harness, browser: Browser) -> None:
+    for xid, order in (("a", "17"), ("b", "17"), ("c", "18")):
+        await execute_until_stuck(harness, xid, labels={"order": order})
+
+    page = await browser.open("/transactions?view=cancelled&q=order+17")
+
+    assert "All Stuck 2 Open 2 Scheduled Paused" in page
 
 
 async def test_transaction_page_explains_it(browser: Browser, stuck: str) -> None:
@@ -115,6 +124,7 @@ async def test_history_shows_a_label_oldest_first_and_names_what_is_missing(
     monkeypatch.setattr(history, "PAGE_SIZE", 1)
     page = await browser.open(address)
     assert "first is stuck and needs an operator. This page has only 1 transaction." in page
+    assert "Show the older ones (1 more)" in page
 
 
 @pytest.mark.long

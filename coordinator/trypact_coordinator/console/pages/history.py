@@ -15,9 +15,9 @@ async def history(site: Site, request: Request) -> Response:
     key, value = request.query_params.get("label", ""), request.query_params.get("value", "")
     page_token = request.query_params.get("page", "")
     term = f"label.{quoted(key)}={quoted(value)}"
-    found = await site.api.search([term], PAGE_SIZE, page_token)
+    found = await site.api.search([term], PAGE_SIZE, page_token, count_remaining=True)
     # A stuck transaction may be on another page.
-    stuck = await site.api.search([term, "stuck=true"], 1)
+    stuck = await site.api.search([term, "stuck=true"], 1, count_remaining=True)
     return site.renderer.page(
         request,
         "history",
@@ -26,6 +26,7 @@ async def history(site: Site, request: Request) -> Response:
         summaries=found.transactions[::-1],
         stuck=stuck,
         older=found.next_page_token,
+        remaining=found.remaining,
         has_newer=bool(page_token),
         now=micros(found, "now"),
     )

@@ -1,10 +1,10 @@
 """The list of transactions with its search."""
 
-import asyncio
 from urllib.parse import urlencode
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
+from trypact.protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2
 
 from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
@@ -33,9 +33,7 @@ async def transactions(site: Site, request: Request) -> Response:
     if view not in VIEWS:
         view = "all"
     search = parse_search(text)
-    activity, (found, filter_, error) = await asyncio.gather(
-        site.api.activity(), _find(site.api, VIEWS[view][1], search, page_token)
-    )
+    found, filter_, error = await _find(site.api, VIEWS[view][1], search, PAGE_SIZE, page_token)
     if search.words and not search.filters and view == "all" and len(found.transactions) == 1:
         address = urlencode({"xid": found.transactions[0].xid})
         return RedirectResponse(f"/transaction?{address}", 303)
@@ -52,7 +50,8 @@ async def transactions(site: Site, request: Request) -> Response:
         labels=labels,
         view=view,
         views=VIEWS,
-        counts={"stuck": activity.stuck_transactions, "open": activity.open_transactions},
+        counts=await _count_views(site.api, search),
+        count_max=REMAINING_COUNT_MAX,
         found=found,
         filter=" AND ".join(filter(None, [VIEWS[view][1], filter_])),
         now=micros(found, "now"),
@@ -60,14 +59,39 @@ async def transactions(site: Site, request: Request) -> Response:
     )
 
 
+async def _count_views(api: AdminApi, search: Search) -> dict[str, int]:
+    """Count the matches of a search in the views Stuck, Open and Scheduled."""
+    if api.is_live_update:
+        # It replaces only the rows.
+        return {}
+    if not search.terms:
+        activity = await api.activity()
+        return {
+            "stuck": activity.stuck_transactions,
+            "open": activity.open_transactions,
+            "scheduled": activity.scheduled_transactions,
+        }
+    counts = {}
+    # One after another, because the coordinator limits concurrent searches.
+    for view in ("stuck", "open", "scheduled"):
+        found, _, _ = await _find(api, VIEWS[view][1], search, 1)
+        counts[view] = len(found.transactions) + found.remaining
+    return counts
+
+
 async def _find(
-    api: AdminApi, view_filter: str, search: Search, page_token: str
+    api: AdminApi, view_filter: str, search: Search, page_size: int, page_token: str = ""
 ) -> tuple[admin_pb2.ListTransactionsResponse, str, str]:
     """Return the first result with transactions or the last one, its filter, and the error."""
     found, filter_ = admin_pb2.ListTransactionsResponse(), ""
     try:
         for filter_ in search.alternatives():
-            found = await api.search([view_filter, filter_], PAGE_SIZE, page_token)
+            found = await api.search(
+                [view_filter, filter_],
+                page_size,
+                page_token,
+                count_remaining=not api.is_live_update,
+            )
             if found.transactions:
                 break
     except AdminApiError as error:
