@@ -51,7 +51,7 @@ async def test_audit_page_has_further_pages_and_a_file(harness: Harness, browser
     for number in range(51):
         await pause(harness, f"x{number}", "ada", "=1+1")
 
-    assert (await browser.open("/audit?actor=ada")).endswith("Older")
+    assert (await browser.open("/audit?actor=ada")).endswith("Older (1 more)")
     html = (await browser.client.get("/audit?actor=ada")).text
     older = html.rpartition('<a class="button" href="')[2].partition('"')[0].replace("&amp;", "&")
     assert "ada pause x0 =1+1" in await browser.open(older)
