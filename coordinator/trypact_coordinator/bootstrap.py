@@ -135,6 +135,7 @@ async def _process(settings: Settings) -> AsyncIterator[_Process]:
 async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIterator[RunningServer]:
     """Run a term. `unreachable` names the participants that the previous term could not reach."""
     settings, certificate, journal, http, damping, undeclared = process
+    webhook = _webhook(settings)
     server = Server(
         settings.listen,
         insecure=settings.insecure,
@@ -143,10 +144,10 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
         certificate=certificate,
         shared_address=settings.shared_listen,
         secret_keys=settings.secret_keys,
+        webhook=webhook,
     )
     coordinator = _coordinator(settings, journal)
     console = _console(settings)
-    webhook = _webhook(settings)
     alerts = None
     await server.start(coordinator)
     try:

@@ -38,12 +38,13 @@ class WebhookReceiver:
     """The received notifications, oldest first.
 
     Attributes:
-        status: the status of the next responses.
+        status, body: of the next responses.
     """
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.status = 200
+        self.body = b""
         self._received: queue.Queue[Notification] = queue.Queue()
 
     def add(self, notification: Notification) -> int:
@@ -65,6 +66,7 @@ def webhook_receiver(tls: ssl.SSLContext | None = None) -> Iterator[WebhookRecei
             self.send_response(receiver.add(Notification(headers, body)))
             self.send_header("location", receiver.url)
             self.end_headers()
+            self.wfile.write(receiver.body)
 
         def log_message(self, *_: object) -> None:
             """Log nothing."""

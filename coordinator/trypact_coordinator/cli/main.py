@@ -26,11 +26,12 @@ _COMMANDS = {
     "reconcile": ("reconcile", "reconcile", "Compare the journal with the participants' fences."),
     "cluster": ("cluster", "cluster", "List the coordinators of a journal."),
     "console": ("console", "console", "Serve the web console of a coordinator."),
+    "alert": ("alert", "alert", "Send a test alert to a coordinator's webhook."),
     "token": ("token", "token", "Create, list, rotate and revoke tokens."),
     "audit": ("audit", "audit", "List and verify the audit log."),
     "certificates": ("certificates", "certificates", "Create certificates for development."),
     "journal": ("journal", "journal", "Migrate, prune and verify a journal."),
-    "explain": ("explain", "explain", "Explain an error and how to fix it."),
+    "explain": ("error_help.command", "explain", "Explain an error and how to fix it."),
 }
 # The help lines of the SDK's plugins. `--help` imports no plugin, because its extra may be missing.
 _SDK_HELP = {

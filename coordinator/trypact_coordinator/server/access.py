@@ -72,6 +72,8 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "CompareFences": (OPERATOR,),
         "RepairTransaction": (OPERATOR,),
         "AcceptLoss": (OPERATOR,),
+        # The receiver's response can quote its URL, which is a secret.
+        "SendTestAlert": (ADMIN,),
     },
     "trypact.v1.AccessService": {
         "CreateToken": (ADMIN,),

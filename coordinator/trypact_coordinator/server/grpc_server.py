@@ -55,6 +55,7 @@ from trypact_coordinator.server.listen_address import (
     require_loopback,
     split_address,
 )
+from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
 
@@ -106,6 +107,7 @@ class Server:
         certificate: enables TLS. Callers from other machines then always need a token.
         shared_address: another address, at which other processes of this user listen too.
         secret_keys: see `redact`.
+        webhook: receives test alerts.
 
     Attributes:
         steps, transactions: the HTTP server calls the service within the same steps.
@@ -121,6 +123,7 @@ class Server:
         certificate: ServerCertificate | None = None,
         shared_address: str = "",
         secret_keys: Sequence[str] = (),
+        webhook: Webhook | None = None,
     ) -> None:
         host, port = split_address(listen)
         self._certificate = certificate
@@ -132,6 +135,7 @@ class Server:
         self._ready = False
         self._installation = ""
         self._secret_keys = secret_keys
+        self._webhook = webhook
         self.transactions: TransactionService | None = None
         self._admin: AdminService | None = None
         self._access: AccessControl | None = None
@@ -168,7 +172,7 @@ class Server:
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(
             RegistryService(coordinator), server
         )
-        self._admin = AdminService(coordinator, self._forwarder, self._secret_keys)
+        self._admin = AdminService(coordinator, self._forwarder, self._secret_keys, self._webhook)
         self._admin.start()
         admin_pb2_grpc.add_AdminServiceServicer_to_server(self._admin, server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(coordinator), server)

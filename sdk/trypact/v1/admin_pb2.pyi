@@ -307,6 +307,50 @@ REPAIR_OUTCOME_FAILED: RepairOutcome.ValueType  # 5
 Global___RepairOutcome: _TypeAlias = RepairOutcome  # noqa: Y015
 
 @_typing.final
+class SendTestAlertRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
+    """The caller's name, for the notification and the audit log. Ignored if the call has a token."""
+    def __init__(
+        self,
+        *,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SendTestAlertRequest: _TypeAlias = SendTestAlertRequest  # noqa: Y015
+
+@_typing.final
+class SendTestAlertResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCEPTED_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    accepted: _builtins.bool
+    """The receiver has responded with a status of 2xx."""
+    response: _builtins.str
+    """Its status and the first 300 bytes of its body, or why there is no response."""
+    def __init__(
+        self,
+        *,
+        accepted: _builtins.bool = ...,
+        response: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "response", b"response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SendTestAlertResponse: _TypeAlias = SendTestAlertResponse  # noqa: Y015
+
+@_typing.final
 class ListTransactionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -111,6 +111,11 @@ class AdminServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_admin__pb2.AcceptLossResponse.FromString,
                 _registered_method=True)
+        self.SendTestAlert = channel.unary_unary(
+                '/trypact.v1.AdminService/SendTestAlert',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.SendTestAlertRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.SendTestAlertResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -223,6 +228,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SendTestAlert(self, request, context):
+        """Sends a notification with the event `test` to this coordinator's webhook.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -300,6 +312,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.AcceptLoss,
                     request_deserializer=trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_admin__pb2.AcceptLossResponse.SerializeToString,
+            ),
+            'SendTestAlert': grpc.unary_unary_rpc_method_handler(
+                    servicer.SendTestAlert,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.SendTestAlertRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.SendTestAlertResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -709,6 +726,33 @@ class AdminService(object):
             '/trypact.v1.AdminService/AcceptLoss',
             trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.SerializeToString,
             trypact_dot_v1_dot_admin__pb2.AcceptLossResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SendTestAlert(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/SendTestAlert',
+            trypact_dot_v1_dot_admin__pb2.SendTestAlertRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.SendTestAlertResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -67,6 +67,8 @@ class AdminServiceStub:
     """Reads the fences of a transaction again, and repairs a difference if it still exists."""
     AcceptLoss: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AcceptLossRequest, _admin_pb2.AcceptLossResponse]
     """Ends the alert for lost history. Transactions in doubt stay so."""
+    SendTestAlert: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SendTestAlertRequest, _admin_pb2.SendTestAlertResponse]
+    """Sends a notification with the event `test` to this coordinator's webhook."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -107,6 +109,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Reads the fences of a transaction again, and repairs a difference if it still exists."""
     AcceptLoss: _aio.UnaryUnaryMultiCallable[_admin_pb2.AcceptLossRequest, _admin_pb2.AcceptLossResponse]  # type: ignore[assignment]
     """Ends the alert for lost history. Transactions in doubt stay so."""
+    SendTestAlert: _aio.UnaryUnaryMultiCallable[_admin_pb2.SendTestAlertRequest, _admin_pb2.SendTestAlertResponse]  # type: ignore[assignment]
+    """Sends a notification with the event `test` to this coordinator's webhook."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """No method can reverse a decision. Methods that change a transaction require a reason, which is
@@ -234,5 +238,13 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.AcceptLossResponse, _abc.Awaitable[_admin_pb2.AcceptLossResponse]]:
         """Ends the alert for lost history. Transactions in doubt stay so."""
+
+    @_abc_1.abstractmethod
+    def SendTestAlert(
+        self,
+        request: _admin_pb2.SendTestAlertRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SendTestAlertResponse, _abc.Awaitable[_admin_pb2.SendTestAlertResponse]]:
+        """Sends a notification with the event `test` to this coordinator's webhook."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -204,6 +204,7 @@ ROWS = [
     Row("CompareFences", "", OPERATORS),
     Row("RepairTransaction", "", OPERATORS, command),
     Row("AcceptLoss", "", OPERATORS, lambda _: {"reason": "checked"}),
+    Row("SendTestAlert", "", ADMIN),
     Row("CreateToken", "", ADMIN, lambda c: {"name": c.new, "scopes": ["admin"]}),
     Row("ListTokens", "", ADMIN),
     Row("UpdateToken", "", ADMIN, lambda _: {"name": "spare", "add_scopes": ["payloads"]}),

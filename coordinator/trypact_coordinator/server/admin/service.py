@@ -15,7 +15,7 @@ from trypact.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 
 from trypact_coordinator.core.causes import cause_id
-from trypact_coordinator.core.errors import InvalidArgument, Overloaded
+from trypact_coordinator.core.errors import CallerError, InvalidArgument, Overloaded
 from trypact_coordinator.core.events import (
     DecideCommand,
     OperatorCommand,
@@ -57,7 +57,9 @@ from trypact_coordinator.server.explain.progress import (
 )
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.monitoring.activity import ActivityHistory
+from trypact_coordinator.server.monitoring.alerts import send_test
 from trypact_coordinator.server.monitoring.backlog_cache import BacklogCache
+from trypact_coordinator.server.monitoring.webhook import Webhook
 
 PAGE_SIZE_DEFAULT = 50
 # ListTransactions reads at most this number of pages for one response.
@@ -77,13 +79,19 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         coordinator: processes the requests.
         peers: the connections to other coordinators.
         secret_keys: see `redact`.
+        webhook: the receiver of alerts.
     """
 
     def __init__(
-        self, coordinator: Coordinator, peers: Forwarder, secret_keys: Sequence[str]
+        self,
+        coordinator: Coordinator,
+        peers: Forwarder,
+        secret_keys: Sequence[str],
+        webhook: Webhook | None,
     ) -> None:
         self._coordinator = coordinator
         self._secret_keys = secret_keys
+        self._webhook = webhook
         self._status = CoordinatorStatus(coordinator, peers)
         self._activity = ActivityHistory(coordinator.stats)
         self._backlog = BacklogCache(coordinator)
@@ -305,6 +313,16 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         event = command(actor=actor, reason=request.reason, audit=entry, **fields)
         tx = await self._coordinator.run_operator_command(wire.xid_of(request.xid), event)
         return detail(tx, self._coordinator.clock.now())
+
+    async def SendTestAlert(
+        self, request: admin_pb2.SendTestAlertRequest, context: object
+    ) -> admin_pb2.SendTestAlertResponse:
+        """Send a test notification to the webhook."""
+        if self._webhook is None:
+            raise CallerError("this coordinator has no webhook; start it with --alert-url")
+        entry = audit_entry(self._coordinator, context, "test alert", actor=request.actor)
+        await self._coordinator.audit.write(entry)
+        return await send_test(self._webhook, entry.actor, entry.at)
 
     async def PingParticipant(
         self, request: admin_pb2.PingParticipantRequest, context: object

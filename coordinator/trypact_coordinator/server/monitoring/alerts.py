@@ -44,7 +44,7 @@ BACKOFF_MAX_US = 600 * SECOND
 # Of one outage. A receiver may put an id into each error.
 _LOGGED_ERRORS_MAX = 10
 
-BEGUN, LASTING, RESOLVED = "begun", "lasting", "resolved"
+BEGUN, LASTING, RESOLVED, TEST = "begun", "lasting", "resolved", "test"
 
 log = structlog.get_logger(__name__)
 
@@ -198,6 +198,17 @@ class Alerts:
             "explanation": explain(tx, now),
             "url": url,
         }
+
+
+async def send_test(webhook: Webhook, actor: str, now: int) -> admin_pb2.SendTestAlertResponse:
+    """Send a notification that belongs to no cause, and return the receiver's response."""
+    summary = f"{actor} has sent a test alert from trypact. No action is needed"
+    body = {"event": TEST, "text": _escape(f"{summary}."), "summary": summary}
+    try:
+        response = await webhook.send(f"{TEST}-{now}", now // SECOND, body)
+    except WebhookFailed as error:
+        return admin_pb2.SendTestAlertResponse(response=error.response or str(error))
+    return admin_pb2.SendTestAlertResponse(accepted=True, response=response)
 
 
 def _due_event(alert: Alert | None, now: int) -> str:

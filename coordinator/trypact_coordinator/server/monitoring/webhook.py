@@ -8,6 +8,7 @@ import base64
 import json
 import urllib.error
 import urllib.request
+from contextlib import suppress
 from http.client import HTTPException
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
@@ -15,12 +16,21 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from trypact.protocol.signatures import key_of, signed_headers
 
 _TIMEOUT_S = 5.0
+_RESPONSE_BYTES_MAX = 300
 # The statuses of a proxy whose server is down.
 _GATEWAY_ERRORS = (502, 503, 504)
 
 
 class WebhookFailed(Exception):
-    """The receiver cannot be reached, or did not accept the notification."""
+    """The receiver cannot be reached, or did not accept the notification.
+
+    Attributes:
+        response: as `Webhook.send` returns it; "" if there is none. It can quote the URL.
+    """
+
+    def __init__(self, message: str, response: str = "") -> None:
+        super().__init__(message)
+        self.response = response
 
 
 class WebhookRejected(WebhookFailed):
@@ -47,8 +57,10 @@ class Webhook:
             self._headers["authorization"] = f"Basic {base64.b64encode(pair).decode()}"
         self._keys = [key_of(secret)] if secret else []
 
-    async def send(self, message_id: str, timestamp_s: int, body: dict[str, Any]) -> None:
-        """Send a notification. Raises WebhookFailed.
+    async def send(self, message_id: str, timestamp_s: int, body: dict[str, Any]) -> str:
+        """Send a notification; return the response's status and the start of its body.
+
+        Raises WebhookFailed.
 
         Args:
             message_id: the same when a notification is repeated.
@@ -58,7 +70,7 @@ class Webhook:
         data = json.dumps(body, ensure_ascii=False).encode()
         headers = self._headers | signed_headers(self._keys, message_id, timestamp_s, data)
         request = urllib.request.Request(self._url, data, headers, method="POST")  # noqa: S310
-        await asyncio.to_thread(_post, request)
+        return await asyncio.to_thread(_post, request)
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
@@ -68,14 +80,24 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         """Return no further request."""
 
 
-def _post(request: urllib.request.Request) -> None:
+def _post(request: urllib.request.Request) -> str:
     opener = urllib.request.build_opener(_NoRedirect)
     try:
-        opener.open(request, timeout=_TIMEOUT_S).close()
+        return _summarize(opener.open(request, timeout=_TIMEOUT_S))
     except (OSError, HTTPException, ValueError) as error:
         # The path may be a secret. These errors quote it only if it has spaces or control
         # characters, which the setting rejects.
         message = str(error) or type(error).__name__
-        if isinstance(error, urllib.error.HTTPError) and error.code not in _GATEWAY_ERRORS:
-            raise WebhookRejected(message) from None
-        raise WebhookFailed(message) from None
+        if not isinstance(error, urllib.error.HTTPError):
+            raise WebhookFailed(message) from None
+        failure = WebhookFailed if error.code in _GATEWAY_ERRORS else WebhookRejected
+        raise failure(message, _summarize(error)) from None
+
+
+def _summarize(response: Any) -> str:
+    """Close a response, and return its status with the first part of its body."""
+    body = ""
+    # The status counts, even if the body does not arrive.
+    with response, suppress(OSError, HTTPException):
+        body = response.read1(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
+    return f"{response.status} {response.reason}" + (f": {body}" if body else "")

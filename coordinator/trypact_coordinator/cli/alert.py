@@ -1,0 +1,39 @@
+"""`trypact alert`: tests the webhook of a coordinator."""
+
+import click
+from trypact.protocol.admin_socket import local_socket
+
+from trypact_coordinator.cli.connection import connected, remote_options
+from trypact_coordinator.cli.errors import CommandError
+from trypact_coordinator.cli.tx.actions import user_name
+from trypact_coordinator.text import one_line
+
+# Longer than the coordinator waits for the receiver.
+_TIMEOUT_MS_MIN = 15_000
+
+
+@click.group()
+def alert() -> None:
+    """Test the notifications about stuck transactions."""
+
+
+@alert.command("test")
+@remote_options
+def send_test(server: str, timeout: int) -> None:
+    """Send a notification from the coordinator to its --alert-url, and print the response.
+
+    The exit code is 1 if the receiver does not accept it. The command needs the scope admin, or
+    the Unix socket on the coordinator's host.
+    """
+    from trypact.v1 import admin_pb2
+
+    request = admin_pb2.SendTestAlertRequest(actor=user_name())
+    with connected(local_socket(server), max(timeout, _TIMEOUT_MS_MIN)) as remote:
+        sent = remote.call(remote.admin().SendTestAlert, request, "the test alert was not sent")
+    if not sent.accepted:
+        raise CommandError(
+            "the test alert was not accepted",
+            one_line(sent.response),
+            "Check the coordinator's --alert-url and --alert-secret-file, and the receiver's log.",
+        )
+    click.echo(f"The receiver accepted the test alert: {one_line(sent.response)}")
