@@ -58,8 +58,8 @@ def reconcile(
     """Compare the journal with the fences of the participants, after a restore or a failover.
 
     Prints the differences by kind; `-o wide` and the other formats list each branch. Nothing
-    changes without --apply, which can be repeated. The exit code is 6 if a difference remains, or
-    if a participant has not answered.
+    changes without --apply, which can be repeated. The exit code is 6 if a difference remains, if
+    a participant has not answered, or if --since begins after a loss of the journal's history.
     """
     if apply and not reason.strip():
         raise click.UsageError("--apply needs --reason")
@@ -74,6 +74,10 @@ def reconcile(
                 remaining = run.repair(reason, progress)
     if remaining or run.unanswered():
         raise _incomplete(remaining, run.unanswered(), apply)
+    if run.misses_loss():
+        cause = "no transaction of the compared time is from before the loss, so the alert remains"
+        fix = "Repeat the command with a longer --since."
+        raise CommandError("the comparison may miss lost transactions", cause, fix, PARTLY_DONE)
 
 
 class _Run:
@@ -89,6 +93,7 @@ class _Run:
         self.unchecked: dict[str, Any] = {}
         self.cleaned: Counter[str] = Counter()
         self.loss = ""
+        self._covers_loss = False
 
     def compare(self, progress: "Progress") -> None:
         """Compare the journal with the fences, and then each fence with the journal."""
@@ -139,6 +144,7 @@ class _Run:
             self.unchecked |= {each.participant: each for each in page.unchecked}
             self.cleaned.update(dict(page.cleaned))
             self.loss = page.loss
+            self._covers_loss |= page.covers_loss
             yield page
             if not page.next_cursor:
                 return
@@ -163,6 +169,10 @@ class _Run:
         from trypact.v1.transaction_pb2 import FAILURE_NO_HANDLER
 
         return [name for name, why in self.unchecked.items() if why.failure != FAILURE_NO_HANDLER]
+
+    def misses_loss(self) -> bool:
+        """Whether the journal may have lost transactions from before the compared time."""
+        return bool(self.loss) and not (self._covers_loss or self._participant)
 
     def repair(self, reason: str, progress: "Progress") -> int:
         """Repair all differences, and print the outcomes; return the number that is left."""
@@ -192,7 +202,7 @@ class _Run:
         counts = (f"{n} {name.lower().replace('_', ' ')}" for name, n in outcomes.items())
         click.echo(f"Repairs: {', '.join(counts) or 'none'}.", file=sys.stderr)
         left = outcomes["PENDING"] + outcomes["FAILED"] + outcomes["NOT_ATTEMPTED"]
-        if self.loss and not (left or self._participant or self.unanswered()):
+        if self._covers_loss and not (left or self._participant or self.unanswered()):
             self._remote.call(
                 admin.AcceptLoss, admin_pb2.AcceptLossRequest(**signed), "the alert was not ended"
             )

@@ -1391,12 +1391,17 @@ class CompareFencesResponse(_message.Message):
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     OLDEST_AT_FIELD_NUMBER: _builtins.int
     LOSS_FIELD_NUMBER: _builtins.int
+    COVERS_LOSS_FIELD_NUMBER: _builtins.int
     compared: _builtins.int
     """The number of transactions or rows in this page."""
     next_cursor: _builtins.str
     """Empty on the last page."""
     loss: _builtins.str
     """How a loss of the journal's history was detected; empty after AcceptLoss, and without a loss."""
+    covers_loss: _builtins.bool
+    """After a loss: this page of the journal shows that `since` is before the lost history,
+    because one of its transactions was last written before it, or because none is older.
+    """
     @_builtins.property
     def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Difference]: ...
     @_builtins.property
@@ -1421,10 +1426,11 @@ class CompareFencesResponse(_message.Message):
         next_cursor: _builtins.str = ...,
         oldest_at: _timestamp_pb2.Timestamp | None = ...,
         loss: _builtins.str = ...,
+        covers_loss: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_at", b"oldest_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "unchecked", b"unchecked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned", b"cleaned", "compared", b"compared", "covers_loss", b"covers_loss", "differences", b"differences", "loss", b"loss", "next_cursor", b"next_cursor", "oldest_at", b"oldest_at", "unchecked", b"unchecked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

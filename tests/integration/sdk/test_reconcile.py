@@ -275,6 +275,8 @@ async def test_runbook_repairs_a_restored_journal(site: Site) -> None:
         "repeated": "LOST_TRANSACTION",
         "half-done": "LOST_TRANSACTION",
     }
+    too_short = await site.cli(apply.replace("--since 1d", "--since 1ms"))
+    assert (too_short.code, "longer --since" in too_short.err) == (6, True)
     await site.transfer("repeated", 8)
     assert "The alert for lost history ends." in (await site.cli(apply)).err
 

@@ -171,6 +171,10 @@ class HistoryCheck:
                 await cluster.confirm_history()
             self._is_shared = True
 
+    def precedes_loss(self, epoch: int) -> bool:
+        """Whether the records of an epoch were written before the last loss was detected."""
+        return self._term is not None and epoch <= self._term.lost_epoch
+
     async def accept_loss(self, audit: AuditEntry) -> None:
         """Record that an operator has repaired the loss. Raises JournalError."""
         await self._journal.accept_loss(audit)

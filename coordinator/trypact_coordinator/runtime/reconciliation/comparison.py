@@ -40,6 +40,8 @@ class Comparison(msgspec.Struct, frozen=True):
     next_cursor: str = ""
     # When the last transaction of the page began.
     oldest_at: int = 0
+    # The earliest epoch in which a transaction of the page was last written.
+    first_epoch: int | None = None
 
 
 class Comparer:
@@ -60,7 +62,10 @@ class Comparer:
         page = await self._journal.find(query, cursor, PAGE_SIZE)
         found = await self._compare(page.transactions, query.participant, skipped)
         oldest_at = page.transactions[-1].created_at if page.transactions else 0
-        return msgspec.structs.replace(found, next_cursor=page.next_cursor, oldest_at=oldest_at)
+        first_epoch = min((tx.epoch for tx in page.transactions), default=None)
+        return msgspec.structs.replace(
+            found, next_cursor=page.next_cursor, oldest_at=oldest_at, first_epoch=first_epoch
+        )
 
     async def _compare(
         self, transactions: Sequence[Transaction], only: str = "", skipped: Collection[str] = ()

@@ -18,6 +18,7 @@ from trypact_coordinator.core.reconciliation import Difference
 from trypact_coordinator.core.validation import check_size
 from trypact_coordinator.ports import Query
 from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.reconciliation.comparison import Comparison
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.audit_entry import audit_entry
 
@@ -57,7 +58,17 @@ class ReconciliationMethods:
             next_cursor=found.next_cursor,
             oldest_at=wire.timestamp(found.oldest_at),
             loss=self._coordinator.history.loss,
+            covers_loss=not request.from_fence and await self._covers_loss(found, since),
         )
+
+    async def _covers_loss(self, page: Comparison, since: int) -> bool:
+        history = self._coordinator.history
+        if not history.loss:
+            return False
+        if page.first_epoch is not None and history.precedes_loss(page.first_epoch):
+            return True
+        older = Query(created_before=since + 1)
+        return not (page.next_cursor or (await self._coordinator.find(older, "", 1)).transactions)
 
     async def RepairTransaction(
         self, request: admin_pb2.RepairTransactionRequest, context: object
