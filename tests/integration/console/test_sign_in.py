@@ -119,6 +119,7 @@ async def test_invalid_token_is_rejected(
 
     assert response.status_code == 403
     assert "set-cookie" not in response.headers
+    assert "TRYPACT_TOKEN" not in response.text
 
 
 async def test_viewer_cannot_run_commands(

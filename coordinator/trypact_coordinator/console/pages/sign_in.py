@@ -7,6 +7,9 @@ from trypact_coordinator.console.admin_api import AdminApiError
 from trypact_coordinator.console.forms import own_address, read_form
 from trypact_coordinator.console.site import Site
 
+# The coordinator's own message advises environment variables, which the console does not use.
+_UNKNOWN_TOKEN = "The token is unknown, has expired or was revoked."  # noqa: S105
+
 
 async def show_sign_in(site: Site, request: Request) -> Response:
     """Show the field for the token."""
@@ -23,7 +26,8 @@ async def sign_in(site: Site, request: Request) -> Response:
     try:
         await site.sessions.start(form.get("secret", "").strip(), request, response)
     except AdminApiError as error:
-        return site.renderer.page(request, "sign_in", 403, error=str(error))
+        text = _UNKNOWN_TOKEN if error.status == "UNAUTHENTICATED" else str(error)
+        return site.renderer.page(request, "sign_in", 403, error=text)
     return response
 
 
