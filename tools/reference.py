@@ -107,6 +107,10 @@ LIMIT_DESCRIPTIONS = {
     "BULK_TRANSACTIONS_MAX": "Transactions that the preview of a bulk command reads",
     "BULK_RATE_DEFAULT": "Transactions that a bulk command changes per second, by default",
     "BULK_RATE_MAX": "Transactions that a bulk command changes per second",
+    "TRAFFIC_NAMES_MAX": "Names of transactions in the history of the traffic; further ones are "
+    "counted together",
+    "TRAFFIC_ACTIONS_MAX": "Actions in the history of the traffic; further ones are counted "
+    "together",
     "PAGE_SIZE_MAX": "Transactions on one page of a search, and xids in one `GetDecisions`",
     "REMAINING_COUNT_MAX": "Matches that are counted after a page of a search; a list then reports "
     "at least this number",

@@ -399,7 +399,27 @@ class Installation(msgspec.Struct, frozen=True, gc=False):
         return "id"
 
 
-StoredObject = Instance | Token | Alert | Installation
+class TrafficCounts(msgspec.Struct, frozen=True, gc=False):
+    """The traffic of a period. See `runtime.stats` for the positions in the lists."""
+
+    by_name: dict[str, list[int]] = {}
+    by_action: dict[str, list[int]] = {}
+    # Rejected requests, by the reason of the error.
+    rejections: dict[str, int] = {}
+
+
+class TrafficInterval(msgspec.Struct, frozen=True, gc=False):
+    """The traffic of all coordinators in one interval of the history."""
+
+    # A later interval replaces this one under the same key.
+    key: str
+    began_at: int
+    counts: TrafficCounts = TrafficCounts()
+    # Epoch -> the time of the last counts that this coordinator has added.
+    added_at: dict[int, int] = {}
+
+
+StoredObject = Instance | Token | Alert | Installation | TrafficInterval
 ObjectT = TypeVar("ObjectT", bound=StoredObject)
 
 
@@ -433,13 +453,13 @@ class AuditStorage(Protocol):
 
 
 class ObjectStore(Protocol):
-    """Durable storage of instances, tokens and alerts. An object has a key within its class.
+    """Durable storage of instances, tokens, alerts and traffic. An object has a key in its class.
 
     A change with an audit entry is written in one commit with it, so neither exists alone.
     """
 
-    async def all(self, kind: type[ObjectT]) -> Sequence[ObjectT]:
-        """Return all objects of a class, by key."""
+    async def all(self, kind: type[ObjectT], prefix: str = "") -> Sequence[ObjectT]:
+        """Return all objects of a class whose key has a prefix, by key."""
         ...
 
     async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:
@@ -539,7 +559,7 @@ class Journal(Protocol):
 
     @property
     def objects(self) -> ObjectStore:
-        """The instances, tokens and alerts."""
+        """The instances, tokens, alerts and traffic."""
         ...
 
     @property

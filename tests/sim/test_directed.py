@@ -249,10 +249,10 @@ def test_errors_of_a_handler_defer_no_tries_of_its_action():
 def test_scenario_detects_circuit_breaker_fed_by_handler_errors(monkeypatch: pytest.MonkeyPatch):
     on_answer = Dispatcher._on_sent_answer
 
-    def count_all(self: Dispatcher, instance: Any, call: Call, answer: Any) -> None:
+    def count_all(self: Dispatcher, instance: Any, at: int, call: Call, answer: Any) -> None:
         if isinstance(answer, Unknown):
             answer = Unknown(answer.error)
-        on_answer(self, instance, call, answer)
+        on_answer(self, instance, at, call, answer)
 
     monkeypatch.setattr(Dispatcher, "_on_sent_answer", count_all)
     with pytest.raises(AssertionError, match="the Try was deferred"):

@@ -6,6 +6,7 @@ import click
 
 from trypact_coordinator.cli.connection import connected, remote_options
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
+from trypact_coordinator.text import one_line
 
 
 @click.command()
@@ -17,13 +18,15 @@ def cluster(output: Format, server: str, timeout: int) -> None:
     HEARTBEAT is the time since the last heartbeat. Other coordinators take over the transactions
     of a coordinator without heartbeats. CANNOT REACH names the coordinators and participants that
     do not receive its requests. STATE shows why a coordinator rejects requests.
+
+    The problems that the console shows on its first page are printed to stderr.
     """
     from trypact.v1 import admin_pb2
 
     with connected(server, timeout) as remote:
         response = remote.call(
             remote.admin().ListCoordinators,
-            admin_pb2.ListCoordinatorsRequest(),
+            admin_pb2.ListCoordinatorsRequest(count_open=True),
             "the coordinators could not be listed",
         )
     columns: list[Column] = [
@@ -40,13 +43,9 @@ def cluster(output: Format, server: str, timeout: int) -> None:
         ("STATE", _state),
     ]
     print_rows(output, response.coordinators, _view, columns, id_of=lambda row: str(row.name))
-    if standbys := ", ".join(response.asynchronous_standbys):
-        click.echo(
-            "warning: a failover can lose decisions, because no standby of the journal is "
-            f"synchronous ({standbys}). Name them in synchronous_standby_names; commits then "
-            "wait for them.",
-            err=True,
-        )
+    for finding in response.findings:
+        level = "problem" if finding.urgent else "warning"
+        click.echo(one_line(f"{level}: {finding.summary}. {finding.advice}"), err=True)
 
 
 def _is_counted(row: Any) -> bool:
@@ -69,5 +68,6 @@ def _view(row: Any) -> dict[str, Any]:
         "open_transactions": row.open_transactions if _is_counted(row) else None,
         "unreachable": list(row.unreachable),
         "unreachable_participants": list(row.unreachable_participants),
+        "reached_participants": list(row.reached_participants),
         "problem": row.problem,
     }

@@ -3,8 +3,8 @@
 import asyncio
 import copy
 import logging
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
 
 import grpc
 from trypact.protocol.channels import Connector, connect_timeout
@@ -32,6 +32,8 @@ METHODS = {
     admin_pb2.COMMAND_KIND_SKIP_BRANCH: ("SkipBranch", admin_pb2.SkipBranchRequest),
 }
 
+_ResponseT = TypeVar("_ResponseT")
+
 
 class AdminApiError(Exception):
     """The coordinator rejected a call, or cannot be reached.
@@ -44,6 +46,16 @@ class AdminApiError(Exception):
     def __init__(self, status: str, message: str) -> None:
         super().__init__(message)
         self.status = status
+
+
+async def or_error(call: Awaitable[_ResponseT]) -> _ResponseT | AdminApiError:
+    """Return the error of a call whose response a page can omit, unless the caller is at fault."""
+    try:
+        return await call
+    except AdminApiError as error:
+        if error.status not in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"):
+            raise
+        return error
 
 
 class _Shared:
@@ -167,12 +179,26 @@ class AdminApi:
         return response
 
     async def activity(self) -> admin_pb2.GetActivityResponse:
-        """Return the latest traffic, and the number of open and stuck transactions.
+        """Return the number of open and stuck transactions.
 
         Every page needs it, so all requests within a second share a response.
         """
         response: admin_pb2.GetActivityResponse = await self._activity.get(
             lambda: self._call(self._admin.GetActivity, admin_pb2.GetActivityRequest())
+        )
+        return response
+
+    async def traffic(self, **fields: Any) -> admin_pb2.GetTrafficResponse:
+        """Return the history of the traffic, for the fields of a GetTrafficRequest."""
+        response: admin_pb2.GetTrafficResponse = await self._list(
+            self._admin.GetTraffic, admin_pb2.GetTrafficRequest(**fields)
+        )
+        return response
+
+    async def coordinators(self, *, count_open: bool = False) -> admin_pb2.ListCoordinatorsResponse:
+        """Return the coordinators and the findings."""
+        response: admin_pb2.ListCoordinatorsResponse = await self._list(
+            self._admin.ListCoordinators, admin_pb2.ListCoordinatorsRequest(count_open=count_open)
         )
         return response
 

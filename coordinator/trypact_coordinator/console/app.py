@@ -20,6 +20,7 @@ from trypact_coordinator.console.guard import FormToken, Guard
 from trypact_coordinator.console.pages.audit import audit, download_audit
 from trypact_coordinator.console.pages.bulk import control_bulk, preview_bulk, show_bulk
 from trypact_coordinator.console.pages.command import run_command, show_command
+from trypact_coordinator.console.pages.coordinators import coordinators
 from trypact_coordinator.console.pages.history import history
 from trypact_coordinator.console.pages.overview import overview
 from trypact_coordinator.console.pages.participants import participants
@@ -78,6 +79,7 @@ def console(api: AdminApi, user: str, public_url: str = "") -> Starlette:
             route("/bulk/job", show_bulk, scope="operator"),
             route("/bulk/job", control_bulk, "POST", scope="operator"),
             route("/participants", participants),
+            route("/coordinators", coordinators),
             route("/audit", audit, scope="admin"),
             route("/audit.csv", download_audit, scope="admin"),
             route("/sign-in", show_sign_in, scope=""),

@@ -438,9 +438,10 @@ class MemoryObjects:
         self._journal = journal
         self._store = journal.store
 
-    async def all(self, kind: type[ObjectT]) -> Sequence[ObjectT]:
+    async def all(self, kind: type[ObjectT], prefix: str = "") -> Sequence[ObjectT]:
         self._journal.require_open()
-        return [stored for _, stored in sorted(self._store.objects[kind].items())]
+        objects = self._store.objects[kind]
+        return [objects[key] for key in sorted(objects) if key.startswith(prefix)]
 
     async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:
         self._journal.require_lease()

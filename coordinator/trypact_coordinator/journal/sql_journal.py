@@ -59,6 +59,7 @@ _POOLS = {
     "count_open": Pool.MAINTENANCE,
     "count_open_by_coordinator": Pool.MAINTENANCE,
     "count_stuck": Pool.MAINTENANCE,
+    "objects_between": Pool.MAINTENANCE,
     "count_causes": Pool.SEARCHES,
     "find_audit": Pool.SEARCHES,
 }

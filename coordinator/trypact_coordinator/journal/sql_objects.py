@@ -1,4 +1,4 @@
-"""Instances, tokens and alerts in a database: one table of keys with encoded content."""
+"""Instances, tokens, alerts and traffic in a database: one table of keys with encoded content."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -7,7 +7,15 @@ from msgspec import msgpack
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.journal.named_queries import NamedQueries
-from trypact_coordinator.ports import Alert, Installation, Instance, ObjectT, StoredObject, Token
+from trypact_coordinator.ports import (
+    Alert,
+    Installation,
+    Instance,
+    ObjectT,
+    StoredObject,
+    Token,
+    TrafficInterval,
+)
 
 # The column `kind`.
 _KINDS: dict[type, str] = {
@@ -15,7 +23,9 @@ _KINDS: dict[type, str] = {
     Token: "token",
     Alert: "alert",
     Installation: "installation",
+    TrafficInterval: "traffic",
 }
+_LAST_CHARACTER = "\U0010ffff"
 
 
 class SqlObjects:
@@ -28,8 +38,12 @@ class SqlObjects:
     def __init__(self, database: NamedQueries) -> None:
         self._database = database
 
-    async def all(self, kind: type[ObjectT]) -> Sequence[ObjectT]:
-        rows = await self._database.fetch("objects", {"kind": _KINDS[kind]})
+    async def all(self, kind: type[ObjectT], prefix: str = "") -> Sequence[ObjectT]:
+        query, parameters = "objects", {"kind": _KINDS[kind]}
+        if prefix:
+            query = "objects_between"
+            parameters |= {"first_key": prefix, "last_key": prefix + _LAST_CHARACTER}
+        rows = await self._database.fetch(query, parameters)
         return [msgpack.decode(content, type=kind) for (content,) in rows]
 
     async def save(self, new: StoredObject, audit: AuditEntry | None = None) -> None:

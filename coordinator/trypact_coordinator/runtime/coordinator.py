@@ -182,6 +182,7 @@ class Coordinator:
         self.fatal: asyncio.Future[CoordinatorError] = loop.create_future()
         self.term: Term | None = None
         self.asynchronous_standbys: tuple[str, ...] = ()
+        self.objects = journal.objects
         self._journal = journal
         self._transport = transport
         self._load = load = Load()
@@ -308,7 +309,6 @@ class Coordinator:
             self.tokens.reserved_prefixes,
             self.clock,
             self.policy,
-            self.stats,
         )
 
     def _create_sweeper(self, settings: RuntimeSettings) -> Sweeper:

@@ -8,20 +8,31 @@ names; see `server.metric_definitions`.
 from bisect import bisect_left
 from typing import Final, Literal
 
+from trypact.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
+
 from trypact_coordinator.core.errors import (
     CoordinatorError,
     InvalidArgument,
+    JournalUnavailable,
     KindNotServed,
     LimitExceeded,
+    NotAllowed,
+    NotReady,
+    OtherInstallation,
     Overloaded,
     ParticipantUnavailable,
     ShuttingDown,
+    Starting,
+    Unauthenticated,
     UnknownAction,
     UnknownParticipant,
+    UnknownTopic,
+    XidConflict,
 )
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Operation, State, Transaction
+from trypact_coordinator.ports import TrafficCounts
 
 # Upper bounds of the buckets of histograms.
 _TRANSACTION_SECONDS = (
@@ -31,22 +42,40 @@ _TRANSACTION_SECONDS = (
 _COMMIT_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 _BATCH_RECORDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0)
 
+# A series of TrafficCounts has three counts, followed by a histogram with these upper bounds. A
+# transaction is OK if it is confirmed, and an error if a failed participant has cancelled it.
+# A change of the positions or of the bounds is a change of the stored format.
+SERIES_OK, SERIES_REFUSED, SERIES_ERRORS, SERIES_DURATIONS = range(4)
+SERIES_BOUNDS_US = tuple(round(seconds * SECOND) for seconds in _TRANSACTION_SECONDS)
+SERIES_LENGTH = SERIES_DURATIONS + len(SERIES_BOUNDS_US) + 1
+# The series of the names or actions beyond their limit.
+OTHER = "(other)"
+_NO_NAME = "(no name)"
+
 FAILED: Final = "failed"
 # The type of the answer to a call, FAILED for a Refused without a business reason, or None if the
 # call was not sent.
 CallResult = type[Answer] | Literal["failed"] | None
 Attempts = dict[tuple[Operation, CallResult], int]
 
-# The errors with which a new transaction can be rejected.
+# The errors that reject a request. Other errors describe the state of its transaction.
 _REJECTIONS: tuple[type[CoordinatorError], ...] = (
     InvalidArgument,
     LimitExceeded,
     UnknownParticipant,
     UnknownAction,
     KindNotServed,
+    UnknownTopic,
     ParticipantUnavailable,
+    XidConflict,
+    Unauthenticated,
+    NotAllowed,
+    OtherInstallation,
     Overloaded,
+    Starting,
     ShuttingDown,
+    NotReady,
+    JournalUnavailable,
 )
 
 _CALL_RESULTS: tuple[CallResult, ...] = (Ok, Refused, FAILED, Retry, Pending, Unknown, None)
@@ -79,7 +108,7 @@ class Histogram:
 
 
 class RuntimeStats:
-    """The counts since the start of the process."""
+    """The counts since the start of the process, and the traffic since it was last taken."""
 
     __slots__ = (
         "attempts",
@@ -91,6 +120,7 @@ class RuntimeStats:
         "settled",
         "started",
         "stuck_branches",
+        "traffic",
         "transaction_seconds",
     )
 
@@ -107,7 +137,7 @@ class RuntimeStats:
         self.failures: dict[str, int] = {}
         # Branches that became stuck, by participant.
         self.stuck_branches: dict[str, int] = {}
-        # Rejected transactions by the reason of the error. All reasons start at 0, because a rate
+        # Rejected requests by the reason of the error. All reasons start at 0, because a rate
         # ignores the first value of a new series.
         self.rejections = {error.reason: 0 for error in _REJECTIONS}
         # Requests whose transaction another coordinator drives that could not be reached.
@@ -115,6 +145,12 @@ class RuntimeStats:
         # Journal commits.
         self.commit_seconds = Histogram(_COMMIT_SECONDS)
         self.batch_records = Histogram(_BATCH_RECORDS)
+        self.traffic = TrafficCounts()
+
+    def take_traffic(self) -> TrafficCounts:
+        """Return the traffic since the last call."""
+        taken, self.traffic = self.traffic, TrafficCounts()
+        return taken
 
     def on_record(self, before: Transaction | None, after: Transaction) -> None:
         """Count a started, failed or settled transaction and stuck branches after a durable record.
@@ -124,13 +160,14 @@ class RuntimeStats:
         if before is None:
             self.started += 1
         if after.failed_branch_id and (before is None or not before.failed_branch_id):
+            # Counted now, because the transaction does not settle while the participant is down.
+            self._series_of(after)[SERIES_ERRORS] += 1
             failed = after.branch(after.failed_branch_id)
             if failed is not None:
                 name = failed.spec.participant
                 self.failures[name] = self.failures.get(name, 0) + 1
         if after.settled_at and (before is None or not before.settled_at):
-            self.settled[after.state] += 1
-            self.transaction_seconds.observe((after.settled_at - after.created_at) / SECOND)
+            self._on_settled(after)
         if before is None:
             # No branch is stuck in the first record.
             return
@@ -140,6 +177,26 @@ class RuntimeStats:
                 if not (earlier and earlier.stuck):
                     name = branch.spec.participant
                     self.stuck_branches[name] = self.stuck_branches.get(name, 0) + 1
+
+    def _on_settled(self, tx: Transaction) -> None:
+        duration_us, series = tx.settled_at - tx.created_at, self._series_of(tx)
+        self.settled[tx.state] += 1
+        self.transaction_seconds.observe(duration_us / SECOND)
+        series[SERIES_DURATIONS + bisect_left(SERIES_BOUNDS_US, duration_us)] += 1
+        if not tx.failed_branch_id:
+            series[SERIES_OK if tx.state is State.CONFIRMED else SERIES_REFUSED] += 1
+
+    def _series_of(self, tx: Transaction) -> list[int]:
+        by_name, name = self.traffic.by_name, tx.spec.name or _NO_NAME
+        return by_name.get(name) or _add_series(by_name, name, TRAFFIC_NAMES_MAX)
+
+    def on_call(self, action: str, result: int, duration_us: int | None) -> None:
+        """Count a call at the position `result` of its series; one that was not sent has None."""
+        by_action = self.traffic.by_action
+        series = by_action.get(action) or _add_series(by_action, action, TRAFFIC_ACTIONS_MAX)
+        series[result] += 1
+        if duration_us is not None:
+            series[SERIES_DURATIONS + bisect_left(SERIES_BOUNDS_US, duration_us)] += 1
 
     def attempts_for(self, participant: str) -> Attempts:
         """Return the counts of one participant's calls; the caller increments them."""
@@ -159,6 +216,12 @@ class RuntimeStats:
         self.commit_seconds.observe(seconds)
         self.batch_records.observe(records)
 
-    def on_rejected(self, reason: str) -> None:
-        """Count a rejected transaction."""
-        self.rejections[reason] = self.rejections.get(reason, 0) + 1
+    def on_request_failed(self, error: Exception) -> None:
+        """Count an initiator's request if its error is a rejection."""
+        if isinstance(error, _REJECTIONS):
+            for counts in (self.rejections, self.traffic.rejections):
+                counts[error.reason] = counts.get(error.reason, 0) + 1
+
+
+def _add_series(series: dict[str, list[int]], key: str, limit: int) -> list[int]:
+    return series.setdefault(key if len(series) < limit else OTHER, [0] * SERIES_LENGTH)

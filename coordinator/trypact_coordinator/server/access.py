@@ -61,6 +61,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "ShowTransaction": (VIEWER,),
         "ListCauses": (VIEWER,),
         "GetActivity": (VIEWER,),
+        "GetTraffic": (VIEWER,),
         "ListCoordinators": (VIEWER,),
         "PingParticipant": (VIEWER,),
         "RetryTransaction": (OPERATOR,),

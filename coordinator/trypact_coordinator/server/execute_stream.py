@@ -14,7 +14,7 @@ from google.rpc import code_pb2, status_pb2
 from trypact.protocol.send_buffer import SendBuffer
 from trypact.v1 import initiator_pb2
 
-from trypact_coordinator.core.errors import InvalidArgument, NotAllowed, Overloaded
+from trypact_coordinator.core.errors import InvalidArgument, Overloaded
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.runtime.admission.start_request import StartRequest
@@ -95,7 +95,7 @@ class ExecuteStream:
         coordinator: runs the transactions.
         unary_methods: process the other requests, by the name of their field in `Item`.
         rights: of the initiator.
-        on_denied: called with the error of each request that they do not allow.
+        on_failed: called with the error of each failed request.
     """
 
     def __init__(
@@ -103,10 +103,10 @@ class ExecuteStream:
         coordinator: Coordinator,
         unary_methods: Mapping[str, UnaryMethod],
         rights: Rights,
-        on_denied: Callable[[NotAllowed], None],
+        on_failed: Callable[[Exception], None],
     ) -> None:
         self.rights = rights
-        self._on_denied = on_denied
+        self._on_failed = on_failed
         self.default_timeout_ms = coordinator.policy.default_timeout_ms
         self._starter = coordinator.starter
         self._unary_methods = unary_methods
@@ -231,11 +231,11 @@ class ExecuteStream:
             for branch in result.branches:
                 size += len(branch.result) + len(branch.reason) + _BRANCH_BYTES
             self._put(request, result, size)
-        elif type(result) is Overloaded:
+            return
+        self._on_failed(result)
+        if type(result) is Overloaded:
             self._put(request, _overloaded_status(str(result), result.retry_after_ms))
         else:
-            if isinstance(result, NotAllowed):
-                self._on_denied(result)
             self._put(request, status_bytes(EXECUTE_STREAM, result))
 
     def _on_timeout(self, request: Request) -> None:

@@ -34,6 +34,7 @@ from trypact_coordinator.core.errors import (
     CannotListen,
     CoordinatorError,
     HeldElsewhere,
+    NotAllowed,
     NotReady,
     OtherInstallation,
     Starting,
@@ -55,6 +56,7 @@ from trypact_coordinator.server.listen_address import (
     require_loopback,
     split_address,
 )
+from trypact_coordinator.server.monitoring.traffic_history import TrafficHistory
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
@@ -73,6 +75,12 @@ _NEED_READINESS = (
     "/trypact.v1.RegistryService/Register",
     "/trypact.v1.RegistryService/Renew",
 )
+# The rejections of these methods are counted.
+_ADD_WORK = frozenset(
+    f"/trypact.v1.TransactionService/{name}"
+    for name in ("Execute", "ExecuteStream", "Begin", "Try", "Commit")
+)
+_DENIALS = (NotAllowed, Unauthenticated)
 
 # Payloads of at most limits.TRANSACTION_BYTES_MAX, plus names and ids.
 REQUEST_BYTES_MAX = 4 * 1024 * 1024
@@ -111,6 +119,7 @@ class Server:
 
     Attributes:
         steps, transactions: the HTTP server calls the service within the same steps.
+        traffic: saves the coordinator's counts in the journal.
     """
 
     def __init__(
@@ -137,13 +146,14 @@ class Server:
         self._secret_keys = secret_keys
         self._webhook = webhook
         self.transactions: TransactionService | None = None
+        self.traffic: TrafficHistory | None = None
         self._admin: AdminService | None = None
         self._access: AccessControl | None = None
         self._coordinator: Coordinator | None = None
         self._forwarder = Forwarder()
         self._checking: asyncio.Task[None] | None = None
         self.steps = CallSteps(
-            self._admit, self._serving, self._is_valid, self._on_denied, self._forward
+            self._admit, self._serving, self._is_valid, self._on_failed, self._forward
         )
         self._server = grpc.aio.server(
             interceptors=(CallInterceptor(self.steps),),
@@ -167,13 +177,15 @@ class Server:
             requires_token=self._requires_token,
             has_certificates=self._certificate is not None and self._certificate.verifies_clients,
         )
-        self.transactions = TransactionService(coordinator, self._on_denied)
+        self.transactions = TransactionService(coordinator, self._on_failed)
         initiator_pb2_grpc.add_TransactionServiceServicer_to_server(self.transactions, server)
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(
             RegistryService(coordinator), server
         )
-        self._admin = AdminService(coordinator, self._forwarder, self._secret_keys, self._webhook)
-        self._admin.start()
+        self.traffic = TrafficHistory(coordinator)
+        self._admin = AdminService(
+            coordinator, self._forwarder, self.traffic, self._secret_keys, self._webhook
+        )
         admin_pb2_grpc.add_AdminServiceServicer_to_server(self._admin, server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(coordinator), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -203,6 +215,8 @@ class Server:
             self._coordinator.readiness.inherit(unreachable, damping)
             checks = self._coordinator.readiness.run(self._report_readiness)
             self._checking = asyncio.create_task(checks, name="readiness")
+        if self.traffic is not None:
+            self.traffic.start()
         await self._report_readiness()
 
     async def drain(self) -> None:
@@ -211,10 +225,14 @@ class Server:
         await self._health.enter_graceful_shutdown()
         if self.transactions is not None:
             self.transactions.drain()
+        if self.traffic is not None:
+            await self.traffic.stop(saves=True)
 
     async def stop(self, grace_ms: int) -> None:
         """Wait up to `grace_ms` for calls in progress, then close the port."""
         await self._stop_checking()
+        if self.traffic is not None:
+            await self.traffic.stop(saves=False)
         if self._admin is not None:
             await self._admin.stop()
         await self._server.stop(grace_ms / 1_000)
@@ -283,6 +301,12 @@ class Server:
 
     def _is_valid(self, caller: Caller) -> bool:
         return self._access is None or self._access.is_valid(caller)
+
+    def _on_failed(self, method: str, context: Any, error: Exception) -> None:
+        if self._coordinator is not None and method in _ADD_WORK:
+            self._coordinator.stats.on_request_failed(error)
+        if isinstance(error, _DENIALS):
+            self._on_denied(method, context, error)
 
     def _on_denied(self, method: str, context: Any, error: CoordinatorError) -> None:
         # The console finds out in this way whether a browser must sign in.

@@ -17,8 +17,6 @@ from trypact_coordinator.core.errors import (
     CoordinatorError,
     HeldElsewhere,
     InvalidArgument,
-    NotAllowed,
-    Unauthenticated,
 )
 from trypact_coordinator.server.access import Caller
 from trypact_coordinator.server.errors import DETAILS_KEY, status_of_exception
@@ -30,7 +28,6 @@ RECHECK_SECONDS = 2.0
 _Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
-_DENIALS = (NotAllowed, Unauthenticated)
 _ACCESS_ENDED = status_pb2.Status(
     code=code_pb2.UNAVAILABLE,
     message="The token of this call was revoked, has expired or has other scopes. Call again.",
@@ -61,8 +58,7 @@ class CallSteps:
         serving: returns the context manager around an admitted call of a method; it raises to
             reject or to end the call.
         is_valid: whether a stream or a call in progress may continue.
-        on_denied: called with the method, the call's context and the error of a call that its
-            caller is not allowed to make.
+        on_failed: called with the method, the context and the error of each failed call.
         forward: see `Forwarder.forward`.
     """
 
@@ -71,14 +67,14 @@ class CallSteps:
         admit: Callable[[str, Any, object], Awaitable[Caller]],
         serving: Callable[[str], AbstractAsyncContextManager[None]],
         is_valid: Callable[[Caller], bool],
-        on_denied: Callable[[str, Any, CoordinatorError], None],
+        on_failed: Callable[[str, Any, Exception], None],
         forward: Forward,
     ) -> None:
         self.admit = admit
         self.serving = serving
         self.watching = _AccessWatch(is_valid).call
         self._forward = forward
-        self._on_denied = on_denied
+        self._on_failed = on_failed
 
     async def run(self, method: str, serve: Any, request: object, context: Any) -> Any:
         """Return the response of a unary method; as bytes if another coordinator has sent it."""
@@ -92,11 +88,10 @@ class CallSteps:
                 return await self._forward(method, request, held, context)
 
     def on_error(self, method: str, context: Any, error: Exception) -> status_pb2.Status:
-        """Return the status of a failed call, and record a denial in the audit log."""
+        """Return the status of a failed call, count a rejection, and audit a denial."""
         if isinstance(error, _AccessEnded):
             return _ACCESS_ENDED
-        if isinstance(error, _DENIALS):
-            self._on_denied(method, context, error)
+        self._on_failed(method, context, error)
         return status_of_exception(method, error)
 
 

@@ -9,7 +9,6 @@ from typing import Any
 
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
-from trypact_coordinator.core.errors import NotAllowed
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import NEVER, Spec
 from trypact_coordinator.ports import DecisionStatus
@@ -25,16 +24,16 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
 
     Args:
         coordinator: processes the requests.
-        on_denied: called with the method, the context and the error when a request of a stream is
-            denied, because the interceptor sees only errors that end a call.
+        on_failed: called with the method, the context and the error when a request of a stream
+            fails, because the interceptor sees only errors that end a call.
     """
 
     def __init__(
         self,
         coordinator: Coordinator,
-        on_denied: Callable[[str, Any, NotAllowed], None] = lambda *_: None,
+        on_failed: Callable[[str, Any, Exception], None] = lambda *_: None,
     ) -> None:
-        self._on_denied = on_denied
+        self._on_failed = on_failed
         self._coordinator = coordinator
         self._streams: set[ExecuteStream] = set()
         self._draining = False
@@ -69,10 +68,10 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         # Replies are sent from callbacks, in which another caller may be the current one.
         variables = copy_context()
 
-        def on_denied(error: NotAllowed) -> None:
-            variables.run(self._on_denied, EXECUTE_STREAM, context, error)
+        def on_failed(error: Exception) -> None:
+            variables.run(self._on_failed, EXECUTE_STREAM, context, error)
 
-        stream = ExecuteStream(self._coordinator, unary_methods, _rights(), on_denied)
+        stream = ExecuteStream(self._coordinator, unary_methods, _rights(), on_failed)
         self._streams.add(stream)
         if self._draining:
             stream.drain()

@@ -306,6 +306,51 @@ REPAIR_OUTCOME_FAILED: RepairOutcome.ValueType  # 5
 """The participant has not answered, or has failed. The repair can be repeated."""
 Global___RepairOutcome: _TypeAlias = RepairOutcome  # noqa: Y015
 
+class _FindingKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FindingKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FindingKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FINDING_KIND_UNSPECIFIED: _FindingKind.ValueType  # 0
+    FINDING_KIND_LOST_HISTORY: _FindingKind.ValueType  # 1
+    FINDING_KIND_FENCE_DIFFERS: _FindingKind.ValueType  # 2
+    FINDING_KIND_JOURNAL_UNREADABLE: _FindingKind.ValueType  # 3
+    FINDING_KIND_COORDINATOR_NOT_READY: _FindingKind.ValueType  # 4
+    FINDING_KIND_COORDINATOR_UNREACHABLE: _FindingKind.ValueType  # 5
+    FINDING_KIND_SHARDS_WITHOUT_COORDINATOR: _FindingKind.ValueType  # 6
+    FINDING_KIND_NO_LIVE_INSTANCE: _FindingKind.ValueType  # 7
+    FINDING_KIND_PARTICIPANT_UNREACHABLE: _FindingKind.ValueType  # 8
+    FINDING_KIND_REQUESTS_REJECTED: _FindingKind.ValueType  # 9
+    FINDING_KIND_TRANSACTIONS_CANCELLED: _FindingKind.ValueType  # 10
+    FINDING_KIND_CALLS_FAIL: _FindingKind.ValueType  # 11
+    FINDING_KIND_STUCK: _FindingKind.ValueType  # 12
+    FINDING_KIND_ORPHANED_RESERVATIONS: _FindingKind.ValueType  # 13
+    FINDING_KIND_PRUNING_LAGS: _FindingKind.ValueType  # 14
+    FINDING_KIND_FENCE_CLEANUP_LAGS: _FindingKind.ValueType  # 15
+    FINDING_KIND_ASYNCHRONOUS_STANDBYS: _FindingKind.ValueType  # 16
+
+class FindingKind(_FindingKind, metaclass=_FindingKindEnumTypeWrapper): ...
+
+FINDING_KIND_UNSPECIFIED: FindingKind.ValueType  # 0
+FINDING_KIND_LOST_HISTORY: FindingKind.ValueType  # 1
+FINDING_KIND_FENCE_DIFFERS: FindingKind.ValueType  # 2
+FINDING_KIND_JOURNAL_UNREADABLE: FindingKind.ValueType  # 3
+FINDING_KIND_COORDINATOR_NOT_READY: FindingKind.ValueType  # 4
+FINDING_KIND_COORDINATOR_UNREACHABLE: FindingKind.ValueType  # 5
+FINDING_KIND_SHARDS_WITHOUT_COORDINATOR: FindingKind.ValueType  # 6
+FINDING_KIND_NO_LIVE_INSTANCE: FindingKind.ValueType  # 7
+FINDING_KIND_PARTICIPANT_UNREACHABLE: FindingKind.ValueType  # 8
+FINDING_KIND_REQUESTS_REJECTED: FindingKind.ValueType  # 9
+FINDING_KIND_TRANSACTIONS_CANCELLED: FindingKind.ValueType  # 10
+FINDING_KIND_CALLS_FAIL: FindingKind.ValueType  # 11
+FINDING_KIND_STUCK: FindingKind.ValueType  # 12
+FINDING_KIND_ORPHANED_RESERVATIONS: FindingKind.ValueType  # 13
+FINDING_KIND_PRUNING_LAGS: FindingKind.ValueType  # 14
+FINDING_KIND_FENCE_CLEANUP_LAGS: FindingKind.ValueType  # 15
+FINDING_KIND_ASYNCHRONOUS_STANDBYS: FindingKind.ValueType  # 16
+Global___FindingKind: _TypeAlias = FindingKind  # noqa: Y015
+
 @_typing.final
 class SendTestAlertRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -953,112 +998,27 @@ class GetActivityRequest(_message.Message):
 Global___GetActivityRequest: _TypeAlias = GetActivityRequest  # noqa: Y015
 
 @_typing.final
-class Traffic(_message.Message):
-    """Counts of one interval."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    CONFIRMED_FIELD_NUMBER: _builtins.int
-    CANCELLED_FIELD_NUMBER: _builtins.int
-    confirmed: _builtins.int
-    cancelled: _builtins.int
-    def __init__(
-        self,
-        *,
-        confirmed: _builtins.int = ...,
-        cancelled: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "confirmed", b"confirmed"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Traffic: _TypeAlias = Traffic  # noqa: Y015
-
-@_typing.final
-class ParticipantActivity(_message.Message):
-    """The calls to one participant in each interval."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PARTICIPANT_FIELD_NUMBER: _builtins.int
-    CALLS_FIELD_NUMBER: _builtins.int
-    FAILED_CALLS_FIELD_NUMBER: _builtins.int
-    participant: _builtins.str
-    @_builtins.property
-    def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def failed_calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Calls without a result: errors, timeouts and calls that were not sent."""
-
-    def __init__(
-        self,
-        *,
-        participant: _builtins.str = ...,
-        calls: _abc.Iterable[_builtins.int] | None = ...,
-        failed_calls: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "failed_calls", b"failed_calls", "participant", b"participant"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ParticipantActivity: _TypeAlias = ParticipantActivity  # noqa: Y015
-
-@_typing.final
 class GetActivityResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OPEN_TRANSACTIONS_FIELD_NUMBER: _builtins.int
     STUCK_TRANSACTIONS_FIELD_NUMBER: _builtins.int
     SCHEDULED_TRANSACTIONS_FIELD_NUMBER: _builtins.int
-    TRAFFIC_FIELD_NUMBER: _builtins.int
-    INTERVAL_MS_FIELD_NUMBER: _builtins.int
-    MEDIAN_DURATION_US_FIELD_NUMBER: _builtins.int
-    P99_DURATION_US_FIELD_NUMBER: _builtins.int
-    PARTICIPANTS_FIELD_NUMBER: _builtins.int
-    ASYNCHRONOUS_STANDBYS_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
     open_transactions: _builtins.int
     """Unset while the journal cannot be read. Updated every 2 seconds or less often."""
     stuck_transactions: _builtins.int
     scheduled_transactions: _builtins.int
     """These are not counted as open."""
-    interval_ms: _builtins.int
-    median_duration_us: _builtins.int
-    """Duration of the transactions that were settled in these intervals; 0 without any."""
-    p99_duration_us: _builtins.int
-    problem: _builtins.str
-    """Why the responding coordinator rejects requests; empty if it is ready."""
-    @_builtins.property
-    def traffic(self) -> _containers.RepeatedCompositeFieldContainer[Global___Traffic]:
-        """Settled transactions in each interval, oldest first. Empty before the coordinator started."""
-
-    @_builtins.property
-    def participants(self) -> _containers.RepeatedCompositeFieldContainer[Global___ParticipantActivity]: ...
-    @_builtins.property
-    def asynchronous_standbys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """As in ListCoordinatorsResponse."""
-
     def __init__(
         self,
         *,
         open_transactions: _builtins.int | None = ...,
         stuck_transactions: _builtins.int | None = ...,
         scheduled_transactions: _builtins.int | None = ...,
-        traffic: _abc.Iterable[Global___Traffic] | None = ...,
-        interval_ms: _builtins.int = ...,
-        median_duration_us: _builtins.int = ...,
-        p99_duration_us: _builtins.int = ...,
-        participants: _abc.Iterable[Global___ParticipantActivity] | None = ...,
-        asynchronous_standbys: _abc.Iterable[_builtins.str] | None = ...,
-        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_scheduled_transactions", b"_scheduled_transactions", "_stuck_transactions", b"_stuck_transactions", "open_transactions", b"open_transactions", "scheduled_transactions", b"scheduled_transactions", "stuck_transactions", b"stuck_transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_scheduled_transactions", b"_scheduled_transactions", "_stuck_transactions", b"_stuck_transactions", "asynchronous_standbys", b"asynchronous_standbys", "interval_ms", b"interval_ms", "median_duration_us", b"median_duration_us", "open_transactions", b"open_transactions", "p99_duration_us", b"p99_duration_us", "participants", b"participants", "problem", b"problem", "scheduled_transactions", b"scheduled_transactions", "stuck_transactions", b"stuck_transactions", "traffic", b"traffic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "_scheduled_transactions", b"_scheduled_transactions", "_stuck_transactions", b"_stuck_transactions", "open_transactions", b"open_transactions", "scheduled_transactions", b"scheduled_transactions", "stuck_transactions", b"stuck_transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__open_transactions: _TypeAlias = _typing.Literal["open_transactions"]  # noqa: Y015
     _WhichOneofArgType__open_transactions: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions"]  # noqa: Y015
@@ -1074,6 +1034,247 @@ class GetActivityResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__stuck_transactions) -> _WhichOneofReturnType__stuck_transactions | None: ...
 
 Global___GetActivityResponse: _TypeAlias = GetActivityResponse  # noqa: Y015
+
+@_typing.final
+class GetTrafficRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RANGE_MS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    range_ms: _builtins.int
+    """15 minutes, 1 hour, 6 hours or 24 hours; 0 means 15 minutes."""
+    name: _builtins.str
+    """The transactions with this name."""
+    action: _builtins.str
+    """The calls of this action."""
+    def __init__(
+        self,
+        *,
+        range_ms: _builtins.int = ...,
+        name: _builtins.str = ...,
+        action: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "name", b"name", "series", b"series"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "name", b"name", "range_ms", b"range_ms", "series", b"series"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_series: _TypeAlias = _typing.Literal["name", "action"]  # noqa: Y015
+    _WhichOneofArgType_series: _TypeAlias = _typing.Literal["series", b"series"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_series) -> _WhichOneofReturnType_series | None: ...
+
+Global___GetTrafficRequest: _TypeAlias = GetTrafficRequest  # noqa: Y015
+
+@_typing.final
+class Traffic(_message.Message):
+    """Counts of transactions or of calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OK_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
+    MEDIAN_US_FIELD_NUMBER: _builtins.int
+    P99_US_FIELD_NUMBER: _builtins.int
+    ok: _builtins.int
+    """Confirmed transactions, or calls with the answer OK or PENDING."""
+    refused: _builtins.int
+    """Cancelled transactions or refused calls, except for those in `failed`."""
+    failed: _builtins.int
+    """Transactions that were cancelled because a participant failed. Calls with an error, a timeout
+    or the answer RETRY, and calls that were not sent.
+    """
+    rejected: _builtins.int
+    """Rejected requests. They have no name, so they are only in the series of all transactions."""
+    median_us: _builtins.int
+    """The time until a transaction is settled, or until a call is answered. Estimated from a
+    histogram; 0 without any.
+    """
+    p99_us: _builtins.int
+    def __init__(
+        self,
+        *,
+        ok: _builtins.int = ...,
+        refused: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        rejected: _builtins.int = ...,
+        median_us: _builtins.int = ...,
+        p99_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "median_us", b"median_us", "ok", b"ok", "p99_us", b"p99_us", "refused", b"refused", "rejected", b"rejected"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Traffic: _TypeAlias = Traffic  # noqa: Y015
+
+@_typing.final
+class ParticipantTraffic(_message.Message):
+    """The calls to one participant in each interval."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLS_FIELD_NUMBER: _builtins.int
+    FAILED_CALLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def failed_calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        calls: _abc.Iterable[_builtins.int] | None = ...,
+        failed_calls: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "failed_calls", b"failed_calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ParticipantTraffic: _TypeAlias = ParticipantTraffic  # noqa: Y015
+
+@_typing.final
+class GetTrafficResponse(_message.Message):
+    """Each coordinator saves its counts every 5 seconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class NamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Traffic: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Traffic | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ActionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Traffic: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Traffic | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class RejectionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ParticipantsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___ParticipantTraffic: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___ParticipantTraffic | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    BEGAN_AT_FIELD_NUMBER: _builtins.int
+    INTERVAL_MS_FIELD_NUMBER: _builtins.int
+    INTERVALS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    ACTIONS_FIELD_NUMBER: _builtins.int
+    REJECTIONS_FIELD_NUMBER: _builtins.int
+    PARTICIPANTS_FIELD_NUMBER: _builtins.int
+    interval_ms: _builtins.int
+    @_builtins.property
+    def began_at(self) -> _timestamp_pb2.Timestamp:
+        """When the first interval began."""
+
+    @_builtins.property
+    def intervals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Traffic]:
+        """Oldest first. The last interval is not complete."""
+
+    @_builtins.property
+    def total(self) -> Global___Traffic: ...
+    @_builtins.property
+    def names(self) -> _containers.MessageMap[_builtins.str, Global___Traffic]:
+        """The sums of the whole range. The key "(other)" has the names or actions beyond their limit."""
+
+    @_builtins.property
+    def actions(self) -> _containers.MessageMap[_builtins.str, Global___Traffic]: ...
+    @_builtins.property
+    def rejections(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Rejected requests by the reason of the error."""
+
+    @_builtins.property
+    def participants(self) -> _containers.MessageMap[_builtins.str, Global___ParticipantTraffic]: ...
+    def __init__(
+        self,
+        *,
+        began_at: _timestamp_pb2.Timestamp | None = ...,
+        interval_ms: _builtins.int = ...,
+        intervals: _abc.Iterable[Global___Traffic] | None = ...,
+        total: Global___Traffic | None = ...,
+        names: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
+        actions: _abc.Mapping[_builtins.str, Global___Traffic] | None = ...,
+        rejections: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        participants: _abc.Mapping[_builtins.str, Global___ParticipantTraffic] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "total", b"total"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "began_at", b"began_at", "interval_ms", b"interval_ms", "intervals", b"intervals", "names", b"names", "participants", b"participants", "rejections", b"rejections", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTrafficResponse: _TypeAlias = GetTrafficResponse  # noqa: Y015
 
 @_typing.final
 class RetryTransactionRequest(_message.Message):
@@ -1656,16 +1857,20 @@ class ListCoordinatorsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LOCAL_FIELD_NUMBER: _builtins.int
+    COUNT_OPEN_FIELD_NUMBER: _builtins.int
     local: _builtins.bool
     """Return only the coordinator that receives the request. Coordinators send this to each other."""
+    count_open: _builtins.bool
+    """Set `Coordinator.open_transactions`, which takes longer with many open transactions."""
     def __init__(
         self,
         *,
         local: _builtins.bool = ...,
+        count_open: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local", b"local"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count_open", b"count_open", "local", b"local"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1676,26 +1881,65 @@ class ListCoordinatorsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COORDINATORS_FIELD_NUMBER: _builtins.int
-    ASYNCHRONOUS_STANDBYS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    PARTICIPANTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def coordinators(self) -> _containers.RepeatedCompositeFieldContainer[Global___Coordinator]: ...
     @_builtins.property
-    def asynchronous_standbys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the journal's standbys if none is synchronous: a failover can lose decisions."""
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """The urgent ones first; empty if no problem was found, and with `local`."""
+
+    @_builtins.property
+    def participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of all registered participants."""
 
     def __init__(
         self,
         *,
         coordinators: _abc.Iterable[Global___Coordinator] | None = ...,
-        asynchronous_standbys: _abc.Iterable[_builtins.str] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
+        participants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asynchronous_standbys", b"asynchronous_standbys", "coordinators", b"coordinators"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinators", b"coordinators", "findings", b"findings", "participants", b"participants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListCoordinatorsResponse: _TypeAlias = ListCoordinatorsResponse  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """A problem of the installation. The texts are for people, and may be reworded."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    URGENT_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    kind: Global___FindingKind.ValueType
+    urgent: _builtins.bool
+    """Transactions fail or wait now, or data may be wrong. Otherwise it is a warning."""
+    summary: _builtins.str
+    """One sentence without a full stop."""
+    advice: _builtins.str
+    """Details, and what to do. Commands are in backticks."""
+    def __init__(
+        self,
+        *,
+        kind: Global___FindingKind.ValueType = ...,
+        urgent: _builtins.bool = ...,
+        summary: _builtins.str = ...,
+        advice: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "kind", b"kind", "summary", b"summary", "urgent", b"urgent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class Coordinator(_message.Message):
@@ -1710,6 +1954,9 @@ class Coordinator(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     UNREACHABLE_PARTICIPANTS_FIELD_NUMBER: _builtins.int
+    REACHED_PARTICIPANTS_FIELD_NUMBER: _builtins.int
+    PRUNING_LAG_MS_FIELD_NUMBER: _builtins.int
+    DIFFERING_FENCES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Empty after the end of its lease, until other coordinators have taken over its shards."""
     address: _builtins.str
@@ -1721,9 +1968,11 @@ class Coordinator(_message.Message):
     shards: _builtins.int
     """The parts of the journal whose transactions it drives."""
     open_transactions: _builtins.int
-    """Missing if the responding coordinator cannot use the journal."""
+    """Missing without `count_open`, and if the responding coordinator cannot use the journal."""
     problem: _builtins.str
     """Why it rejects requests, such as "cannot renew its lease"; empty if it is ready."""
+    pruning_lag_ms: _builtins.int
+    """How long ago the retention of the oldest row in its part of the journal may have ended."""
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the coordinators to which it cannot send requests."""
@@ -1731,6 +1980,14 @@ class Coordinator(_message.Message):
     @_builtins.property
     def unreachable_participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The participants with live instances of which it reaches none."""
+
+    @_builtins.property
+    def reached_participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The participants of which an instance has responded to its health check, at most 5 seconds ago."""
+
+    @_builtins.property
+    def differing_fences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The participants whose fences differ from the journal in its latest sample."""
 
     def __init__(
         self,
@@ -1744,10 +2001,13 @@ class Coordinator(_message.Message):
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
         problem: _builtins.str = ...,
         unreachable_participants: _abc.Iterable[_builtins.str] | None = ...,
+        reached_participants: _abc.Iterable[_builtins.str] | None = ...,
+        pruning_lag_ms: _builtins.int = ...,
+        differing_fences: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "open_transactions", b"open_transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "address", b"address", "heartbeat_age_ms", b"heartbeat_age_ms", "name", b"name", "open_transactions", b"open_transactions", "problem", b"problem", "release", b"release", "shards", b"shards", "unreachable", b"unreachable", "unreachable_participants", b"unreachable_participants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions", "address", b"address", "differing_fences", b"differing_fences", "heartbeat_age_ms", b"heartbeat_age_ms", "name", b"name", "open_transactions", b"open_transactions", "problem", b"problem", "pruning_lag_ms", b"pruning_lag_ms", "reached_participants", b"reached_participants", "release", b"release", "shards", b"shards", "unreachable", b"unreachable", "unreachable_participants", b"unreachable_participants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__open_transactions: _TypeAlias = _typing.Literal["open_transactions"]  # noqa: Y015
     _WhichOneofArgType__open_transactions: _TypeAlias = _typing.Literal["_open_transactions", b"_open_transactions"]  # noqa: Y015

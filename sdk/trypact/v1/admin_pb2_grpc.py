@@ -56,6 +56,11 @@ class AdminServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_admin__pb2.GetActivityRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_admin__pb2.GetActivityResponse.FromString,
                 _registered_method=True)
+        self.GetTraffic = channel.unary_unary(
+                '/trypact.v1.AdminService/GetTraffic',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.GetTrafficRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.GetTrafficResponse.FromString,
+                _registered_method=True)
         self.RetryTransaction = channel.unary_unary(
                 '/trypact.v1.AdminService/RetryTransaction',
                 request_serializer=trypact_dot_v1_dot_admin__pb2.RetryTransactionRequest.SerializeToString,
@@ -144,7 +149,14 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetActivity(self, request, context):
-        """Returns the number of open and stuck transactions, and the traffic of the last 15 minutes.
+        """Returns the number of open and stuck transactions.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetTraffic(self, request, context):
+        """Returns the throughput, latency and errors of all coordinators, from the journal.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,7 +197,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListCoordinators(self, request, context):
-        """Returns the coordinators that use the journal.
+        """Returns the coordinators that use the journal, and the problems that an operator must see.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -257,6 +269,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetActivity,
                     request_deserializer=trypact_dot_v1_dot_admin__pb2.GetActivityRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_admin__pb2.GetActivityResponse.SerializeToString,
+            ),
+            'GetTraffic': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTraffic,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.GetTrafficRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.GetTrafficResponse.SerializeToString,
             ),
             'RetryTransaction': grpc.unary_unary_rpc_method_handler(
                     servicer.RetryTransaction,
@@ -429,6 +446,33 @@ class AdminService(object):
             '/trypact.v1.AdminService/GetActivity',
             trypact_dot_v1_dot_admin__pb2.GetActivityRequest.SerializeToString,
             trypact_dot_v1_dot_admin__pb2.GetActivityResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTraffic(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/GetTraffic',
+            trypact_dot_v1_dot_admin__pb2.GetTrafficRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.GetTrafficResponse.FromString,
             options,
             channel_credentials,
             insecure,

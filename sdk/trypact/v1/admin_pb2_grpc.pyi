@@ -41,7 +41,9 @@ class AdminServiceStub:
     ListCauses: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCausesRequest, _admin_pb2.ListCausesResponse]
     """Groups stuck transactions by the call that fails and its error."""
     GetActivity: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetActivityRequest, _admin_pb2.GetActivityResponse]
-    """Returns the number of open and stuck transactions, and the traffic of the last 15 minutes."""
+    """Returns the number of open and stuck transactions."""
+    GetTraffic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetTrafficRequest, _admin_pb2.GetTrafficResponse]
+    """Returns the throughput, latency and errors of all coordinators, from the journal."""
     RetryTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RetryTransactionRequest, _admin_pb2.RetryTransactionResponse]
     """Retries failing calls immediately instead of after their back-off."""
     PauseTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PauseTransactionRequest, _admin_pb2.PauseTransactionResponse]
@@ -52,7 +54,7 @@ class AdminServiceStub:
     SkipBranch: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]
     """Marks a branch as SKIPPED. Allowed only after the decision."""
     ListCoordinators: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]
-    """Returns the coordinators that use the journal."""
+    """Returns the coordinators that use the journal, and the problems that an operator must see."""
     PingParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]
     """Calls the gRPC health service of each instance of a participant."""
     RemoveParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveParticipantRequest, _admin_pb2.RemoveParticipantResponse]
@@ -83,7 +85,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListCauses: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCausesRequest, _admin_pb2.ListCausesResponse]  # type: ignore[assignment]
     """Groups stuck transactions by the call that fails and its error."""
     GetActivity: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetActivityRequest, _admin_pb2.GetActivityResponse]  # type: ignore[assignment]
-    """Returns the number of open and stuck transactions, and the traffic of the last 15 minutes."""
+    """Returns the number of open and stuck transactions."""
+    GetTraffic: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetTrafficRequest, _admin_pb2.GetTrafficResponse]  # type: ignore[assignment]
+    """Returns the throughput, latency and errors of all coordinators, from the journal."""
     RetryTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.RetryTransactionRequest, _admin_pb2.RetryTransactionResponse]  # type: ignore[assignment]
     """Retries failing calls immediately instead of after their back-off."""
     PauseTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.PauseTransactionRequest, _admin_pb2.PauseTransactionResponse]  # type: ignore[assignment]
@@ -94,7 +98,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     SkipBranch: _aio.UnaryUnaryMultiCallable[_admin_pb2.SkipBranchRequest, _admin_pb2.SkipBranchResponse]  # type: ignore[assignment]
     """Marks a branch as SKIPPED. Allowed only after the decision."""
     ListCoordinators: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCoordinatorsRequest, _admin_pb2.ListCoordinatorsResponse]  # type: ignore[assignment]
-    """Returns the coordinators that use the journal."""
+    """Returns the coordinators that use the journal, and the problems that an operator must see."""
     PingParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]  # type: ignore[assignment]
     """Calls the gRPC health service of each instance of a participant."""
     RemoveParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveParticipantRequest, _admin_pb2.RemoveParticipantResponse]  # type: ignore[assignment]
@@ -146,7 +150,15 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetActivityRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetActivityResponse, _abc.Awaitable[_admin_pb2.GetActivityResponse]]:
-        """Returns the number of open and stuck transactions, and the traffic of the last 15 minutes."""
+        """Returns the number of open and stuck transactions."""
+
+    @_abc_1.abstractmethod
+    def GetTraffic(
+        self,
+        request: _admin_pb2.GetTrafficRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetTrafficResponse, _abc.Awaitable[_admin_pb2.GetTrafficResponse]]:
+        """Returns the throughput, latency and errors of all coordinators, from the journal."""
 
     @_abc_1.abstractmethod
     def RetryTransaction(
@@ -193,7 +205,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListCoordinatorsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListCoordinatorsResponse, _abc.Awaitable[_admin_pb2.ListCoordinatorsResponse]]:
-        """Returns the coordinators that use the journal."""
+        """Returns the coordinators that use the journal, and the problems that an operator must see."""
 
     @_abc_1.abstractmethod
     def PingParticipant(

@@ -33,6 +33,8 @@ from trypact_coordinator.ports import (
     PruneScope,
     Query,
     Token,
+    TrafficCounts,
+    TrafficInterval,
     Write,
     WriteStatus,
 )
@@ -566,6 +568,17 @@ async def test_journal_stores_the_latest_version_of_each_token(journal: Journal)
     await journal.objects.save(revoked)
 
     assert await journal.objects.all(Token) == [other, revoked]
+
+
+async def test_objects_are_selected_by_the_prefix_of_their_key(journal: Journal) -> None:
+    counts = TrafficCounts({"order": [1, 2]}, {"stock.reserve": [3]}, {"OVERLOADED": 4})
+    stored = [TrafficInterval(key, T0, counts, {7: T0}) for key in ("9", "9 1", "9 é", "90 1")]
+    for each in reversed(stored):
+        assert await journal.objects.compare_and_set(None, each)
+
+    assert await journal.objects.all(TrafficInterval, "9 ") == stored[1:3]
+    assert await journal.objects.all(TrafficInterval, "9_") == []
+    assert await journal.objects.all(Alert, "9 ") == []
 
 
 async def test_objects_of_different_classes_can_have_the_same_key(journal: Journal) -> None:

@@ -102,6 +102,7 @@ async def use(journal: PostgresJournal, xid: str) -> None:
 
     instance, alert = Instance("bank", xid, "bank:1", (), 1), Alert(xid, "", 1)
     await journal.objects.save(instance)
+    await journal.objects.all(Instance, "bank ")
     for previous, new in ((None, alert), (alert, alert), (alert, None)):
         assert await journal.objects.compare_and_set(previous, new)
     heartbeats = {"keys": [instance.key], "heartbeats": [b""]}

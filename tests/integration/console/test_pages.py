@@ -26,7 +26,8 @@ async def test_overview_shows_causes_of_stuck_transactions_first(
 
     assert page.startswith("1 transaction is stuck and needs an operator")
     assert "inventory refuses Confirm : card 4711 has expired for" in page
-    assert f"{stuck} Open 1 Confirmed 0" in page
+    assert stuck in page
+    assert "Open 1 Confirmed 0" in page
     assert "inventory 1 instance" in page
 
 
@@ -50,7 +51,7 @@ async def test_overview_lists_failing_transactions_and_not_waiting_ones(
 async def test_overview_without_transactions_shows_no_problem(browser: Browser) -> None:
     page = await browser.open("/")
 
-    assert page.startswith("No transaction is stuck Open 0")
+    assert page.startswith("No problem found No transaction is stuck")
 
 
 @pytest.mark.parametrize("query", ["a/../b", "order 17", 'order:"order 17"'])

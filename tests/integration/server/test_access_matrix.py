@@ -193,6 +193,7 @@ ROWS = [
     ),
     Row("ListCauses", "", VIEWERS),
     Row("GetActivity", "", VIEWERS),
+    Row("GetTraffic", "", VIEWERS),
     Row("ListCoordinators", "", VIEWERS),
     Row("PingParticipant", "", VIEWERS, lambda _: {"participant": "inventory"}),
     Row("RetryTransaction", "", OPERATORS, command),

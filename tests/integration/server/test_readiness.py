@@ -86,7 +86,7 @@ async def assert_rejects_and_resumes(journal: str, fault: Fault, problem: str) -
                         pass
                     while problem not in (await run("cluster", server=server.address)).out:
                         pass
-                    while "is not ready , because it" not in await overview_of(server.address):
+                    while "is not ready It cannot" not in await overview_of(server.address):
                         pass
             await until_health_is(harness.channel, serving=True)
             assert (await retrying).decision is trypact.Decision.CANCEL

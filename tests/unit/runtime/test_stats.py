@@ -1,6 +1,7 @@
 """Histogram and RuntimeStats."""
 
 from msgspec.structs import replace
+from trypact_coordinator.core.errors import NotReady, UnknownTransaction
 from trypact_coordinator.core.events import Ok, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND, Policy
 from trypact_coordinator.core.step import begin, tombstone
@@ -87,22 +88,9 @@ def test_stats_count_commit_records_and_duration() -> None:
     assert stats.commit_seconds.total == 0.75
 
 
-def test_stats_have_all_rejection_reasons_from_the_start() -> None:
-    assert RuntimeStats().rejections == {
-        "INVALID_ARGUMENT": 0,
-        "LIMIT_EXCEEDED": 0,
-        "UNKNOWN_PARTICIPANT": 0,
-        "UNKNOWN_ACTION": 0,
-        "KIND_NOT_SERVED": 0,
-        "PARTICIPANT_UNAVAILABLE": 0,
-        "OVERLOADED": 0,
-        "SHUTTING_DOWN": 0,
-    }
-
-
-def test_stats_count_rejections_by_reason() -> None:
+def test_stats_count_rejections_by_reason_from_zero() -> None:
     stats = RuntimeStats()
-    for reason in ("OVERLOADED", "UNKNOWN_ACTION", "OVERLOADED"):
-        stats.on_rejected(reason)
-    counted = {reason: count for reason, count in stats.rejections.items() if count}
-    assert counted == {"OVERLOADED": 2, "UNKNOWN_ACTION": 1}
+    assert stats.rejections["NOT_READY"] == 0
+    for error in (NotReady("no"), NotReady("no"), UnknownTransaction("x")):
+        stats.on_request_failed(error)
+    assert {reason: n for reason, n in stats.rejections.items() if n} == {"NOT_READY": 2}

@@ -45,21 +45,22 @@ class ParticipantRow:
             return "no live instance"
         if self.participant.breaker == registry_pb2.CIRCUIT_STATE_OPEN:
             return "does not respond"
-        if self.intervals and self.intervals[-1].tone == "bad":
+        # The current interval may have no saved calls yet.
+        if [each.tone for each in self.intervals[-2:] if each.calls][-1:] == ["bad"]:
             return "calls fail"
         return ""
 
 
 def participant_rows(
-    registry: registry_pb2.ListParticipantsResponse, activity: admin_pb2.GetActivityResponse
+    registry: registry_pb2.ListParticipantsResponse, traffic: admin_pb2.GetTrafficResponse
 ) -> list[ParticipantRow]:
     """Return all participants, those with a problem first."""
     calls = {
-        each.participant: [
+        name: [
             Interval(total or 0, failed or 0)
             for total, failed in zip_longest(each.calls, each.failed_calls)
         ]
-        for each in activity.participants
+        for name, each in traffic.participants.items()
     }
     rows = [ParticipantRow(each, calls.get(each.name, [])) for each in registry.participants]
     return sorted(rows, key=lambda row: (not row.problem, row.participant.name))

@@ -1,39 +1,87 @@
-"""The first page: causes of stuck transactions, traffic, delayed transactions, participants."""
+"""The first page: findings, stuck transactions, traffic, delayed transactions, participants."""
 
 import asyncio
+from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
+from trypact.v1 import admin_pb2
 
+from trypact_coordinator.console.admin_api import AdminApiError, or_error
+from trypact_coordinator.console.model.charts import RANGES, charts
 from trypact_coordinator.console.model.participants import participant_rows
 from trypact_coordinator.console.site import Site
 from trypact_coordinator.message_fields import micros
 
 DELAYED = "stuck=false AND waiting=false AND older_than=10s"
 _ROWS = 8
+# Further delayed transactions are counted up to this number.
+_COUNTED_ROWS = 100
 _CAUSES = 5
 # With `?causes=more`.
 _MORE_CAUSES = 100
+# The pages that show the details of findings.
+_ADDRESSES = {
+    admin_pb2.FINDING_KIND_COORDINATOR_NOT_READY: "/coordinators",
+    admin_pb2.FINDING_KIND_COORDINATOR_UNREACHABLE: "/coordinators",
+    admin_pb2.FINDING_KIND_SHARDS_WITHOUT_COORDINATOR: "/coordinators",
+    admin_pb2.FINDING_KIND_PARTICIPANT_UNREACHABLE: "/coordinators",
+    admin_pb2.FINDING_KIND_NO_LIVE_INSTANCE: "/participants",
+    admin_pb2.FINDING_KIND_TRANSACTIONS_CANCELLED: "/transactions?view=cancelled",
+    admin_pb2.FINDING_KIND_CALLS_FAIL: "/transactions?view=open",
+}
 
 
 async def overview(site: Site, request: Request) -> Response:
     """Show what needs an operator first, then the state of the system."""
-    shows_more = request.query_params.get("causes") == "more"
-    causes, activity, delayed, registry = await asyncio.gather(
-        site.api.causes(_MORE_CAUSES if shows_more else _CAUSES),
-        site.api.activity(),
-        site.api.search([DELAYED], _ROWS),
-        site.api.participants(),
-    )
+    status, state = await asyncio.gather(site.api.coordinators(), or_error(_state(site, request)))
+    findings = list(status.findings)
+    if isinstance(state, AdminApiError):
+        if not any(each.urgent for each in findings):
+            raise state
+        # The findings need no journal, and explain why the rest is missing.
+        state = {"error": str(state), "stuck": 0}
+    else:
+        # The causes replace the finding about stuck transactions.
+        findings = [each for each in findings if each.kind != admin_pb2.FINDING_KIND_STUCK]
     return site.renderer.page(
         request,
         "overview",
-        now=micros(causes, "now"),
-        stuck=sum(each.transactions for each in causes.causes) + causes.omitted_transactions,
-        causes=causes,
-        more_address="/transactions?view=stuck" if shows_more else "/?causes=more",
         running=[job for job in site.bulk_jobs.of(request.state.session.name) if job.is_running],
-        activity=activity,
-        delayed=delayed,
-        participants=participant_rows(registry, activity),
+        findings=findings,
+        addresses=_ADDRESSES,
+        **state,
     )
+
+
+async def _state(site: Site, request: Request) -> dict[str, Any]:
+    """Return the values of the page that are read from the journal."""
+    query = request.query_params
+    shows_more = query.get("causes") == "more"
+    range_ = query["range"] if query.get("range") in RANGES else "15m"
+    series = next(({key: query[key]} for key in ("name", "action") if query.get(key)), {})
+    traffic, recent, causes, activity, delayed, registry = await asyncio.gather(
+        site.api.traffic(range_ms=RANGES[range_].minutes * 60_000, **series),
+        site.api.traffic(),
+        site.api.causes(_MORE_CAUSES if shows_more else _CAUSES),
+        site.api.activity(),
+        site.api.search([DELAYED], _ROWS + _COUNTED_ROWS),
+        site.api.participants(),
+    )
+    return {
+        "error": None,
+        "now": micros(causes, "now"),
+        "stuck": sum(each.transactions for each in causes.causes) + causes.omitted_transactions,
+        "causes": causes,
+        "more_address": "/transactions?view=stuck" if shows_more else "/?causes=more",
+        "activity": activity,
+        "delayed": delayed.transactions[:_ROWS],
+        "omitted": len(delayed.transactions[_ROWS:]),
+        "may_omit_more": bool(delayed.next_page_token),
+        "participants": participant_rows(registry, recent),
+        "traffic": traffic,
+        "ranges": RANGES,
+        "range_": range_,
+        "series": series,
+        "charts": charts(traffic, RANGES[range_], are_calls="action" in series),
+    }

@@ -4,7 +4,9 @@ import asyncio
 
 from starlette.requests import Request
 from starlette.responses import Response
+from trypact.v1 import admin_pb2
 
+from trypact_coordinator.console.admin_api import AdminApiError, or_error
 from trypact_coordinator.console.model.participants import participant_rows
 from trypact_coordinator.console.site import Site
 from trypact_coordinator.message_fields import micros
@@ -12,8 +14,11 @@ from trypact_coordinator.message_fields import micros
 
 async def participants(site: Site, request: Request) -> Response:
     """Show all participants, those with a problem first."""
-    registry, activity = await asyncio.gather(site.api.participants(), site.api.activity())
-    rows = participant_rows(registry, activity)
+    registry, traffic = await asyncio.gather(site.api.participants(), or_error(site.api.traffic()))
+    if isinstance(traffic, AdminApiError):
+        # The registrations are available without the journal.
+        traffic = admin_pb2.GetTrafficResponse()
+    rows = participant_rows(registry, traffic)
     return site.renderer.page(
         request, "participants", now=micros(registry, "now"), participants=rows
     )

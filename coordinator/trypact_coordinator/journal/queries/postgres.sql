@@ -449,7 +449,7 @@ ON CONFLICT (kind, key) DO UPDATE SET heartbeat = excluded.heartbeat, changed_by
 SELECT
     next::text, kind, CASE WHEN saved_by >= %(since)s::text::xid8 THEN content END, heartbeat
 FROM pg_snapshot_xmin(pg_current_snapshot()) AS next
-LEFT JOIN objects ON changed_by >= %(since)s::text::xid8;
+LEFT JOIN objects ON changed_by >= %(since)s::text::xid8 AND kind <> 'traffic';
 
 -- name: count_tables
 -- The numbers of all tables, of the table of migrations, and of those of a development version.

@@ -57,6 +57,10 @@ DELETE FROM audit_pruning;
 -- name: objects
 SELECT content FROM objects WHERE kind = :kind ORDER BY key;
 
+-- name: objects_between
+SELECT content FROM objects WHERE kind = :kind AND key BETWEEN :first_key AND :last_key
+ORDER BY key;
+
 -- name: all_objects
 SELECT kind, key, content FROM objects;
 

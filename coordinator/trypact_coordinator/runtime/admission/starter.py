@@ -10,7 +10,6 @@ from functools import partial
 
 from trypact_coordinator.core.errors import (
     CoordinatorError,
-    HeldElsewhere,
     KindNotServed,
     ParticipantUnavailable,
     ShuttingDown,
@@ -33,7 +32,6 @@ from trypact_coordinator.runtime.cluster.readiness import Readiness
 from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.registry import Registry
-from trypact_coordinator.runtime.stats import RuntimeStats
 
 # Errors that a registration with another coordinator may have made obsolete.
 NOT_REGISTERED = (
@@ -60,7 +58,6 @@ class Starter:
         reserved_prefixes: returns the prefixes of xids that tokens have reserved.
         clock: the journal's time.
         policy: the core's durations and budgets.
-        stats: counts rejections.
 
     Attributes:
         is_stopping: set it to reject new transactions with ShuttingDown.
@@ -77,7 +74,6 @@ class Starter:
         reserved_prefixes: Callable[[], tuple[str, ...]],
         clock: Clock,
         policy: Policy,
-        stats: RuntimeStats,
     ) -> None:
         self.is_stopping = False
         self._journal = journal
@@ -90,7 +86,6 @@ class Starter:
         self._reserved_prefixes = reserved_prefixes
         self._clock = clock
         self._policy = policy
-        self._stats = stats
         # Requests that wait for a transaction in the journal.
         self._joins: dict[StartRequest, asyncio.Task[None]] = {}
         # Requests that wait for an exchange of registrations.
@@ -211,7 +206,7 @@ class Starter:
         maybe_stored = []
         for request, error in rejections:
             if request.xid_is_new:
-                self._reject(request, error)
+                request.reply(error)
             else:
                 maybe_stored.append((request, error))
         if maybe_stored:
@@ -227,7 +222,7 @@ class Starter:
             elif isinstance(found, CoordinatorError):
                 request.reply(found)
             elif request.xid not in found:
-                self._reject(request, error)
+                request.reply(error)
             elif _parse(request):
                 task = asyncio.create_task(self._join_stored(request))
                 self._joins[request] = task
@@ -242,12 +237,6 @@ class Starter:
             request.on_result(await self._driver.wait(request.xid, request.condition))
         except Exception as error:
             request.reply(error)
-
-    def _reject(self, request: StartRequest, error: CoordinatorError) -> None:
-        # A request for another coordinator is forwarded.
-        if not isinstance(error, HeldElsewhere):
-            self._stats.on_rejected(error.reason)
-        request.reply(error)
 
 
 def _parse(request: StartRequest) -> bool:

@@ -56,22 +56,31 @@ class Reachability:
         silent = [
             name for name, now in traffic.items() if _is_silent(last.get(name, _NO_TRAFFIC), now)
         ]
-        names = sorted(filter(self._live_addresses, {*requested, *silent, *self.unreachable}))
-        errors = dict(zip(names, await asyncio.gather(*map(self._ping, names)), strict=True))
-        for name, now in self._traffic().items():
-            if name in errors and now.responses > traffic.get(name, _NO_TRAFFIC).responses:
-                errors[name] = ""
+        errors = await self.ping({*requested, *silent, *self.unreachable}, self._timeout_ms)
         for name, error in errors.items():
             if error and name not in self.unreachable:
                 log.warning("participant cannot be reached", participant=name, why=error)
-        self.unreachable = tuple(name for name in names if errors[name])
+        self.unreachable = tuple(name for name in errors if errors[name])
         self.awaited = tuple(sorted({*self.awaited, *silent}.intersection(self.unreachable)))
-        self.reached = tuple(name for name in names if not errors[name])
+        self.reached = tuple(name for name in errors if not errors[name])
 
-    async def _ping(self, participant: str) -> str:
+    async def ping(self, participants: Iterable[str], timeout_ms: int) -> dict[str, str]:
+        """Return for each participant with a live instance why it is unreachable, or "".
+
+        It changes no attribute, so it causes no handover.
+        """
+        names, before = sorted(filter(self._live_addresses, participants)), self._traffic()
+        pings = (self._ping(name, timeout_ms) for name in names)
+        errors = dict(zip(names, await asyncio.gather(*pings), strict=True))
+        for name, now in self._traffic().items():
+            if name in errors and now.responses > before.get(name, _NO_TRAFFIC).responses:
+                errors[name] = ""
+        return errors
+
+    async def _ping(self, participant: str, timeout_ms: int) -> str:
         """Return "" if an instance responds, and otherwise the error of one instance."""
         addresses = self._live_addresses(participant)
-        pings = (self._transport.ping(address, self._timeout_ms) for address in addresses)
+        pings = (self._transport.ping(address, timeout_ms) for address in addresses)
         errors = ["" if f is None or f.responded else f.error for f in await asyncio.gather(*pings)]
         return min(errors, default="")
 

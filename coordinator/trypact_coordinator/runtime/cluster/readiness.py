@@ -67,7 +67,7 @@ class Readiness:
         self._lease = lease
         self._membership = membership
         self._writer = writer
-        self._reachability = reachability
+        self.reachability = reachability
         self._credentials_of = credentials_of
         self._stats = stats
         self._read_error = read_error
@@ -91,9 +91,9 @@ class Readiness:
             can_read=not self._read_error(),
             can_write=self._writer.stalled_for() is None,
             batches=self._stats.batch_records.count,
-            unreachable=self._reachability.unreachable,
-            reached=self._reachability.reached,
-            awaited=tuple(name for name in self._reachability.awaited if not self._is_damped(name)),
+            unreachable=self.reachability.unreachable,
+            reached=self.reachability.reached,
+            awaited=tuple(name for name in self.reachability.awaited if not self._is_damped(name)),
         )
 
     def _is_damped(self, participant: str) -> bool:
@@ -107,7 +107,7 @@ class Readiness:
 
     def require_reachable(self, branches: Sequence[BranchSpec], *, interactive: bool) -> None:
         """Raise HeldElsewhere if another coordinator should start a new transaction."""
-        if not self._reachability.unreachable:
+        if not self.reachability.unreachable:
             return
         participants = None if interactive else {branch.participant for branch in branches}
         if better := self._rule.better_for(participants):
@@ -139,7 +139,7 @@ class Readiness:
         `damping` has the handovers of the earlier terms, and receives that of this one.
         """
         self._damping = damping or self._damping
-        self._reachability.unreachable = tuple(unreachable)
+        self.reachability.unreachable = tuple(unreachable)
         self._rule.inherit(unreachable)
         self._compare()
 
@@ -158,8 +158,8 @@ class Readiness:
 
     async def _check_participants(self) -> None:
         others = self._membership.running_others()
-        if others or self._reachability.unreachable:
-            await self._reachability.check(
+        if others or self.reachability.unreachable:
+            await self.reachability.check(
                 name for other in others for name in other.health.unreachable
             )
 
@@ -210,7 +210,7 @@ class Readiness:
         if self._rule.lacks_journal:
             return f"cannot use the journal ({self._read_error() or 'no response'})"
         if self._rule.successor:
-            return f"cannot reach {', '.join(self._reachability.unreachable)}"
+            return f"cannot reach {', '.join(self.reachability.unreachable)}"
         return ""
 
     def _update(self, journal_problem: str) -> None:

@@ -20,16 +20,23 @@ import msgspec
 from msgspec.structs import replace
 
 from trypact_coordinator.core.enum_members import TRY
-from trypact_coordinator.core.events import Answer, Answered, Ok, Refused, Retry, Unknown
+from trypact_coordinator.core.events import Answer, Answered, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Failure, Operation, participant_of
-from trypact_coordinator.ports import AnswerCallback, Clock, Endpoint, LateAnswer, Transport
+from trypact_coordinator.ports import Clock, Endpoint, LateAnswer, Transport
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitBreaker, CircuitState
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.stats import FAILED, Attempts, RuntimeStats
+from trypact_coordinator.runtime.stats import (
+    FAILED,
+    SERIES_ERRORS,
+    SERIES_OK,
+    SERIES_REFUSED,
+    Attempts,
+    RuntimeStats,
+)
 
 
 class Route(Protocol):
@@ -85,6 +92,8 @@ _QUEUE_TIMEOUT = Retry(0, "the call timed out in the participant's queue", Failu
 _NO_INSTANCE = Retry(0, "no instance of the participant is live", Failure.NO_INSTANCE)
 # Replaces each answer of an instance after its removal.
 _REMOVED = Unknown("the instance was removed during the call", Failure.UNREACHABLE)
+
+_RESULTS: dict[type, int] = {Pending: SERIES_OK, Refused: SERIES_REFUSED}
 
 # Receives the xid and the answer of each call.
 AnswerHandler = Callable[[str, Answered], None]
@@ -165,17 +174,9 @@ class ActionQueue:
 class InstanceCalls:
     """The calls of one action that are in flight to one instance of its participant."""
 
-    def __init__(
-        self,
-        endpoint: Endpoint,
-        queue: ActionQueue,
-        concurrency: int,
-        on_answer: Callable[["InstanceCalls", Call, Answer | LateAnswer], None],
-    ) -> None:
+    def __init__(self, endpoint: Endpoint, queue: ActionQueue, concurrency: int) -> None:
         self.endpoint = endpoint
         self.queue = queue
-        # Receives the answers of these calls.
-        self.on_answer: AnswerCallback = partial(on_answer, self)
         self.in_flight = 0
         self.retries_in_flight = 0
         self.limit = InFlightLimit(concurrency)
@@ -407,7 +408,7 @@ class Dispatcher:
         if is_retry:
             participant.retries_in_flight += 1
             instance.retries_in_flight += 1
-        self._transport.send(call, instance.endpoint, instance.on_answer)
+        self._transport.send(call, instance.endpoint, partial(self._on_sent_answer, instance, now))
         return True
 
     def _next_instance(self, queue: ActionQueue, is_retry: bool, now: int) -> InstanceCalls | None:
@@ -435,12 +436,12 @@ class Dispatcher:
     def _add_instance(self, queue: ActionQueue, endpoint: Endpoint) -> InstanceCalls:
         if len(queue.instances) >= INSTANCES_MAX:
             queue.instances = {k: each for k, each in queue.instances.items() if each.in_flight}
-        instance = InstanceCalls(endpoint, queue, self._concurrency, self._on_sent_answer)
+        instance = InstanceCalls(endpoint, queue, self._concurrency)
         queue.instances[endpoint] = instance
         return instance
 
     def _on_sent_answer(
-        self, instance: InstanceCalls, call: Call, answer: Answer | LateAnswer
+        self, instance: InstanceCalls, sent_at: int, call: Call, answer: Answer | LateAnswer
     ) -> None:
         """Process the answer of a call that was sent."""
         participant = instance.queue.participant
@@ -455,38 +456,41 @@ class Dispatcher:
         if _is_retry(call):
             participant.retries_in_flight -= 1
             instance.retries_in_flight -= 1
+        now, result = self._clock.now(), SERIES_OK
         if instance.is_removed:
             answer = _REMOVED
         else:
-            self._update_limits(instance, answer)
+            self._update_limits(instance, answer, now)
         if type(answer) is Ok:
             participant.attempts[call.operation, Ok] += 1
         else:
             has_failed = type(answer) is Refused and answer.failed
             participant.attempts[call.operation, FAILED if has_failed else type(answer)] += 1
+            result = SERIES_ERRORS if has_failed else _RESULTS.get(type(answer), SERIES_ERRORS)
+        self._stats.on_call(call.branch.action, result, now - sent_at)
         self._on_answer(call.xid, Answered(call.branch.id, call.operation, call.attempt, answer))
         if participant.queued:
             self._send_queued(participant)
 
-    def _update_limits(self, instance: InstanceCalls, answer: Answer) -> None:
+    def _update_limits(self, instance: InstanceCalls, answer: Answer, now: int) -> None:
         """Update the circuit breaker and the limit of calls in flight after an answer."""
         queue, limit = instance.queue, instance.limit
         # An error of a handler is a response too, and proves that the participant works.
         if type(answer) is Unknown and not answer.responded:
-            queue.breaker.failed(self._clock.now())
+            queue.breaker.failed(now)
             queue.last_error = answer
             queue.participant.failures += 1
-            instance.on_timeout(self._clock.now())
+            instance.on_timeout(now)
             if answer.unavailable and queue.participant.route is not None:
                 queue.participant.route.on_unreachable(instance.endpoint)
             return
         queue.participant.responses += 1
         if type(answer) is Retry and answer.failure is Failure.OVERLOADED:
-            instance.on_timeout(self._clock.now())
+            instance.on_timeout(now)
         elif limit.calls < self._concurrency:
             limit.on_response()
         if type(answer) is not Retry:
-            instance.worked_at, instance.avoided_until = self._clock.now(), 0
+            instance.worked_at, instance.avoided_until = now, 0
         if queue.breaker.failures and queue.breaker.succeeded():
             for other in queue.participant.queues:
                 other.breaker.succeeded()
@@ -495,6 +499,7 @@ class Dispatcher:
     def _defer_call(self, participant: ParticipantQueue, call: Call, answer: Retry) -> None:
         """Answer a call that was not sent, in a later turn of the event loop."""
         participant.attempts[call.operation, None] += 1
+        self._stats.on_call(call.branch.action, SERIES_ERRORS, None)
         answered = Answered(call.branch.id, call.operation, call.attempt, answer)
         self._defer(partial(self._on_answer, call.xid, answered))
 

@@ -1,68 +1,137 @@
-"""The state of the coordinators of a journal, for `trypact cluster`."""
+"""The state of the coordinators of a journal, for `trypact cluster` and the console."""
 
 import asyncio
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Awaitable, Mapping
 from importlib.metadata import version
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
 from grpc_health.v1 import health_pb2
 from trypact.v1 import admin_pb2
 
+from trypact_coordinator.core.errors import JournalError
+from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.ports import Member
-from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.coordinator import PING_TIMEOUT_MS, Coordinator
+from trypact_coordinator.server.explain.findings import RECENT_MS, Facts, findings
 from trypact_coordinator.server.forwarding import Forwarder
+from trypact_coordinator.server.monitoring.backlog_cache import BACKLOG_TIMEOUT_S, BacklogCache
+from trypact_coordinator.server.monitoring.traffic_history import TrafficHistory
 
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 _LIST_COORDINATORS = "/trypact.v1.AdminService/ListCoordinators"
 _HEALTH_TIMEOUT_S = 1.0
-# A coordinator checks the health of all others before it responds.
-_STATUS_TIMEOUT_S = 2 * _HEALTH_TIMEOUT_S
+# A coordinator checks the health of all others and of all participants before it responds.
+_STATUS_TIMEOUT_S = PING_TIMEOUT_MS / 1000 + 1.0
+# Without the journal's answer in this time, the members of the last heartbeat are used.
+_MEMBERS_TIMEOUT_S = 1.0
+# Open pages of the console ping each participant at most once in this time.
+_PINGS_MAX_AGE_S = 5.0
+
+_ResultT = TypeVar("_ResultT")
 
 
 class CoordinatorStatus:
-    """Collects the state of all coordinators of a journal.
+    """Collects the state of all coordinators of a journal, and the facts for the findings.
 
     Args:
         coordinator: the coordinator of this process.
         peers: the connections to the others.
+        backlog: has the number of stuck transactions.
+        traffic: has the recent errors of all coordinators.
     """
 
-    def __init__(self, coordinator: Coordinator, peers: Forwarder) -> None:
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        peers: Forwarder,
+        backlog: BacklogCache,
+        traffic: TrafficHistory,
+    ) -> None:
         self._coordinator = coordinator
         self._peers = peers
+        self._backlog = backlog
+        self._traffic = traffic
+        self._pings: asyncio.Task[dict[str, str]] | None = None
+        self._pinged_at = 0.0
+
+    async def close(self) -> None:
+        """Cancel the pings in progress."""
+        if self._pings is not None:
+            self._pings.cancel()
+            await asyncio.wait([self._pings])
 
     async def own(self) -> admin_pb2.Coordinator:
-        """Return the release and the readiness of this coordinator, and what it cannot reach."""
+        """Return the state of this coordinator that the journal does not have."""
+        coordinator = self._coordinator
         # The members of the last heartbeat, so that this also works without the journal.
-        members = self._coordinator.membership.members
+        members = coordinator.membership.members
         others = [each for each in members if each.has_lease and not self._is_self(each)]
-        reached = await asyncio.gather(*map(self._is_reachable, others))
-        unreachable = [each.name for each, yes in zip(others, reached, strict=True) if not yes]
-        readiness = self._coordinator.readiness
+        errors, reached = await asyncio.gather(
+            self._ping_participants(), asyncio.gather(*map(self._is_reachable, others))
+        )
+        differences = coordinator.reconciler.comparer.sampled
         return admin_pb2.Coordinator(
             release=version("trypact"),
-            unreachable=unreachable,
-            problem=readiness.problem,
-            unreachable_participants=readiness.health().unreachable,
+            unreachable=[each.name for each, yes in zip(others, reached, strict=True) if not yes],
+            problem=coordinator.readiness.problem,
+            unreachable_participants=[name for name, error in errors.items() if error],
+            reached_participants=[name for name, error in errors.items() if not error],
+            pruning_lag_ms=max(coordinator.pruner.lag_us().values(), default=0) // MILLISECOND,
+            differing_fences=sorted({each.branch.participant for each in differences}),
         )
 
-    async def all(self, context: Any) -> list[admin_pb2.Coordinator]:
-        """Return all coordinators, in the order of their start.
+    async def all(self, context: Any, *, count_open: bool) -> admin_pb2.ListCoordinatorsResponse:
+        """Return all coordinators in the order of their start, and the findings.
 
         Without the journal, these are the members of the last heartbeat.
 
         Args:
             context: of the incoming call, whose token is sent to the others.
+            count_open: whether to count the open transactions of each coordinator.
         """
-        members = self._coordinator.membership.members
-        open_transactions = None
+        coordinator = self._coordinator
+        coordinators, backlog, recent = await asyncio.gather(
+            self._describe_all(context, count_open=count_open),
+            self._backlog.latest(),
+            _read(self._traffic.recent(RECENT_MS), BACKLOG_TIMEOUT_S),
+        )
+        facts = Facts(
+            coordinators=coordinators,
+            participants=coordinator.registry.overview(),
+            stuck=None if backlog is None else backlog.stuck,
+            recent=recent,
+            loss=coordinator.history.loss,
+            asynchronous_standbys=coordinator.asynchronous_standbys,
+        )
+        return admin_pb2.ListCoordinatorsResponse(
+            coordinators=coordinators,
+            findings=findings(facts),
+            participants=[each.name for each in facts.participants],
+        )
+
+    async def _describe_all(self, context: Any, *, count_open: bool) -> list[admin_pb2.Coordinator]:
+        membership = self._coordinator.membership
+        members = open_transactions = None
         if not self._coordinator.readiness.lacks_journal:
-            members = await self._coordinator.membership.read_members()
+            members = await _read(membership.read_members(), _MEMBERS_TIMEOUT_S)
+        if members and count_open:
             open_transactions = await self._coordinator.open_by_coordinator()
+        members = members or membership.members
         return await asyncio.gather(
             *(self._describe(each, open_transactions, context) for each in members)
         )
+
+    async def _ping_participants(self) -> dict[str, str]:
+        coordinator, pings = self._coordinator, self._pings
+        now = coordinator.clock.elapsed()
+        if pings is None or (pings.done() and now - self._pinged_at >= _PINGS_MAX_AGE_S):
+            names = [each.name for each in coordinator.registry.overview()]
+            ping = coordinator.readiness.reachability.ping(names, PING_TIMEOUT_MS)
+            self._pings = pings = asyncio.create_task(ping, name="pings")
+            self._pinged_at = now
+        return await asyncio.shield(pings)
 
     def _is_self(self, member: Member) -> bool:
         term = self._coordinator.term
@@ -104,3 +173,11 @@ class CoordinatorStatus:
         except grpc.aio.AioRpcError:
             return False
         return True
+
+
+async def _read(reading: Awaitable[_ResultT], timeout_s: float) -> _ResultT | None:
+    """Return None if the journal fails or does not respond in time."""
+    with contextlib.suppress(JournalError, TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await reading
+    return None

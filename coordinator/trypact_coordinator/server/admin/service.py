@@ -43,6 +43,7 @@ from trypact_coordinator.server.admin.filter import parse_filter
 from trypact_coordinator.server.admin.label_keys import LabelKeys
 from trypact_coordinator.server.admin.reconciliation import ReconciliationMethods
 from trypact_coordinator.server.admin.redaction import redact
+from trypact_coordinator.server.admin.traffic import traffic_response
 from trypact_coordinator.server.audit_entry import audit_entry
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.causes import describe_cause
@@ -56,9 +57,9 @@ from trypact_coordinator.server.explain.progress import (
     next_attempt_at,
 )
 from trypact_coordinator.server.forwarding import Forwarder
-from trypact_coordinator.server.monitoring.activity import ActivityHistory
 from trypact_coordinator.server.monitoring.alerts import send_test
 from trypact_coordinator.server.monitoring.backlog_cache import BacklogCache
+from trypact_coordinator.server.monitoring.traffic_history import TrafficHistory
 from trypact_coordinator.server.monitoring.webhook import Webhook
 
 PAGE_SIZE_DEFAULT = 50
@@ -78,6 +79,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     Args:
         coordinator: processes the requests.
         peers: the connections to other coordinators.
+        traffic: the history of all coordinators.
         secret_keys: see `redact`.
         webhook: the receiver of alerts.
     """
@@ -86,15 +88,16 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         self,
         coordinator: Coordinator,
         peers: Forwarder,
+        traffic: TrafficHistory,
         secret_keys: Sequence[str],
         webhook: Webhook | None,
     ) -> None:
         self._coordinator = coordinator
         self._secret_keys = secret_keys
+        self._traffic = traffic
         self._webhook = webhook
-        self._status = CoordinatorStatus(coordinator, peers)
-        self._activity = ActivityHistory(coordinator.stats)
         self._backlog = BacklogCache(coordinator)
+        self._status = CoordinatorStatus(coordinator, peers, self._backlog, traffic)
         self._label_keys = LabelKeys(coordinator)
         self._search_slots = asyncio.Semaphore(SEARCHES_MAX)
         # Failing calls are retried within this time.
@@ -102,13 +105,9 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             max(coordinator.policy.backoff_cap_ms, BREAKER_DELAY_MS_MAX) * MILLISECOND
         )
 
-    def start(self) -> None:
-        """Start to record the coordinator's activity."""
-        self._activity.start()
-
     async def stop(self) -> None:
         """Stop the background work."""
-        self._activity.stop()
+        await self._status.close()
         await self._backlog.close()
 
     async def ListTransactions(
@@ -207,11 +206,10 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def ListCoordinators(
         self, request: admin_pb2.ListCoordinatorsRequest, context: object
     ) -> admin_pb2.ListCoordinatorsResponse:
-        """Return the coordinators that use the journal."""
-        found = [await self._status.own()] if request.local else await self._status.all(context)
-        return admin_pb2.ListCoordinatorsResponse(
-            coordinators=found, asynchronous_standbys=self._coordinator.asynchronous_standbys
-        )
+        """Return the coordinators that use the journal, and the findings."""
+        if request.local:
+            return admin_pb2.ListCoordinatorsResponse(coordinators=[await self._status.own()])
+        return await self._status.all(context, count_open=request.count_open)
 
     async def ListCauses(
         self, request: admin_pb2.ListCausesRequest, context: object
@@ -236,16 +234,20 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     async def GetActivity(
         self, request: admin_pb2.GetActivityRequest, context: object
     ) -> admin_pb2.GetActivityResponse:
-        """Return the number of open and stuck transactions, and the latest traffic."""
-        response = self._activity.response()
-        response.asynchronous_standbys[:] = self._coordinator.asynchronous_standbys
-        response.problem = self._coordinator.readiness.problem
+        """Return the number of open and stuck transactions."""
+        response = admin_pb2.GetActivityResponse()
         backlog = await self._backlog.latest()
         if backlog is not None:
             response.open_transactions = sum(group.count for group in backlog.open)
             response.stuck_transactions = backlog.stuck
             response.scheduled_transactions = backlog.scheduled
         return response
+
+    async def GetTraffic(
+        self, request: admin_pb2.GetTrafficRequest, context: object
+    ) -> admin_pb2.GetTrafficResponse:
+        """Return the history of the traffic of all coordinators."""
+        return await traffic_response(self._traffic, request)
 
     async def RetryTransaction(
         self, request: admin_pb2.RetryTransactionRequest, context: object

@@ -86,7 +86,7 @@ class Exchange:
             raise self.problem_of(name, error) from None
 
     def problem_of(self, name: str, error: Exception) -> Problem:
-        """Convert the error of a method, and record a denial in the audit log."""
+        """Convert the error of a method, count a rejection, and audit a denial."""
         return responses.problem_of(self._server.steps.on_error(_METHODS[name][0], self, error))
 
     async def start(self, request: Any) -> Response:

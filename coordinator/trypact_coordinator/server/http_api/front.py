@@ -157,7 +157,7 @@ class Front:
                 request = await self._request_of(route, ids, body)
             except InvalidArgument as error:
                 await exchange.admit(route.method)
-                raise problem_of(status_of(error)) from None
+                raise exchange.problem_of(route.method, error) from None
             del body
             return await route.execute(exchange, request)
         finally:

@@ -1,0 +1,263 @@
+"""Derives the problems of an installation from facts, for the console and `trypact cluster`.
+
+The limits for lagging cleaners equal those of the alerts in deploy/prometheus.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import msgspec
+from trypact.v1 import admin_pb2
+from trypact.v1.admin_pb2 import Finding
+
+from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.transaction import participant_of
+from trypact_coordinator.durations import in_words
+from trypact_coordinator.ports import TrafficCounts
+from trypact_coordinator.runtime.registry import ParticipantView
+from trypact_coordinator.runtime.stats import SERIES_ERRORS, SERIES_OK, SERIES_REFUSED
+from trypact_coordinator.server.monitoring.traffic_history import count_of
+
+RECENT_MS = 5 * 60_000
+_RECENTLY = "in the last 5 minutes"
+PRUNING_LAG_MS_MAX = 3_600_000
+FENCE_CLEANUP_LAG_MS_MAX = 24 * 3_600_000
+# Rejections or failures are urgent from this share of the requests, or of one name's transactions.
+_URGENT_SHARE = 0.1
+# An action is reported from this share of failed calls, because single ones are retried.
+_FAILED_CALLS_SHARE = 0.5
+# Fewer cancelled transactions or failed calls may be chance.
+_SAMPLE_MIN = 10
+_NAMES_MAX = 5
+
+
+class Facts(msgspec.Struct, frozen=True):
+    """The state of an installation."""
+
+    coordinators: Sequence[admin_pb2.Coordinator] = ()
+    participants: Sequence[ParticipantView] = ()
+    # These two are None if the journal cannot be read.
+    stuck: int | None = 0
+    # The traffic of all coordinators in the last RECENT_MS.
+    recent: TrafficCounts | None = TrafficCounts()
+    # See `DatabaseStatus`.
+    loss: str = ""
+    asynchronous_standbys: Sequence[str] = ()
+
+
+def findings(facts: Facts) -> list[Finding]:
+    """Return the urgent findings and then the warnings, each with causes before their effects."""
+    recent = facts.recent or TrafficCounts()
+    found = [
+        *_lost_data(facts),
+        *_coordinators(facts.coordinators),
+        *_participants(facts),
+        *_rejections(recent),
+        *_failures(recent),
+        *_journal(facts),
+        *_cleaners(facts),
+    ]
+    return sorted(found, key=lambda each: not each.urgent)
+
+
+def _lost_data(facts: Facts) -> Iterator[Finding]:
+    if facts.loss:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_LOST_HISTORY,
+            urgent=True,
+            summary="The journal has lost history",
+            advice="Transactions may be missing. `trypact reconcile` finds them, and its option "
+            f"`--apply` repairs them. Detected: {facts.loss}.",
+        )
+    if names := sorted({name for each in facts.coordinators for name in each.differing_fences}):
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_FENCE_DIFFERS,
+            urgent=True,
+            summary=f"The journal differs from the fence of {_listed(names)}",
+            advice="A restore or a failover may have lost commits. `trypact reconcile` lists all "
+            "differences, and its option `--apply` replays the lost operations.",
+        )
+
+
+def _coordinators(coordinators: Sequence[admin_pb2.Coordinator]) -> Iterator[Finding]:
+    for each in coordinators:
+        if each.problem:
+            yield Finding(
+                kind=admin_pb2.FINDING_KIND_COORDINATOR_NOT_READY,
+                urgent=True,
+                summary=f"Coordinator {each.name} is not ready",
+                advice=f"It {each.problem}, and rejects requests and the heartbeats of "
+                "participants. It needs no restart.",
+            )
+    for each in (each for each in coordinators if each.name):
+        cut_off = [other.name for other in coordinators if each.name in other.unreachable]
+        if not each.release:
+            yield Finding(
+                kind=admin_pb2.FINDING_KIND_COORDINATOR_UNREACHABLE,
+                # Otherwise it answers health checks, and may only have denied this caller.
+                urgent=bool(cut_off),
+                summary=f"Coordinator {each.name} does not respond",
+                advice=f"Check its process, and the network to {each.address}. Others take over "
+                "its transactions if its heartbeats have stopped.",
+            )
+        elif cut_off:
+            yield Finding(
+                kind=admin_pb2.FINDING_KIND_COORDINATOR_UNREACHABLE,
+                summary=f"Coordinator {each.name} cannot be reached from {_listed(cut_off)}",
+                advice="Requests cannot be forwarded. Check the network, the setting `advertise` "
+                "and, with TLS, `TRYPACT_CA`.",
+            )
+    if shards := sum(each.shards for each in coordinators if not each.name):
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_SHARDS_WITHOUT_COORDINATOR,
+            urgent=True,
+            summary=f"No coordinator drives the transactions of {_counted(shards, 'shard')}",
+            advice="Another coordinator should take them over within seconds. Otherwise check the "
+            "logs, and restart the coordinators one after another.",
+        )
+
+
+def _participants(facts: Facts) -> Iterator[Finding]:
+    if dead := [each.name for each in facts.participants if not each.live]:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_NO_LIVE_INSTANCE,
+            urgent=True,
+            summary=f"No instance of {_listed(dead)} is live",
+            advice="Start an instance. If a participant is no longer used, remove it with "
+            "`trypact participant remove`.",
+        )
+    # The coordinators that cannot reach a participant, or () for all -> these participants.
+    unreachable: dict[tuple[str, ...], list[str]] = {}
+    for name in (each.name for each in facts.participants if each.live):
+        failing = [
+            each.name for each in facts.coordinators if name in each.unreachable_participants
+        ]
+        is_reached = any(name in each.reached_participants for each in facts.coordinators)
+        if failing:
+            unreachable.setdefault(tuple(failing) if is_reached else (), []).append(name)
+    for cut_off, names in unreachable.items():
+        source = f" from {_listed(cut_off)}" if cut_off else ""
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_PARTICIPANT_UNREACHABLE,
+            urgent=not cut_off,
+            summary=f"{_counted(len(names), 'participant')} cannot be reached{source}: "
+            + _listed(names),
+            advice=f"Check the {'network' if cut_off else 'process and the network'}. "
+            f"`trypact participant ping {names[0]}` shows the error.",
+        )
+    if orphaned := [each.name for each in facts.participants if each.orphaned_xids]:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_ORPHANED_RESERVATIONS,
+            summary=f"Reservations of {_listed(orphaned)} are orphaned",
+            advice="No Confirm or Cancel will arrive for them. `trypact participant orphans "
+            f"{orphaned[0]}` lists them.",
+        )
+
+
+def _rejections(recent: TrafficCounts) -> Iterator[Finding]:
+    if rejected := sum(recent.rejections.values()):
+        completed = sum(map(count_of, recent.by_name.values()))
+        reason = max(recent.rejections, key=recent.rejections.__getitem__)
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_REQUESTS_REJECTED,
+            urgent=rejected >= _URGENT_SHARE * (rejected + completed),
+            summary=f"{_were(rejected, 'request')} rejected {_RECENTLY}",
+            advice=f"Reasons: {_ranked(recent.rejections)}. `trypact explain {reason}` describes "
+            "the remedy.",
+        )
+
+
+def _failures(recent: TrafficCounts) -> Iterator[Finding]:
+    names = recent.by_name
+    if failed := {name: each[SERIES_ERRORS] for name, each in names.items() if each[SERIES_ERRORS]}:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_TRANSACTIONS_CANCELLED,
+            urgent=any(n >= _URGENT_SHARE * count_of(names[name]) for name, n in failed.items()),
+            summary=f"{_were(sum(failed.values()), 'transaction')} cancelled {_RECENTLY} because a "
+            "participant failed",
+            advice=f"Names: {_ranked(failed)}. `trypact tx list --state CANCELLED` shows why.",
+        )
+    if refused := {
+        name: each[SERIES_REFUSED]
+        for name, each in names.items()
+        if each[SERIES_REFUSED] >= _SAMPLE_MIN and not each[SERIES_OK]
+    }:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_TRANSACTIONS_CANCELLED,
+            summary=f"No transaction of {_listed(sorted(refused))} was confirmed {_RECENTLY}",
+            advice=f"Cancelled: {_ranked(refused)}. `trypact tx list --state CANCELLED` shows why.",
+        )
+    if actions := {
+        action: each[SERIES_ERRORS]
+        for action, each in recent.by_action.items()
+        if each[SERIES_ERRORS] >= max(_SAMPLE_MIN, _FAILED_CALLS_SHARE * count_of(each))
+    }:
+        participants = _listed(sorted(set(map(participant_of, actions))))
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_CALLS_FAIL,
+            summary=f"Calls to {participants} have failed {_RECENTLY}",
+            advice=f"Failed calls: {_ranked(actions)}. `trypact tx list --open` shows the errors.",
+        )
+
+
+def _journal(facts: Facts) -> Iterator[Finding]:
+    if facts.stuck is None or facts.recent is None:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_JOURNAL_UNREADABLE,
+            urgent=True,
+            summary="The journal cannot be read",
+            advice="Stuck transactions and recent errors may be missing here. Check the journal's "
+            "database; the coordinator retries.",
+        )
+    if facts.stuck:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_STUCK,
+            urgent=True,
+            summary=f"{_counted(facts.stuck, 'transaction')} {'is' if facts.stuck == 1 else 'are'} "
+            "stuck",
+            advice="`trypact tx stuck` lists the causes.",
+        )
+    if standbys := ", ".join(facts.asynchronous_standbys):
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_ASYNCHRONOUS_STANDBYS,
+            summary="A failover can lose decisions, because no standby of the journal is "
+            f"synchronous ({standbys})",
+            advice="Name them in `synchronous_standby_names`; commits then wait for them.",
+        )
+
+
+def _cleaners(facts: Facts) -> Iterator[Finding]:
+    lag_ms = max((each.pruning_lag_ms for each in facts.coordinators), default=0)
+    if lag_ms > PRUNING_LAG_MS_MAX:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_PRUNING_LAGS,
+            summary=f"Pruning of the journal lags by {in_words(lag_ms * MILLISECOND)}",
+            advice="The journal grows unless the lag decreases. Check the coordinators' logs and "
+            "the load of the journal's database.",
+        )
+    late = [p.name for p in facts.participants if p.cleanup_lag_ms >= FENCE_CLEANUP_LAG_MS_MAX]
+    if late:
+        yield Finding(
+            kind=admin_pb2.FINDING_KIND_FENCE_CLEANUP_LAGS,
+            summary=f"Fence cleanup of {_listed(late)} fails or has not completed for a day",
+            advice="The fence table grows. The participant's log has the errors.",
+        )
+
+
+def _listed(names: Iterable[str]) -> str:
+    """Return the first names, and the number of the others."""
+    names = list(names)
+    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return ", ".join(names[:_NAMES_MAX]) + more
+
+
+def _ranked(counts: Mapping[str, int]) -> str:
+    return _listed(f"{name} ({count})" for name, count in Counter(counts).most_common())
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def _were(number: int, noun: str) -> str:
+    return f"{_counted(number, noun)} {'was' if number == 1 else 'were'}"
