@@ -1,0 +1,94 @@
+"""The findings of the overview and of `trypact cluster`."""
+
+import pytest
+from msgspec.structs import replace
+from trypact.v1 import admin_pb2
+from trypact.v1.admin_pb2 import Coordinator
+from trypact_coordinator.ports import TrafficCounts
+from trypact_coordinator.runtime.registry import ParticipantView
+from trypact_coordinator.server.explain.findings import (
+    FENCE_CLEANUP_LAG_MS_MAX,
+    PRUNING_LAG_MS_MAX,
+    Facts,
+    findings,
+)
+
+STOCK = ParticipantView("stock", (), (), frozenset({"1"}))
+REACHES = Coordinator(name="a", release="1", reached_participants=["stock"])
+CUT_OFF = Coordinator(name="b", release="1", unreachable_participants=["stock"])
+ISOLATED = Coordinator(name="a", release="1", unreachable=["b"])
+
+
+def orders(ok: int, refused: int = 0, failed: int = 0, rejected: int = 0) -> Facts:
+    rejections = {"OVERLOADED": rejected} if rejected else {}
+    return Facts(recent=TrafficCounts({"order": [ok, refused, failed]}, {}, rejections))
+
+
+def calls(ok: int, failed: int) -> Facts:
+    return Facts(recent=TrafficCounts(by_action={"stock.reserve": [ok, 0, failed]}))
+
+
+# The start of the only finding -> its facts.
+CASES = {
+    "urgent: The journal has lost history": Facts(loss="a failover"),
+    "urgent: The journal differs from the fence of stock": Facts(
+        [Coordinator(name="a", release="1", differing_fences=["stock"])]
+    ),
+    "urgent: The journal cannot be read": Facts(stuck=None, recent=None),
+    "urgent: Coordinator a is not ready": Facts([Coordinator(name="a", release="1", problem="x")]),
+    "urgent: Coordinator b does not respond": Facts([ISOLATED, Coordinator(name="b")]),
+    "warning: Coordinator b does not respond": Facts([REACHES, Coordinator(name="b")]),
+    "warning: Coordinator b cannot be reached from a": Facts([ISOLATED, CUT_OFF]),
+    "urgent: No coordinator drives the transactions of 3 shards": Facts([Coordinator(shards=3)]),
+    "urgent: No instance of a, b, c, d, e and 2 more is live": Facts(
+        participants=[replace(STOCK, name=name, live=frozenset()) for name in "abcdefg"]
+    ),
+    "urgent: 1 participant cannot be reached: stock": Facts([CUT_OFF], [STOCK]),
+    "warning: 1 participant cannot be reached from b: stock": Facts([REACHES, CUT_OFF], [STOCK]),
+    "urgent: 1 request was rejected": orders(9, rejected=1),
+    "warning: 1 request was rejected": orders(10, rejected=1),
+    "urgent: 2 transactions were cancelled": orders(18, failed=2),
+    "warning: 2 transactions were cancelled": orders(19, failed=2),
+    "warning: No transaction of order was confirmed": orders(0, refused=10),
+    "warning: Calls to stock have failed": calls(10, 10),
+    "urgent: 2 transactions are stuck": Facts(stuck=2),
+    "warning: A failover can lose decisions": Facts(asynchronous_standbys=["db2"]),
+    "warning: Reservations of stock are orphaned": Facts(
+        participants=[replace(STOCK, orphaned_xids=("x",))]
+    ),
+    "warning: Pruning of the journal lags": Facts(
+        [Coordinator(name="a", release="1", pruning_lag_ms=PRUNING_LAG_MS_MAX + 1)]
+    ),
+    "warning: Fence cleanup of stock fails": Facts(
+        participants=[replace(STOCK, cleanup_lag_ms=FENCE_CLEANUP_LAG_MS_MAX)]
+    ),
+}
+
+
+def lines(facts: Facts) -> list[str]:
+    return [f"{'urgent' if each.urgent else 'warning'}: {each.summary}" for each in findings(facts)]
+
+
+@pytest.mark.parametrize("expected", CASES)
+def test_findings_report_a_problem(expected: str) -> None:
+    assert [line[: len(expected)] for line in lines(CASES[expected])] == [expected]
+
+
+def test_findings_have_a_case_for_each_kind() -> None:
+    kinds = {each.kind for facts in CASES.values() for each in findings(facts)}
+
+    assert kinds == set(admin_pb2.FindingKind.values()) - {admin_pb2.FINDING_KIND_UNSPECIFIED}
+
+
+def test_findings_ignore_business_refusals_and_single_failed_calls() -> None:
+    healthy = Facts([REACHES], [STOCK])
+
+    for facts in (healthy, orders(1, refused=99), orders(0, refused=9), calls(11, 10), calls(0, 9)):
+        assert lines(facts) == []
+
+
+def test_findings_list_urgent_problems_before_warnings() -> None:
+    assert lines(Facts([REACHES, CUT_OFF], [STOCK], stuck=1)) == [
+        "urgent: 1 transaction is stuck",
+        "warning: 1 participant cannot be reached from b: stock",
+    ]
