@@ -216,11 +216,11 @@ class RuntimeStats:
         self.commit_seconds.observe(seconds)
         self.batch_records.observe(records)
 
-    def on_request_failed(self, error: Exception) -> None:
-        """Count an initiator's request if its error is a rejection."""
-        if isinstance(error, _REJECTIONS):
-            for counts in (self.rejections, self.traffic.rejections):
-                counts[error.reason] = counts.get(error.reason, 0) + 1
+    def on_request_failed(self, reason: str) -> None:
+        """Count an initiator's request if the reason of its error is a rejection."""
+        if reason in self.rejections:
+            self.rejections[reason] += 1
+            self.traffic.rejections[reason] = self.traffic.rejections.get(reason, 0) + 1
 
 
 def _add_series(series: dict[str, list[int]], key: str, limit: int) -> list[int]:

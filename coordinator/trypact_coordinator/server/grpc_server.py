@@ -302,9 +302,14 @@ class Server:
     def _is_valid(self, caller: Caller) -> bool:
         return self._access is None or self._access.is_valid(caller)
 
-    def _on_failed(self, method: str, context: Any, error: Exception) -> None:
+    def count_failure(self, method: str, reason: str) -> None:
+        """Count a failed call if it is a rejected request of an initiator."""
         if self._coordinator is not None and method in _ADD_WORK:
-            self._coordinator.stats.on_request_failed(error)
+            self._coordinator.stats.on_request_failed(reason)
+
+    def _on_failed(self, method: str, context: Any, error: Exception) -> None:
+        if isinstance(error, CoordinatorError):
+            self.count_failure(method, error.reason)
         if isinstance(error, _DENIALS):
             self._on_denied(method, context, error)
 

@@ -236,6 +236,7 @@ async def test_pages_are_accessible_and_fit_the_window(
         f"/bulk?command=skip-branch&xid={xid}",
         "/history?label=order&value=17",
         "/participants",
+        "/coordinators",
         "/audit",
         "/sign-in",
     ):

@@ -1,6 +1,9 @@
 """The findings, the traffic and the coordinators in the console."""
 
-from trypact_coordinator.journal.memory import MemoryStore
+import pytest
+from trypact_coordinator.console.pages import overview
+from trypact_coordinator.core.errors import JournalUnavailable
+from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 
 from tests.integration.console.conftest import Browser, overview_of
 from tests.integration.server.harness import Harness, branch, refused, run_harness
@@ -28,3 +31,32 @@ async def test_console_shows_an_unreachable_participant(harness: Harness, browse
 
     assert (await browser.open("/")).startswith("1 participant cannot be reached: down")
     assert "down not reached inventory reached" in await browser.open("/coordinators")
+
+
+async def test_overview_shows_findings_when_the_journal_cannot_be_read(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(journal: MemoryJournal) -> None:
+        raise JournalUnavailable("connection refused")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryJournal, "require_open", fail)
+        page = await browser.open("/")
+        participants = await browser.open("/participants")
+
+    assert "The journal cannot be read" in page
+    assert "Transactions and traffic cannot be shown" in page
+    assert "inventory" in participants
+
+
+async def test_overview_counts_the_delayed_transactions_that_it_omits(
+    harness: Harness, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(overview, "DELAYED", "open=true")
+    for number in range(10):
+        await harness.begin(str(number))
+    await harness.coordinator.writer.flush()
+
+    assert "Not shown: 2 older transactions." in await browser.open("/")
+    monkeypatch.setattr(overview, "_COUNTED_ROWS", 1)
+    assert "Not shown: at least 1 older transaction." in await browser.open("/")

@@ -91,6 +91,6 @@ def test_stats_count_commit_records_and_duration() -> None:
 def test_stats_count_rejections_by_reason_from_zero() -> None:
     stats = RuntimeStats()
     assert stats.rejections["NOT_READY"] == 0
-    for error in (NotReady("no"), NotReady("no"), UnknownTransaction("x")):
-        stats.on_request_failed(error)
+    for error in (NotReady, NotReady, UnknownTransaction):
+        stats.on_request_failed(error.reason)
     assert {reason: n for reason, n in stats.rejections.items() if n} == {"NOT_READY": 2}

@@ -89,6 +89,10 @@ class Exchange:
         """Convert the error of a method, count a rejection, and audit a denial."""
         return responses.problem_of(self._server.steps.on_error(_METHODS[name][0], self, error))
 
+    def count_rejection(self, name: str, problem: Problem) -> None:
+        """Count a request that the HTTP server has rejected before its method."""
+        self._server.count_failure(_METHODS[name][0], problem.code)
+
     async def start(self, request: Any) -> Response:
         """Run a one-shot transaction, or start an interactive one."""
         request.begin.trace_parent = self._trace_parent()

@@ -149,8 +149,12 @@ class Front:
         length = int(headers.get(b"content-length", 0))
         if length > _SMALL_BODY_BYTES or b"transfer-encoding" in headers:
             await exchange.admit(route.method)
-        body = await _read_body(headers, length, receive)
-        self._check_capacity()
+        try:
+            body = await _read_body(headers, length, receive)
+            self._check_capacity()
+        except Problem as problem:
+            exchange.count_rejection(route.method, problem)
+            raise
         self._requests += 1
         try:
             try:
