@@ -57,6 +57,4 @@ async def test_overview_counts_the_delayed_transactions_that_it_omits(
         await harness.begin(str(number))
     await harness.coordinator.writer.flush()
 
-    assert "Not shown: 2 older transactions." in await browser.open("/")
-    monkeypatch.setattr(overview, "_COUNTED_ROWS", 1)
-    assert "Not shown: at least 1 older transaction." in await browser.open("/")
+    assert "Not shown: 2 more," in await browser.open("/")

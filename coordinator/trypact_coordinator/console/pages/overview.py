@@ -15,8 +15,6 @@ from trypact_coordinator.message_fields import micros
 
 DELAYED = "stuck=false AND waiting=false AND older_than=10s"
 _ROWS = 8
-# Further delayed transactions are counted up to this number.
-_COUNTED_ROWS = 100
 _CAUSES = 5
 # With `?causes=more`.
 _MORE_CAUSES = 100
@@ -65,7 +63,7 @@ async def _state(site: Site, request: Request) -> dict[str, Any]:
         site.api.traffic(),
         site.api.causes(_MORE_CAUSES if shows_more else _CAUSES),
         site.api.activity(),
-        site.api.search([DELAYED], _ROWS + _COUNTED_ROWS),
+        site.api.search([DELAYED], _ROWS, count_remaining=True),
         site.api.participants(),
     )
     return {
@@ -75,9 +73,7 @@ async def _state(site: Site, request: Request) -> dict[str, Any]:
         "causes": causes,
         "more_address": "/transactions?view=stuck" if shows_more else "/?causes=more",
         "activity": activity,
-        "delayed": delayed.transactions[:_ROWS],
-        "omitted": len(delayed.transactions[_ROWS:]),
-        "may_omit_more": bool(delayed.next_page_token),
+        "delayed": delayed,
         "participants": participant_rows(registry, recent),
         "traffic": traffic,
         "ranges": RANGES,
