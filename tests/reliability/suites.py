@@ -76,8 +76,8 @@ def simulation(extent: Extent) -> Table:
         "The coordinator runs on virtual time. Processes crash and pause, networks lose, delay and "
         "repeat messages, the journal fails, and clocks jump. All transactions must close "
         "afterwards. `make sim SEED=17` repeats one run. After a failover that loses commits, "
-        "[a transaction can be decided again](how-to/postgresql-standby.md#asynchronous-standbys), "
-        "and each run with such a contradiction counts as a violation.",
+        "each transaction must be atomic, or stuck until an operator [reconciles]"
+        "(how-to/back-up-and-restore.md#lost-history) it.",
         ["coordinators", "runs", "transactions", "virtual hours", "violations"],
         [[name, *_simulate(kind, extent.seeds)] for name, kind in kinds.items()],
     )
