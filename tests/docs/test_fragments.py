@@ -679,6 +679,8 @@ async def test_outbox_page_inbox_fragment_applies_effects(
         connection.execute(sa.text("CREATE TABLE parcels (id INTEGER)"))
     monkeypatch.setattr(outbox, "RedisSubscription", first_of)
     async with AsyncRedis.from_url(redis_server.url) as redis:
+        # The sample application's tests use the same topic.
+        await redis.flushall()
         await outbox.RedisPublisher(redis).publish([outbox.Message("order.paid", {"order": 17})])
         names = {**NAMES, "engine": engine, "redis": redis}
         names["insert_parcel"] = sa.text("INSERT INTO parcels VALUES (:order)")

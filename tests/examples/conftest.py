@@ -71,6 +71,22 @@ class Terminal:
 
 
 @pytest.fixture(scope="module")
+def redis_server() -> Iterator[RedisServer]:
+    """A new server, because the examples use the same topics as the sample application."""
+    server = RedisServer()
+    yield server
+    server.remove()
+
+
+@pytest.fixture(scope="module")
+def nats_server() -> Iterator[NatsServer]:
+    """A new server, because the subjects of two streams must not overlap."""
+    server = NatsServer()
+    yield server
+    server.remove()
+
+
+@pytest.fixture(scope="module")
 def coordinator(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[str]:
     """The address of a coordinator, run by `trypact dev`."""
     command: list[str | Path] = [
