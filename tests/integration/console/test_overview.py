@@ -1,5 +1,7 @@
 """The findings, the traffic and the coordinators in the console."""
 
+import re
+
 import pytest
 from trypact_coordinator.console.pages import overview
 from trypact_coordinator.core.errors import JournalUnavailable
@@ -58,3 +60,7 @@ async def test_overview_counts_the_delayed_transactions_that_it_omits(
     await harness.coordinator.writer.flush()
 
     assert "Not shown: 2 more," in await browser.open("/")
+
+
+async def test_traffic_counts_a_refused_confirm_as_failed(browser: Browser, stuck: str) -> None:
+    assert re.search(r"inventory\.reserve \d+ 0 [1-9]", await browser.open("/"))

@@ -93,8 +93,6 @@ _NO_INSTANCE = Retry(0, "no instance of the participant is live", Failure.NO_INS
 # Replaces each answer of an instance after its removal.
 _REMOVED = Unknown("the instance was removed during the call", Failure.UNREACHABLE)
 
-_RESULTS: dict[type, int] = {Pending: SERIES_OK, Refused: SERIES_REFUSED}
-
 # Receives the xid and the answer of each call.
 AnswerHandler = Callable[[str, Answered], None]
 
@@ -466,7 +464,7 @@ class Dispatcher:
         else:
             has_failed = type(answer) is Refused and answer.failed
             participant.attempts[call.operation, FAILED if has_failed else type(answer)] += 1
-            result = SERIES_ERRORS if has_failed else _RESULTS.get(type(answer), SERIES_ERRORS)
+            result = _series_position(call, answer)
         self._stats.on_call(call.branch.action, result, now - sent_at)
         self._on_answer(call.xid, Answered(call.branch.id, call.operation, call.attempt, answer))
         if participant.queued:
@@ -507,6 +505,13 @@ class Dispatcher:
 def _is_new(call: Call) -> bool:
     """Whether the transaction can still be cancelled instead; false once a pivot was sent."""
     return call.operation is TRY and call.decision is Decision.UNDECIDED and not call.branch.pivot
+
+
+def _series_position(call: Call, answer: Answer) -> int:
+    """Return how the traffic counts an answer other than Ok. Only a Try may be refused."""
+    if type(answer) is Refused and call.operation is TRY and not answer.failed:
+        return SERIES_REFUSED
+    return SERIES_OK if type(answer) is Pending else SERIES_ERRORS
 
 
 def _is_retry(call: Call) -> bool:
