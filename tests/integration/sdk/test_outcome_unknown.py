@@ -23,6 +23,7 @@ DECIDING: dict[str, Callable[[Any], Any]] = {
     "wait": lambda client: client.wait(XID),
 }
 OTHERS: dict[str, Callable[[Any], Any]] = {
+    "cancel_delivery": lambda client: client.cancel_delivery(XID, "timer"),
     "get": lambda client: client.get(XID),
     "decision": lambda client: client.decision(XID),
     "decisions": lambda client: client.decisions([XID]),
@@ -122,8 +123,8 @@ async def test_client_methods_raise_outcome_unknown_after_any_failure(
                 await call(client, method)
             assert unknown.value.xid == XID, name
         for name, method in OTHERS.items():
-            # The last reply is also a valid list of participants.
-            if (name, failing.reply) != ("actions", FAILURES[-1]):
+            # The last reply is also a valid list of participants, and a valid "not cancelled".
+            if name not in ("actions", "cancel_delivery") or failing.reply != FAILURES[-1]:
                 with pytest.raises(errors.TrypactError):
                     await call(client, method)
     await call(client, lambda client: client.close())

@@ -393,6 +393,7 @@ ERRORS = {
     ("RotateSecret", ""): "UNKNOWN_PARTICIPANT",
     ("SkipBranch", ""): "NOT_DECIDED",
     ("RemoveParticipant", ""): "PARTICIPANT_IN_USE",
+    ("SendTestAlert", ""): "FAILED_PRECONDITION",
 }
 
 
