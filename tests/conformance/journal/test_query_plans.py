@@ -105,6 +105,9 @@ async def use(journal: PostgresJournal, xid: str) -> None:
     await journal.objects.all(Instance, "bank ")
     for previous, new in ((None, alert), (alert, alert), (alert, None)):
         assert await journal.objects.compare_and_set(previous, new)
+    # As in the commit of an audited change.
+    row = {"kind": "alert", "key": xid, "content": b"", "previous": b""}
+    await journal.commit([(name, row) for name in ("add_object", "replace_object")])
     heartbeats = {"keys": [instance.key], "heartbeats": [b""]}
     await journal._run_with_lease("save_heartbeats", heartbeats)
     await journal.fetch("changed_objects", {"since": str(1 << 40)})

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 from trypact.protocol.limits import TRAFFIC_ACTIONS_MAX, TRAFFIC_NAMES_MAX
 from trypact.v1 import admin_pb2
@@ -22,6 +23,8 @@ from tests.integration.server.harness import Harness, branch, refused, run_harne
 from tests.integration.server.scripted_participant import ScriptedParticipant, refuses
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_address
+
+_SKIP_LOCKED = "FOR UPDATE SKIP LOCKED"
 
 
 async def traffic(harness: Harness, **fields: Any) -> Any:
@@ -50,6 +53,33 @@ async def coordinator_of(journal: str) -> AsyncIterator[Harness]:
         harness = Harness(server.server, server.coordinator, participant)
         async with harness.channel:
             yield harness
+
+
+async def test_traffic_is_never_locked_while_postgres_waits_for_the_coordinator(
+    postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a paused coordinator would delay the batches of all others."""
+    url, locked = postgres_server.create_database(), []
+    async with coordinator_of(url) as harness:
+        journal: Any = harness.coordinator._journal
+        run = journal._writer.run
+
+        async def run_and_look(*arguments: Any, **more: Any) -> Any:
+            rows = await run(*arguments, **more)
+            with psycopg.connect(url) as other:
+                count = "SELECT count(*) FROM (SELECT FROM objects WHERE kind = 'traffic' {}) AS t"
+                found = [other.execute(count.format(x)).fetchone() for x in ("", _SKIP_LOCKED)]
+            locked.append(found[0] != found[1])
+            return rows
+
+        await reject(harness)
+        await save(harness)
+        with monkeypatch.context() as patch:
+            patch.setattr(journal._writer, "run", run_and_look)
+            await reject(harness)
+            await save(harness)
+
+    assert set(locked) == {False}
 
 
 async def test_traffic_adds_concurrent_saves_of_two_coordinators(

@@ -332,6 +332,8 @@ class PostgresJournal(SqlJournal):
         return self._writer.batch
 
     async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+        if audit is None and len(statements) == 1 and f"{statements[0][0]}_with_lease" in SQL:
+            return await self._commit_at_once(*statements[0])
         returned = 0
         async with self._connected_writer(), self._writer.transaction():
             await self._lock_lease()
@@ -340,6 +342,17 @@ class PostgresJournal(SqlJournal):
             added = await self._add_audit([audit] if audit else [])
         self._audit_chain.confirm(added)
         return returned
+
+    async def _commit_at_once(self, query: str, parameters: dict[str, Any]) -> int:
+        """Commit a statement in one round trip.
+
+        All coordinators change the rows of the traffic and of alerts. One that is paused before its
+        COMMIT would keep such a row locked, and the batches of the others would wait with them.
+        """
+        ((has_lease, changed),) = await self._run_with_lease(f"{query}_with_lease", parameters)
+        if not has_lease:
+            raise await self._writer.lease_error()
+        return int(changed)
 
     async def _run_with_lease(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:
         """Run a query that checks the lease itself, which takes one round trip."""

@@ -428,6 +428,25 @@ WITH lease AS (
 )
 SELECT count(*) FROM lease;
 
+-- name: add_object_with_lease
+-- This and the next query return whether there is a lease, and the number of changed rows.
+WITH lease AS (
+    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
+), changed AS (
+    INSERT INTO objects (kind, key, content) SELECT %(kind)s, %(key)s, %(content)s FROM lease
+    ON CONFLICT DO NOTHING RETURNING 1
+)
+SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM changed);
+
+-- name: replace_object_with_lease
+WITH lease AS (
+    SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s FOR NO KEY UPDATE
+), changed AS (
+    UPDATE objects SET content = %(content)s FROM lease
+    WHERE kind = %(kind)s AND key = %(key)s AND content = %(previous)s RETURNING 1
+)
+SELECT (SELECT count(*) FROM lease), (SELECT count(*) FROM changed);
+
 -- name: save_heartbeats
 -- Updates locked rows, and inserts none. SKIP LOCKED, because two coordinators may have received
 -- heartbeats of the same instances.
