@@ -28,7 +28,7 @@ Send = Callable[[str, admin_pb2.AllowedCommand], Awaitable[object]]
 
 def scope_of(kind: admin_pb2.CommandKind.ValueType) -> str:
     """Return the filter that excludes most transactions to which a command cannot apply."""
-    return "stuck=true" if kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH else "open=true"
+    return "stuck=true" if kind == admin_pb2.COMMAND_KIND_SKIP_BRANCH else "closed=false"
 
 
 @dataclass

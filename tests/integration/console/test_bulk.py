@@ -17,7 +17,7 @@ from trypact_coordinator.core.transaction import BranchState
 from tests.integration.cli.process import run
 from tests.integration.console.conftest import Browser, form_token_of, text_of
 from tests.integration.console.test_sign_in import sign_in
-from tests.integration.server.harness import Harness, branch
+from tests.integration.server.harness import MESSAGE, Harness, branch
 from tests.integration.server.scripted_participant import refuses
 
 
@@ -145,6 +145,21 @@ async def test_tx_bulk_changes_nothing_until_the_preview_is_confirmed(harness: H
     assert await skipped(harness, "a", "b", "other") == ["a", "b"]
     assert retried.out.endswith("1 changed, 0 rejected, 0 remaining\n")
     assert "the selection is missing" in unselected.error
+
+
+async def test_bulk_pause_includes_scheduled_transactions(
+    harness: Harness, browser: Browser
+) -> None:
+    await harness.execute(branch("timer", MESSAGE, delay_ms=3_600_000), xid="x")
+    await harness.coordinator.writer.flush()
+
+    preview = await browser.client.get("/bulk?command=pause&filter=participant%3Dinventory")
+    await result_of(browser, await send(browser, preview.text))
+
+    page = await browser.open("/transaction?xid=x")
+    assert (await harness.coordinator.get("x")).paused
+    assert "Paused" in page
+    assert "due now" not in page
 
 
 async def test_tx_bulk_stops_when_the_token_lacks_the_scope(harness: Harness) -> None:

@@ -16,6 +16,7 @@ FILTER_KEYS = frozenset(
         "paused",
         "open",
         "scheduled",
+        "closed",
         "older_than",
         "newer_than",
     }

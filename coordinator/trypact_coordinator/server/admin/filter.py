@@ -46,6 +46,12 @@ def parse_filter(text: str, now: int) -> Query:
             raise InvalidArgument("filter", f"has {key.partition('.')[0]} twice")
     if fields.get("open") and fields.setdefault("scheduled", False):
         raise InvalidArgument("filter", "has open=true and scheduled=true", "one of them")
+    if "closed" in fields:
+        is_open = not fields.pop("closed")
+        if fields.setdefault("open", is_open) != is_open:
+            raise InvalidArgument(
+                "filter", "has open and closed with the same value", "one of them"
+            )
     return Query(**fields)
 
 
@@ -154,6 +160,7 @@ _KEYS: dict[str, tuple[str, _Parser]] = {
     "paused": ("paused", _boolean),
     "open": ("open", _boolean),
     "scheduled": ("scheduled", _boolean),
+    "closed": ("closed", _boolean),
     "older_than": ("created_before", _time_before),
     "newer_than": ("created_after", _time_before),
     "text": ("text", _text),

@@ -243,7 +243,7 @@ def _blocking_branch(tx: Transaction, branch: Branch, now: int) -> str:
     if not failed:
         if branch.in_flight:
             return f"{call} was sent to {participant} and times out {_in(branch.due_at, now)}."
-        return f"{call} is due {_in(next_attempt_at(tx, branch), now)}."
+        return f"{call} is due {_in(next_attempt_at(tx, branch) or branch.due_at, now)}."
     if branch.stuck and branch.last_answer is AnswerKind.REFUSED:
         return (
             f"{participant} refused {call} {since}: {_quoted(branch.reason)}. This operation must "

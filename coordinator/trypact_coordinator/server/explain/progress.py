@@ -91,12 +91,12 @@ def mark_of(tx: Transaction, blocking: Sequence[Branch]) -> admin_pb2.Transactio
         return admin_pb2.TRANSACTION_MARK_STUCK
     if tx.scheduled:
         return admin_pb2.TRANSACTION_MARK_SCHEDULED
+    if tx.paused and tx.due_at is not None:
+        return admin_pb2.TRANSACTION_MARK_PAUSED
     if tx.state is State.CONFIRMED:
         return admin_pb2.TRANSACTION_MARK_CONFIRMED
     if tx.state is State.CANCELLED:
         return admin_pb2.TRANSACTION_MARK_CANCELLED
-    if tx.paused:
-        return admin_pb2.TRANSACTION_MARK_PAUSED
     if any(_is_failing(tx, branch) for branch in blocking):
         return admin_pb2.TRANSACTION_MARK_RETRYING
     if is_waiting(tx, blocking):
