@@ -6,6 +6,7 @@ from typing import Any
 import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.protocol.durations import write_ms
+from trypact.protocol.limits import ORPHANED_XIDS_MAX
 
 from trypact_coordinator.cli.connection import connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
@@ -278,6 +279,9 @@ def orphans(name: str, server: str, timeout: int) -> None:
         )
     for xid in found[0].orphaned_xids:
         click.echo(one_line(xid))
+    if len(found[0].orphaned_xids) >= ORPHANED_XIDS_MAX:
+        why = f"A participant reports at most {ORPHANED_XIDS_MAX}, so there may be more."
+        click.echo(f"{why} `trypact reconcile --participant {name}` compares all.", err=True)
     if any(not one.HasField("renewed_at") for one in found[0].instances):
         why = f"{name} has a URL, which reports no orphaned reservations."
         click.echo(f"{why} Search for them with `trypact fence clean`.", err=True)
@@ -292,9 +296,9 @@ def orphans(name: str, server: str, timeout: int) -> None:
 def remove(name: str, instance: str, server: str, timeout: int) -> None:
     """Remove a participant that is no longer used, or one of its instances.
 
-    Only a participant without live instances and open transactions can be removed; a URL does not
-    count as a live instance. Its subscriptions to topics end. If it registers again, it is a
-    participant as before.
+    Only a participant without live instances and without open or scheduled transactions can be
+    removed; a URL does not count as a live instance. Its subscriptions to topics end. If it
+    registers again, it is a participant as before.
 
     An instance can be removed at any time, and the last instance removes its participant. If it
     still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`

@@ -186,6 +186,8 @@ def list_orders(buyer: int, limit: int, deleted: bool, as_json: bool) -> None:
     amounts = ("price", "coins", "balance", "to pay")
     columns = ("order", "buyer", "status", *amounts, "refused by")
     show_table(columns, rows, right=amounts)
+    if answer.next_page_token:
+        click.echo(f"Only the newest {limit} orders are listed.", err=True)
 
 
 @click.command()

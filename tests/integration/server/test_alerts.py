@@ -217,6 +217,7 @@ async def test_second_cause_is_notified_a_minute_later(
     await alerts.check()
 
     (second,) = receiver.take_all()
+    assert second.json["text"].endswith(" Stuck for 1 other cause: 1.")
     texts = {"card 4711", "&lt;!channel&gt; &amp; more"}
     assert any(text in second.json["text"] for text in texts)
 

@@ -23,6 +23,7 @@ VIEWS = {
     "cancelled": ("Cancelled", "state=CANCELLED"),
     "hour": ("Last hour", "newer_than=1h"),
 }
+_COUNTED_LIVE = {VIEWS[view][1] for view in ("stuck", "open", "paused")}
 
 
 async def transactions(site: Site, request: Request) -> Response:
@@ -90,7 +91,8 @@ async def _find(
                 [view_filter, filter_],
                 page_size,
                 page_token,
-                count_remaining=not api.is_live_update,
+                # Closed transactions can be too many to count for each update.
+                count_remaining=not api.is_live_update or view_filter in _COUNTED_LIVE,
             )
             if found.transactions:
                 break

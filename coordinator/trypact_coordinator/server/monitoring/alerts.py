@@ -116,6 +116,12 @@ class Alerts:
             event = _due_event(alerts.get(key), now)
             if event and (examples := await self._coordinator.examples(count)):
                 body = self._body_of_cause(event, describe_cause(count, examples), examples[0], now)
+                body["other_causes"] = others = len(causes) - 1
+                if others:
+                    stuck = sum(each.transactions for each in causes.values()) - count.transactions
+                    body["text"] += (
+                        f" Stuck for {plural(others, 'other cause', 'other causes')}: {stuck}."
+                    )
                 await self._notify(key, alerts.get(key), event, body, now)
                 return
         for key in alerts.keys() - causes.keys():
