@@ -166,7 +166,7 @@ def entry_detail(tx: Transaction, entry: Entry) -> str:
         case EntryKind.DELIVERY_CANCELLED:
             return f"by {actor or 'the initiator'}"
         case EntryKind.RECOVERED:
-            return f"epoch {entry.number}"
+            return "after a restart or a takeover"
         case EntryKind.INSPECTED:
             return f"the fence shows {FenceStatus(entry.number).name}"
         case EntryKind.OMITTED:

@@ -650,7 +650,7 @@ class Registry:
             self._take(name)
             try:
                 if await has_open():
-                    raise ParticipantInUse(f"open transactions call {name!r}")
+                    raise ParticipantInUse(f"open or scheduled transactions call {name!r}")
                 for instance in list(instances):
                     await self._objects.delete(instance, audit)
                     audit = None

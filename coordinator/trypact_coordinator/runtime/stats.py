@@ -2,7 +2,7 @@
 
 They are written and read in the event loop's thread only, so there are no locks. Every transaction
 updates them about a dozen times, so an update is a few increments. The server gives them metric
-names; see `server.metric_definitions`.
+names; see `server.monitoring.metric_definitions`.
 """
 
 from bisect import bisect_left

@@ -222,8 +222,10 @@ class Client:
     async def cancel_delivery(self, xid: str, branch_id: str) -> bool:
         """Cancel a message or notice with a `delay`. It is safe to repeat.
 
-        Returns True if it was not sent and never will be, and False if it is due or may have been
-        sent. A message to a topic is cancelled for all subscribers or for none. Raises NotDecided,
+        Returns True if it was not sent and never will be, unless the journal loses history. Returns
+        False if it is due, may have been sent, or its transaction's retention has ended.
+
+        A message to a topic is cancelled for all subscribers or for none. Raises NotDecided,
         UnknownTransaction, UnknownBranch, and NotAllowed unless the token is that of the initiator.
         """
         return await self._run(_requests.cancel_delivery(self._rpc_client, xid, branch_id))

@@ -416,7 +416,7 @@ class ListTransactionsRequest(_message.Message):
     for a time, a report or their initiator. Its pages can have fewer transactions than
     `page_size`. `cause=ID` finds the stuck transactions with this `Cause.id`.
     `scheduled=true` finds those that only wait to send a delayed delivery; they match neither
-    `open=true` nor `open=false`.
+    `open=true` nor `open=false`. `closed=false` finds open and scheduled ones.
     """
     command_kind: Global___CommandKind.ValueType
     """Include the `allowed_commands` of this kind, for the preview of a bulk command."""
@@ -1080,10 +1080,10 @@ class Traffic(_message.Message):
     ok: _builtins.int
     """Confirmed transactions, or calls with the answer OK or PENDING."""
     refused: _builtins.int
-    """Cancelled transactions or refused calls, except for those in `failed`."""
+    """Cancelled transactions or refused Tries, except for those in `failed`."""
     failed: _builtins.int
     """Transactions that were cancelled because a participant failed. Calls with an error, a timeout
-    or the answer RETRY, and calls that were not sent.
+    or the answer RETRY, refused calls other than Try, and calls that were not sent.
     """
     rejected: _builtins.int
     """Rejected requests. They have no name, so they are only in the series of all transactions."""

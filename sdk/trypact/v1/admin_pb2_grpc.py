@@ -211,8 +211,8 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RemoveParticipant(self, request, context):
-        """Removes a participant that has neither live instances nor open transactions. Its subscriptions
-        end. It can register again.
+        """Removes a participant that has no live instances, and no open or scheduled transactions. Its
+        subscriptions end. It can register again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -58,8 +58,8 @@ class AdminServiceStub:
     PingParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]
     """Calls the gRPC health service of each instance of a participant."""
     RemoveParticipant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveParticipantRequest, _admin_pb2.RemoveParticipantResponse]
-    """Removes a participant that has neither live instances nor open transactions. Its subscriptions
-    end. It can register again.
+    """Removes a participant that has no live instances, and no open or scheduled transactions. Its
+    subscriptions end. It can register again.
     """
     CompareFences: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CompareFencesRequest, _admin_pb2.CompareFencesResponse]
     """Compares one page of transactions with the fences of their participants, or one page of a
@@ -102,8 +102,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     PingParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.PingParticipantRequest, _admin_pb2.PingParticipantResponse]  # type: ignore[assignment]
     """Calls the gRPC health service of each instance of a participant."""
     RemoveParticipant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveParticipantRequest, _admin_pb2.RemoveParticipantResponse]  # type: ignore[assignment]
-    """Removes a participant that has neither live instances nor open transactions. Its subscriptions
-    end. It can register again.
+    """Removes a participant that has no live instances, and no open or scheduled transactions. Its
+    subscriptions end. It can register again.
     """
     CompareFences: _aio.UnaryUnaryMultiCallable[_admin_pb2.CompareFencesRequest, _admin_pb2.CompareFencesResponse]  # type: ignore[assignment]
     """Compares one page of transactions with the fences of their participants, or one page of a
@@ -221,8 +221,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RemoveParticipantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RemoveParticipantResponse, _abc.Awaitable[_admin_pb2.RemoveParticipantResponse]]:
-        """Removes a participant that has neither live instances nor open transactions. Its subscriptions
-        end. It can register again.
+        """Removes a participant that has no live instances, and no open or scheduled transactions. Its
+        subscriptions end. It can register again.
         """
 
     @_abc_1.abstractmethod

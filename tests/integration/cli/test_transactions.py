@@ -253,7 +253,7 @@ async def test_participant_remove_requires_no_live_instance_and_no_open_transact
     unknown = await run("participant", "remove", "coupon", server=server)
 
     assert "'coupon' has live instances: coupon-1" in live.error
-    assert "open transactions call 'coupon'" in is_open.error
+    assert "open or scheduled transactions call 'coupon'" in is_open.error
     assert (removed.code, removed.out) == (0, "coupon: removed\n")
     assert "no participant 'coupon' is registered" in unknown.error
     # It can register again, and gets calls.

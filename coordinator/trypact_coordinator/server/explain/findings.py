@@ -158,9 +158,11 @@ def _rejections(recent: TrafficCounts) -> Iterator[Finding]:
     if rejected := sum(recent.rejections.values()):
         completed = sum(map(count_of, recent.by_name.values()))
         reason = max(recent.rejections, key=recent.rejections.__getitem__)
+        # A few stray requests to an idle installation are no incident.
+        urgent_from = max(_SAMPLE_MIN, _URGENT_SHARE * (rejected + completed))
         yield Finding(
             kind=admin_pb2.FINDING_KIND_REQUESTS_REJECTED,
-            urgent=rejected >= _URGENT_SHARE * (rejected + completed),
+            urgent=rejected >= urgent_from,
             summary=f"{_were(rejected, 'request')} rejected {_RECENTLY}",
             advice=f"Reasons: {_ranked(recent.rejections)}. `trypact explain {reason}` describes "
             "the remedy.",
