@@ -125,7 +125,7 @@ class ParticipantUnavailable(CallerError):
 
 
 class ParticipantInUse(CallerError):
-    """The participant has live instances or open transactions, so it cannot be removed."""
+    """The participant has live instances, or open or scheduled transactions."""
 
     reason = "PARTICIPANT_IN_USE"
 

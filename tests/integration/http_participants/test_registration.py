@@ -139,9 +139,7 @@ async def test_participant_is_removed_only_without_open_transactions(
 ) -> None:
     service.script["x", "try"] = [response(429, b"", retry_after="3600")]
     await deployment.first_failure("x")
-    assert (
-        "open transactions" in (await deployment.command("participant remove limits", code=5)).err
-    )
+    assert "or scheduled" in (await deployment.command("participant remove limits", code=5)).err
 
     await deployment.command("tx cancel x --reason test")
     await until(lambda: service.operations("x")[-1] == "cancel")
