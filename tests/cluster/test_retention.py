@@ -122,7 +122,9 @@ def measure(journal: Engine, service: Engine) -> dict[str, tuple[int, float]]:
         with engine.connect() as connection:
             for table in inspect(connection).get_table_names():
                 column, seconds = RETENTIONS.get(table, ("NULL::bigint", 0))
-                query = text(f"SELECT count(*), min({column}) FROM {table}")
+                # The traffic reuses a fixed number of rows, but only after a day.
+                where = "WHERE kind <> 'traffic'" if table == "objects" else ""
+                query = text(f"SELECT count(*), min({column}) FROM {table} {where}")
                 rows, oldest = connection.execute(query).one()
                 found[table] = rows, (now_us() - oldest) / 1e6 - seconds if oldest else 0.0
     return found
