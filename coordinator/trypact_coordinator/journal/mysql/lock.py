@@ -19,12 +19,12 @@ _POLL_S = 0.1
 _POLLS_MAX = 50
 
 
-async def require_unlocked(connection: Connection) -> None:
+async def remove_stale_lock(connection: Connection) -> None:
     """Remove the lock of a failed command. Raises JournalLocked if a command is running."""
     await _take(connection, "")
 
 
-async def require_no_lock(connection: Connection) -> None:
+async def require_unlocked(connection: Connection) -> None:
     """Raise JournalLocked if the lock is set."""
     await _require_unchanged(connection, set(), exclusive=False)
 
@@ -49,7 +49,8 @@ async def locked(database: Database, name: str) -> AsyncIterator[None]:
     if is_lost:
         raise JournalLocked(
             f"another process has used the journal {database.location} while this command could "
-            "not renew its lock. Stop that process, and repeat the command; a copy is invalid."
+            "not renew its lock. Stop that process, and repeat the command. The target of a copy "
+            "is invalid, and must be emptied first."
         )
 
 

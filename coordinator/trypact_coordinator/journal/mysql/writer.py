@@ -86,12 +86,12 @@ class MysqlWriter(Writer):
         if self._exclusive:
             await self._lock.enter_async_context(lock.locked(self._database, self._owner))
         else:
-            await lock.require_unlocked(connection)
+            await lock.remove_stale_lock(connection)
         yield self._database.location_of(connection)
 
     async def _join(self, member: Mapping[str, Any], shards: Sequence[int]) -> None:
         if not self._exclusive:
-            await lock.require_no_lock(self.connection)
+            await lock.require_unlocked(self.connection)
         ended = [epoch for (epoch,) in await self.run_named("ended_heartbeats", batch=self.batch)]
         held = [(shard, self.epoch) for shard in shards]
         await self.run_named("join", **member, ended=ended, shards=held)
