@@ -7,15 +7,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from typing import Any
 from urllib.parse import urlsplit
-
-import psycopg
-import pymysql
 
 from tests.servers.galera import GaleraCluster
 from tests.servers.mysql import MariaDbServer, MySqlServer, Server
 from tests.servers.postgres import PostgresServer
+from tests.servers.sql import connect, run
 
 _POLL_SECONDS = 0.02
 # A killed server keeps its commits, although it does not wait for the disk.
@@ -170,25 +167,10 @@ DATABASES: dict[str, Callable[[], Database]] = {
 def wait_for_no_rows(journal: str, query: str, seconds_max: float) -> float:
     """Repeat a query until it returns no rows; return the seconds. Raises AssertionError."""
     started, rest = time.monotonic(), threading.Event()
-    with _connect(journal) as connection, connection.cursor() as cursor:
+    with connect(journal) as connection:
         while True:
-            cursor.execute(query)
-            rows, waited = cursor.fetchall(), time.monotonic() - started
+            rows, waited = run(connection, query), time.monotonic() - started
             if not rows:
                 return waited
             assert waited < seconds_max, f"after {waited:.0f} s, {query} returns {rows[:20]}"
             rest.wait(_POLL_SECONDS)
-
-
-def _connect(journal: str) -> Any:
-    url = urlsplit(journal)
-    if url.scheme != "mysql":
-        return psycopg.connect(journal, autocommit=True)
-    return pymysql.connect(
-        host=url.hostname,
-        port=url.port or 0,
-        user=url.username,
-        password=url.password or "",
-        database=url.path[1:],
-        autocommit=True,
-    )
