@@ -23,8 +23,11 @@ from trypact_coordinator.core.transaction import BranchSpec, Kind, State
 from trypact_coordinator.journal import copying, maintenance
 from trypact_coordinator.journal.clustered import database as deadlines
 from trypact_coordinator.journal.mysql import lock
+from trypact_coordinator.journal.mysql.cluster import _HEARTBEATS_IN_QUERY
+from trypact_coordinator.journal.mysql.connection import _ATTEMPTS_MAX
 from trypact_coordinator.journal.mysql.database import SQL, unsafe_settings
 from trypact_coordinator.journal.mysql.journal import MysqlJournal
+from trypact_coordinator.journal.mysql.search import _STEPS_MAX
 from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.journal_conformance import takeover
 from trypact_coordinator.journal_conformance.audit import entry
@@ -37,7 +40,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
     decided,
     write,
 )
-from trypact_coordinator.ports import Alert, PruneScope, Query, WriteStatus
+from trypact_coordinator.ports import Alert, Heartbeat, Instance, PruneScope, Query, WriteStatus
 
 from tests.conformance.journal.test_large_journal import ROWS, SEARCHES
 from tests.servers.mysql import MariaDbServer
@@ -405,6 +408,47 @@ async def test_queries_read_few_rows_of_a_large_mysql_journal(
         await journal.find(query, "", 5)
 
     assert {sql: read for sql, read in rows_read.items() if not 0 < read < ROWS / 10} == {}
+
+
+# ---------------------------------------------------------------- limits
+
+
+@pytest.mark.parametrize("count", [_HEARTBEATS_IN_QUERY, _HEARTBEATS_IN_QUERY + 1])
+async def test_exchange_saves_all_heartbeats_of_many_instances(
+    journal: MysqlJournal, count: int
+) -> None:
+    sent = [Heartbeat("bank", f"{number:03}", T0) for number in range(count)]
+    for each in sent:
+        await journal.objects.save(Instance("bank", each.instance, "bank:1", (), T0))
+    saved = (await journal.cluster.exchange_instances(sent)).heartbeats
+    assert sorted(saved, key=lambda each: each.instance) == sent
+
+
+@pytest.mark.parametrize("count", [_STEPS_MAX - 2, _STEPS_MAX - 1, _STEPS_MAX + 1])
+async def test_search_finds_all_transactions_with_many_names(
+    journal: MysqlJournal, count: int
+) -> None:
+    """A range of n values takes n + 2 steps, so only the first search stays within the limit."""
+    xids = [f"x{number:03}" for number in range(count)]
+    first = [created(xid, name=xid) for xid in xids]
+    for records in (first, map(decided, first), map(closed, map(decided, first))):
+        await journal.append([write(record) for record in records])
+    page = await journal.find(Query(state=State.CONFIRMED), "", 2 * count)
+    assert sorted(tx.xid for tx in page.transactions) == xids
+
+
+async def test_commit_fails_after_the_last_attempt_has_conflicted(journal: MysqlJournal) -> None:
+    connection, attempts = journal._writer.connection, 0
+
+    async def duplicate_a_key() -> None:
+        nonlocal attempts
+        attempts += 1
+        await connection.run(b"INSERT INTO term SELECT * FROM term")
+
+    with pytest.raises(JournalUnavailable, match="Duplicate entry"):
+        await connection.atomically(duplicate_a_key)
+    assert attempts == _ATTEMPTS_MAX
+    assert (await journal.append([write(created("x"))])).statuses == APPLIED
 
 
 # ---------------------------------------------------------------- Galera
