@@ -16,9 +16,11 @@ from trypact_coordinator.core.events import (
     Answer,
     DecideCommand,
     Ok,
+    PauseCommand,
     Reconnected,
     Refused,
     ResumeCommand,
+    RetryCommand,
     SkipCommand,
     Unknown,
 )
@@ -60,7 +62,10 @@ class Site:
         self.store = MemoryStore(lambda: T0 + loop.now_us)
         # By xid and branch id. A branch belongs to the participant with its first letter.
         self.rows: dict[tuple[str, str], FenceStatus] = {}
+        # The branch ids whose rows are those of messages.
+        self.messages: set[str] = set()
         self.errors: dict[str, Unknown] = {}
+        self.hung: set[str] = set()
         self.calls: list[str] = []
         # By branch id; the default is OK.
         self.answers: dict[str, Answer] = {}
@@ -91,8 +96,11 @@ class Site:
 
     async def _inspect(self, query: FenceQuery) -> FencePage | Unknown:
         name = query.participant
+        if name in self.hung:
+            await asyncio.Event().wait()
+        kinds = dict.fromkeys(self.messages, Kind.MESSAGE)
         rows = tuple(
-            FenceRow(*key, f"{name}.do", Kind.SAGA, status, T0)
+            FenceRow(*key, f"{name}.do", kinds.get(key[1], Kind.SAGA), status, T0)
             for key, status in self.rows.items()
             if key[1][0] == name and (key in query.branches or not query.branches)
         )
@@ -256,6 +264,72 @@ async def test_decision_on_a_lost_transaction_must_agree_with_its_fences(site: S
     assert (tx.settled, tx.stuck, site.calls) == (True, False, [])
 
 
+@on_virtual_time
+async def test_lost_branch_is_listed_before_the_decision(site: Site) -> None:
+    await site.lose_decision(a=F.TRIED, b=F.TRIED, b2=F.TRIED)
+    reconciler = site.coordinator.reconciler
+
+    (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
+    repaired = await reconciler.repairer.resolve("x", [("b", "b2")], AUDIT)
+
+    assert (found.kind, repaired.outcome) == (DifferenceKind.LOST_BRANCH, Outcome.PENDING)
+    assert "It may have had further branches" in explain(await site.after(60), T0)
+
+
+@on_virtual_time
+async def test_lost_message_of_a_cancelled_transaction_becomes_stuck(site: Site) -> None:
+    """The lost Commit had added the message, which is the credit for a debit."""
+    site.messages.add("b2")
+    await site.lose_decision(a=F.TRIED, b=F.TRIED, b2=F.DELIVERED)
+    await site.coordinator.run_operator_command("x", DecideCommand("ada", "?", Decision.CANCEL))
+    reconciler = site.coordinator.reconciler
+
+    (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
+    await reconciler.repairer.resolve("x", [("b", found.branch.id)], AUDIT)
+
+    tx = await site.after(60)
+    assert stuck_reason(tx).endswith(": b2 is MISSING in the journal and DELIVERED at b")
+    assert (tx.settled, "DELIVER b2" in site.calls) == (True, False)
+
+
+@on_virtual_time
+async def test_lost_transaction_gains_the_branch_of_a_later_comparison(site: Site) -> None:
+    site.rows |= {("x", "a"): F.CANCELLED, ("x", "b"): F.TRIED}
+    reconciler = site.coordinator.reconciler
+    await reconciler.repairer.resolve("x", [("b", "b")], AUDIT)
+
+    (known,) = (await reconciler.comparer.from_journal(Query(), "", ())).differences
+    (found,) = (await reconciler.comparer.from_fence("a", T0 - 1, "")).differences
+    await reconciler.repairer.resolve("x", [("a", "a")], AUDIT)
+
+    assert (known.kind, found.kind) == (DifferenceKind.CONTRADICTION, DifferenceKind.LOST_BRANCH)
+    confirm = DecideCommand("ada", "by hand", Decision.CONFIRM, ("a", "b"))
+    with pytest.raises(AlreadyCancelled):
+        await site.coordinator.run_operator_command("x", confirm)
+
+
+@on_virtual_time
+async def test_decision_in_doubt_reads_the_fences_that_answer(site: Site) -> None:
+    site.errors = dict.fromkeys("ab", Unknown("connection refused", Failure.UNREACHABLE))
+    await site.lose_decision(a=F.TRIED, b=F.CANCELLED)
+    site.errors.clear()
+    site.hung.add("a")
+    confirm = DecideCommand("ada", "a guess", Decision.CONFIRM, ("a", "b"))
+
+    with pytest.raises(AlreadyCancelled):
+        async with asyncio.timeout(4.5):
+            await site.coordinator.run_operator_command("x", confirm)
+
+
+@on_virtual_time
+async def test_advice_to_confirm_names_the_steps_after_a_pivot(site: Site) -> None:
+    site.answers["a"] = site.errors["a"] = Unknown("connection reset", Failure.UNREACHABLE)
+    branches = (replace(BRANCHES[0], pivot=True), replace(BRANCHES[1], after=("a",)))
+    await site.coordinator.execute(Spec("x", "n", 60_000, b"1"), branches, WaitUntil.BEGUN)
+
+    assert "`trypact tx confirm x a b --reason ...`" in explain(await site.lose({}), T0)
+
+
 async def stick_message(site: Site) -> None:
     site.answers["b"] = Refused("the account is closed")
     message = BranchSpec("b", Kind.MESSAGE, "b.do")
@@ -279,6 +353,36 @@ async def test_stuck_call_waits_for_an_operator_when_its_skip_may_be_lost(site: 
     assert "by hand, set the status of the fence row to DELIVERED" in explain(tx, T0)
     await site.coordinator.run_operator_command("x", ResumeCommand("ada", "it was not paid"))
     assert ((await site.after(1)).stuck, site.calls) == (False, ["DELIVER b"])
+
+
+@on_virtual_time
+async def test_pause_after_a_loss_shows_at_once_and_outlasts_a_retry(site: Site) -> None:
+    await stick_message(site)
+
+    await site.lose({})
+
+    assert (await site.coordinator.find(Query(paused=True), "", 1)).transactions
+    tx = await site.coordinator.run_operator_command("x", RetryCommand("ada", "b works again"))
+    assert "What to do: check the data of b" in explain(tx, T0)
+
+
+@on_virtual_time
+async def test_advice_warns_of_a_lost_skip_when_an_operator_had_paused(site: Site) -> None:
+    await stick_message(site)
+    await site.coordinator.run_operator_command("x", PauseCommand("ada", "to pay by hand"))
+
+    assert "What to do: check the data of b" in explain(await site.lose({}), T0)
+
+
+@on_virtual_time
+async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
+    await site.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+    await site.coordinator.try_branch("x", None, BRANCHES[0])
+    await site.coordinator.run_operator_command("x", PauseCommand("ada", "to book by hand"))
+
+    repaired = await site.coordinator.reconciler.repairer.replay("x", "a", Operation.TRY, AUDIT)
+
+    assert (repaired.outcome, site.calls) == (Outcome.PENDING, ["TRY a"])
 
 
 @on_virtual_time

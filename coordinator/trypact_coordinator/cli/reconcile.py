@@ -29,7 +29,7 @@ _REPAIRS = {
     "LOST_OPERATIONS": "replays them from the journal's payloads",
     "LOST_DECISION": "follows the decision that the fences show",
     "CONTRADICTION": "makes the transaction stuck, for an operator",
-    "LOST_BRANCH": "adds the branch as stuck, for an operator",
+    "LOST_BRANCH": "adds the branch as stuck, after the decision",
     "LOST_TRANSACTION": "adds the transaction as stuck, for an operator",
     _SKIPPED: "does nothing; check the data and set the row by hand",
     _LOST_AND_COMPLETE: "does nothing; undelivered messages are lost",
@@ -100,7 +100,7 @@ class _Run:
         self._remote = remote
         self._differences_max = differences_max
         self._since = max(since, 0)
-        self._participant = participant
+        self.participant = participant
         # The JSON of each difference, by xid and branch id.
         self.differences: dict[tuple[str, str], dict[str, Any]] = {}
         self.transactions = 0
@@ -115,7 +115,7 @@ class _Run:
 
         names, began_at = self._participants(), wall_clock_us()
         task = progress.add_task("journal", total=began_at - self._since)
-        for page in self._pages(participant=self._participant):
+        for page in self._pages(participant=self.participant):
             self.differences |= _views(page)
             self.transactions += page.compared
             oldest_at = micros(page, "oldest_at") if page.next_cursor else self._since
@@ -156,11 +156,11 @@ class _Run:
         method, failure = self._remote.registry().ListParticipants, "nothing was compared"
         listed = self._remote.call(method, ListParticipantsRequest(), failure).participants
         names = [each.name for each in listed]
-        if self._participant and self._participant not in names:
-            cause = f"no participant {self._participant!r} is registered"
+        if self.participant and self.participant not in names:
+            cause = f"no participant {self.participant!r} is registered"
             fix = "Check the name with `trypact participant list`, or start the participant."
             raise CommandError(failure, cause, fix, NOT_FOUND)
-        return [self._participant] if self._participant else names
+        return [self.participant] if self.participant else names
 
     def _pages(self, **fields: Any) -> Iterator[Any]:
         from trypact.v1 import admin_pb2
@@ -202,7 +202,7 @@ class _Run:
 
     def misses_loss(self) -> bool:
         """Whether the journal may have lost transactions from before the compared time."""
-        return bool(self.loss) and not (self._covers_loss or self._participant)
+        return bool(self.loss) and not (self._covers_loss or self.participant)
 
     def repair(self, reason: str, progress: "Progress") -> int:
         """Repair all differences, and print the outcomes; return the number that is left."""
@@ -217,13 +217,14 @@ class _Run:
         # A later operation may depend on an earlier one, so a failure ends a participant's replay.
         halted: set[str] = set()
         steps = [*self._resolutions(), *self._replays()]
+        lost = _by_xid(self.differences.values(), "LOST_TRANSACTION")
         for participant, fields in progress.track(steps, description="repair"):
             unit = "operation" if participant else "transaction"
             if participant in halted:
                 outcomes[unit, "NOT_ATTEMPTED"] += 1
                 continue
             request = admin_pb2.RepairTransactionRequest(**fields, **signed)
-            result = self._send(request)
+            result = self._send(request, is_lost=request.xid in lost)
             outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
             outcomes[unit, outcome] += 1
             if outcome in ("STUCK", "PENDING", "FAILED"):
@@ -238,19 +239,23 @@ class _Run:
         click.echo(f"Repairs: {', '.join(counts) or 'none'}.", file=sys.stderr)
         totals = Counter(name for _, name in outcomes.elements())
         left = totals["PENDING"] + totals["FAILED"] + totals["NOT_ATTEMPTED"]
-        if self._covers_loss and not (left or self._participant or self.unanswered()):
+        if self._covers_loss and not (left or self.participant or self.unanswered()):
             self._remote.call(
                 admin.AcceptLoss, admin_pb2.AcceptLossRequest(**signed), "the alert was not ended"
             )
             click.echo("The alert for lost history ends.", file=sys.stderr)
         return left + totals["STUCK"]
 
-    def _send(self, request: Any) -> Any:
+    def _send(self, request: Any, is_lost: bool) -> Any:
         from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
 
         if len(request.lost_branches) > BRANCHES_MAX:
             # The coordinator would reject the request, which would end the other repairs too.
             why = f"the fences have more than {BRANCHES_MAX} branches of it"
+            return RepairTransactionResponse(outcome=REPAIR_OUTCOME_FAILED, reason=why)
+        if is_lost and (self.participant or self.unanswered()):
+            # An operator would decide it without the other branches, which may show the decision.
+            why = "adding it needs the answers of all participants, and no --participant"
             return RepairTransactionResponse(outcome=REPAIR_OUTCOME_FAILED, reason=why)
         method = self._remote.admin().RepairTransaction
         return self._remote.call(method, request, "the repair is incomplete")
@@ -324,7 +329,8 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
     label = "Differences before the repair" if is_applied else "Differences"
     notes = [f"Transactions compared: {run.transactions}. {label}: {_count(run.repairable())}."]
     if complete := [row for row in rows if row["kind"] == _LOST_AND_COMPLETE]:
-        notes.append(f"Lost by the journal, but complete in the fences: {_count(complete)}.")
+        fences = "the fences that were read" if run.participant or run.unchecked else "the fences"
+        notes.append(f"Lost by the journal, but complete in {fences}: {_count(complete)}.")
     notes += [f"Not checked: {name}: {why.error}" for name, why in sorted(run.unchecked.items())]
     notes += [
         f"Not checked: {name}: fence cleanup may have deleted the rows of {count} of its branches."

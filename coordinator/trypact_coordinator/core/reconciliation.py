@@ -104,7 +104,7 @@ def difference_of(tx: Transaction, branch: Branch, fence: FenceStatus) -> Differ
     if branch.role is Role.NOTICE:
         return None
     replays: tuple[Replay, ...] = ()
-    if not tx.decided and _forces_decision(tx, branch, fence):
+    if tx.doubt is Doubt.PAYLOADS_LOST or (not tx.decided and _forces_decision(tx, branch, fence)):
         needs_operator = tx.doubt in (Doubt.PAYLOADS_LOST, Doubt.CONTRADICTION)
         kind = DifferenceKind.CONTRADICTION if needs_operator else DifferenceKind.LOST_DECISION
     # Only its row can show that the correction by hand of a skipped branch still exists.
@@ -183,6 +183,14 @@ def shows_end(kind: Kind, fence: FenceStatus | None, decision: Decision) -> bool
     return is_refused or fence is final_status(kind, decision)
 
 
+def fits_decision(kind: Kind, fence: FenceStatus, decision: Decision) -> bool:
+    """Whether a row needs no operator, even if the journal lacks its branch."""
+    # The row of a message does not show its decision, but most messages follow a Confirm.
+    if decision is Decision.UNDECIDED or (kind is Kind.MESSAGE and decision is Decision.CANCEL):
+        return False
+    return shows_end(kind, fence, decision)
+
+
 def is_half_done(rows: Iterable[tuple[Kind, FenceStatus | None]]) -> bool:
     """Whether the rows of a transaction that the journal has lost fail to show its end."""
     found = list(rows)
@@ -197,8 +205,10 @@ def is_half_done(rows: Iterable[tuple[Kind, FenceStatus | None]]) -> bool:
 def inspected(draft: Draft, event: Inspected) -> None:
     """Follow a lost decision, or make the transaction stuck if the fences contradict it."""
     tx, fences = draft.tx, dict(event.fences)
-    if tx.decided:
+    # Any other transaction would call a branch without its payload.
+    if tx.decided or tx.doubt is Doubt.PAYLOADS_LOST:
         _add_lost_branches(draft, event.lost_branches)
+    if tx.decided:
         mark_contradictions(draft, fences, event.refused)
     elif tx.is_in_doubt or _has_lost_decision(tx, fences):
         for index, branch in enumerate(draft.branches):
@@ -216,7 +226,8 @@ def _has_lost_decision(tx: Transaction, fences: Mapping[str, FenceStatus]) -> bo
 def _add_lost_branches(draft: Draft, lost: Iterable[Branch]) -> None:
     for branch in lost:
         if draft.tx.branch(branch.spec.id) is None:
-            draft.branches.append(msgspec.structs.replace(branch, state=_B.SKIPPED, stuck=True))
+            skipped = msgspec.structs.replace(branch, state=_B.SKIPPED, stuck=True)
+            draft.branches.append(skipped if draft.tx.decided else branch)
             draft.log(EntryKind.INSPECTED, branch.spec.id, number=branch.fence or 0)
             draft.write_forced(admits=True)
 
@@ -297,12 +308,18 @@ def skip_lost_branches(draft: Draft) -> None:
         draft.update_branch(index, state=_B.SKIPPED, stuck=not is_done)
 
 
+def has_stuck_call(tx: Transaction) -> bool:
+    """Whether a stuck branch is still retried."""
+    return any(branch.stuck and branch.state not in SETTLED for branch in tx.branches)
+
+
 def pause_if_stuck(draft: Draft) -> None:
     """Stop the retries of a stuck branch, because the journal may have lost its skip.
 
     An operator has then applied the effect by hand, and the next call would apply it again.
     """
-    if not draft.tx.paused and any(b.stuck and b.state not in SETTLED for b in draft.branches):
+    # Even if it is paused already, because this entry changes the advice for a resume.
+    if has_stuck_call(draft.tx):
         draft.update(paused=True)
         draft.log(EntryKind.PAUSED)
         draft.write_lazily()

@@ -794,7 +794,7 @@ class Coordinator:
                 check_size("reason", command.reason, REASON_BYTES_MAX)
                 check_size("actor", command.actor, ACTOR_BYTES_MAX)
                 if isinstance(command, DecideCommand):
-                    await self.reconciler.repairer.inspect_if_lost(xid)
+                    await self.reconciler.repairer.inspect_if_in_doubt(xid)
                 return await self._driver.request(xid, command)
         return await self.get(xid)
 

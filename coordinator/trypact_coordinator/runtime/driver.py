@@ -187,7 +187,11 @@ class Driver:
 
     def is_certain(self, tx: Transaction) -> bool:
         """Whether a transaction is neither in doubt, nor will be when it is loaded."""
-        return tx.decided or not (tx.is_in_doubt or tx.epoch <= self._policy.lost_epoch)
+        return tx.decided or not (tx.is_in_doubt or self.precedes_loss(tx))
+
+    def precedes_loss(self, tx: Transaction) -> bool:
+        """Whether a transaction was not recovered since the last loss of history."""
+        return tx.epoch <= self._policy.lost_epoch
 
     def watch(self, xid: str, condition: Condition, callback: Watcher) -> None:
         """Call `callback` once when a condition holds, possibly before this returns.

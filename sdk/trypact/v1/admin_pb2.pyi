@@ -255,7 +255,7 @@ class _DifferenceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Differ
     DIFFERENCE_KIND_LOST_DECISION: _DifferenceKind.ValueType  # 3
     """The fence shows a decision, and the transaction is undecided."""
     DIFFERENCE_KIND_LOST_BRANCH: _DifferenceKind.ValueType  # 4
-    """A settled transaction lacks this branch, whose row does not fit the decision."""
+    """The transaction lacks this branch. It is undecided, or the row may not fit its decision."""
     DIFFERENCE_KIND_LOST_TRANSACTION: _DifferenceKind.ValueType  # 5
     """The journal lacks the transaction."""
     DIFFERENCE_KIND_SKIPPED_BRANCH: _DifferenceKind.ValueType  # 6
@@ -274,7 +274,7 @@ DIFFERENCE_KIND_CONTRADICTION: DifferenceKind.ValueType  # 2
 DIFFERENCE_KIND_LOST_DECISION: DifferenceKind.ValueType  # 3
 """The fence shows a decision, and the transaction is undecided."""
 DIFFERENCE_KIND_LOST_BRANCH: DifferenceKind.ValueType  # 4
-"""A settled transaction lacks this branch, whose row does not fit the decision."""
+"""The transaction lacks this branch. It is undecided, or the row may not fit its decision."""
 DIFFERENCE_KIND_LOST_TRANSACTION: DifferenceKind.ValueType  # 5
 """The journal lacks the transaction."""
 DIFFERENCE_KIND_SKIPPED_BRANCH: DifferenceKind.ValueType  # 6
@@ -296,7 +296,9 @@ class _RepairOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RepairO
     REPAIR_OUTCOME_STUCK: _RepairOutcome.ValueType  # 3
     """An operator is needed, for example because the participant has refused a replayed Try."""
     REPAIR_OUTCOME_PENDING: _RepairOutcome.ValueType  # 4
-    """The participant completes the operation later."""
+    """Repeat the repair later: the participant has yet to complete the operation, or the
+    transaction has yet to be decided or resumed.
+    """
     REPAIR_OUTCOME_FAILED: _RepairOutcome.ValueType  # 5
     """The participant has not answered, or has failed. The repair can be repeated."""
 
@@ -309,7 +311,9 @@ REPAIR_OUTCOME_UNCHANGED: RepairOutcome.ValueType  # 2
 REPAIR_OUTCOME_STUCK: RepairOutcome.ValueType  # 3
 """An operator is needed, for example because the participant has refused a replayed Try."""
 REPAIR_OUTCOME_PENDING: RepairOutcome.ValueType  # 4
-"""The participant completes the operation later."""
+"""Repeat the repair later: the participant has yet to complete the operation, or the
+transaction has yet to be decided or resumed.
+"""
 REPAIR_OUTCOME_FAILED: RepairOutcome.ValueType  # 5
 """The participant has not answered, or has failed. The repair can be repeated."""
 Global___RepairOutcome: _TypeAlias = RepairOutcome  # noqa: Y015

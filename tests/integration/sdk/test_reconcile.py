@@ -329,6 +329,8 @@ async def test_runbook_repairs_a_restored_journal(site: Site) -> None:
     assert "which has lost history" in (await site.cli("trypact tx show complete")).error
     too_short = await site.cli(apply.replace("--since 1d", "--since 1ms"))
     assert (too_short.code, "longer --since" in too_short.err) == (6, True)
+    partial = await site.cli(f"{apply} --participant other")
+    assert "half-done: failed: adding it needs the answers of all participants" in partial.err
     await site.transfer("repeated", 8)
     assert "The alert for lost history ends." in (await site.cli(apply)).err
 

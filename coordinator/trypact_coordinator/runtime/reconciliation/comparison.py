@@ -12,7 +12,7 @@ from trypact_coordinator.core.reconciliation import (
     Difference,
     DifferenceKind,
     difference_of,
-    shows_end,
+    fits_decision,
 )
 from trypact_coordinator.core.transaction import BranchSpec, Decision, Transaction
 from trypact_coordinator.ports import Clock, FenceQuery, FenceRow, Journal, Query
@@ -99,8 +99,7 @@ class Comparer:
             if row.xid not in stored:
                 differences.append(_lost(DifferenceKind.LOST_TRANSACTION, row))
                 continue
-            status = stored[row.xid].status
-            if not status.settled or shows_end(row.kind, row.status, status.decision):
+            if fits_decision(row.kind, row.status, stored[row.xid].status.decision):
                 continue
             for tx in await self._with_xid(row.xid):
                 if tx.branch(row.branch_id) is None:

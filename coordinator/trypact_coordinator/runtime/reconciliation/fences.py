@@ -78,7 +78,11 @@ class Fences:
         self._policy = policy
 
     async def read(
-        self, transactions: Iterable[Transaction], only: str = "", skipped: Collection[str] = ()
+        self,
+        transactions: Iterable[Transaction],
+        only: str = "",
+        skipped: Collection[str] = (),
+        timeout_ms: int = 0,
     ) -> Reading:
         """Read the rows of the transactions' branches, of one participant or all but some."""
         wanted: dict[str, list[tuple[Transaction, Branch]]] = {}
@@ -88,27 +92,32 @@ class Fences:
                 if only in ("", name) and name not in skipped and branch.role is not Role.NOTICE:
                     wanted.setdefault(name, []).append((tx, branch))
         reading = Reading()
-        await asyncio.gather(*(self._read(*each, reading) for each in wanted.items()))
+        await asyncio.gather(*(self._read(*each, reading, timeout_ms) for each in wanted.items()))
         return reading
 
     async def _read(
-        self, participant: str, branches: Sequence[tuple[Transaction, Branch]], reading: Reading
+        self,
+        participant: str,
+        branches: Sequence[tuple[Transaction, Branch]],
+        reading: Reading,
+        timeout_ms: int,
     ) -> None:
         for first in range(0, len(branches), INSPECTED_BRANCHES_MAX):
             part = branches[first : first + INSPECTED_BRANCHES_MAX]
             keys = tuple((tx.xid, branch.spec.id) for tx, branch in part)
-            page = await self.inspect(FenceQuery(participant, keys))
+            page = await self.inspect(FenceQuery(participant, keys), timeout_ms)
             if isinstance(page, Unknown):
                 reading.errors[participant] = page
                 return
             reading.add(part, page, self._clock.now())
 
-    async def inspect(self, query: FenceQuery) -> FencePage | Unknown:
+    async def inspect(self, query: FenceQuery, timeout_ms: int = 0) -> FencePage | Unknown:
         """Send a query to an instance of its participant, and after an error to a second one."""
         page: FencePage | Unknown = _NO_INSTANCE
+        timeout_ms = timeout_ms or self._policy.call_timeout_ms
         endpoints = [self._endpoint(query.participant) for _ in range(_INSTANCES_TRIED_MAX)]
         for endpoint in dict.fromkeys(filter(None, endpoints)):
-            page = await self._transport.inspect(query, endpoint, self._policy.call_timeout_ms)
+            page = await self._transport.inspect(query, endpoint, timeout_ms)
             if isinstance(page, FencePage):
                 break
         return page

@@ -23,6 +23,7 @@ from trypact_coordinator.core.reconciliation import (
     HAS_TRIED,
     decision_shown,
     difference_of,
+    has_stuck_call,
     is_half_done,
 )
 from trypact_coordinator.core.step import lost_transaction
@@ -42,6 +43,9 @@ from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE
 from trypact_coordinator.runtime.reconciliation.fences import Fences, Reading
 from trypact_coordinator.runtime.wait_conditions import exists
+
+# A hung participant must not use up the timeout of the operator's command, 10 s by default.
+_INSPECT_BEFORE_DECISION_MS = 2_000
 
 
 class Outcome(IntEnum):
@@ -111,7 +115,20 @@ class Repairer:
             await asyncio.gather(*(self._apply(tx, reading) for tx in in_doubt))
             if not (cursor := page.next_cursor):
                 break
+        if not is_loaded:
+            await self._pause_stuck_calls()
         self._searched_takeovers = takeovers
+
+    async def _pause_stuck_calls(self) -> None:
+        """Load the transactions that their recovery pauses, so that searches show the pause."""
+        cursor = ""
+        while True:
+            page = await self._journal.find(Query(stuck=True, held=True), cursor, PAGE_SIZE)
+            old = (tx for tx in page.transactions if self._driver.precedes_loss(tx))
+            xids = [tx.xid for tx in old if has_stuck_call(tx)]
+            await asyncio.gather(*(self._driver.request(xid, Idle()) for xid in xids))
+            if not (cursor := page.next_cursor):
+                return
 
     async def _load(self, tx: Transaction) -> Transaction:
         """Return a transaction after its recovery, and store the doubt that this may begin."""
@@ -128,7 +145,8 @@ class Repairer:
         refused: str = "",
     ) -> Transaction:
         rows, results = reading.of(tx), []
-        if not tx.decided and any(decision_shown(*row) is Decision.CONFIRM for row in rows):
+        has_calls = not tx.decided and tx.doubt is not Doubt.PAYLOADS_LOST
+        if has_calls and any(decision_shown(*row) is Decision.CONFIRM for row in rows):
             for branch, fence in rows:
                 if branch.role in VOTING and fence in HAS_TRIED and not branch.tried:
                     # The fence returns the stored result, which the initiator may wait for.
@@ -139,15 +157,15 @@ class Repairer:
         event = Inspected(fences, tuple(results), tuple(lost), refused, audit=audit)
         return await self._driver.request(tx.xid, event)
 
-    async def inspect_if_lost(self, xid: str) -> None:
-        """Read the fences of a lost transaction again, because an operator changes them by hand.
+    async def inspect_if_in_doubt(self, xid: str) -> None:
+        """Read the fences of a transaction in doubt, so that an operator cannot contradict them.
 
         A fence that cannot be read keeps its last known status. Raises UnknownTransaction.
         """
-        tx = await self._driver.wait(xid, exists)
-        if tx.doubt is Doubt.PAYLOADS_LOST:
-            rows = (await self._fences.read([tx])).of(tx)
-            await self._driver.request(xid, Inspected(tuple((b.spec.id, f) for b, f in rows)))
+        tx = await self._load(await self._driver.wait(xid, exists))
+        if tx.is_in_doubt:
+            reading = await self._fences.read([tx], timeout_ms=_INSPECT_BEFORE_DECISION_MS)
+            await self._apply(tx, reading)
 
     async def resolve(
         self, xid: str, lost_branches: Sequence[tuple[str, str]], audit: AuditEntry
@@ -171,6 +189,10 @@ class Repairer:
         before = await self._driver.wait(xid, exists)
         reading = await self._fences.read([before])
         tx = await self._apply(before, reading, lost, audit)
+        if lacking := [each for each in lost if tx.branch(each.spec.id) is None]:
+            ids = ", ".join(each.spec.id for each in lacking)
+            why = f"the journal lacks the branches {ids}, which it can add only after the decision"
+            return Repaired(Outcome.PENDING, why)
         if tx.stuck:
             return Repaired(Outcome.STUCK)
         if tx.decided and not before.decided:
@@ -207,6 +229,9 @@ class Repairer:
         found = next((difference_of(tx, *row) for row in reading.of(own)), None)
         if not (found and found.replays and found.replays[0].operation is operation):
             return Repaired(Outcome.UNCHANGED)
+        # An operator may be correcting the branch by hand.
+        if tx.paused and branch.state not in SETTLED:
+            return Repaired(Outcome.PENDING, "it is paused; resume it, or skip the branch")
         await self._journal.audit.write(audit)
         match await self._fences.call(tx, branch, operation):
             case Ok():

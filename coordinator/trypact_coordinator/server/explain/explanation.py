@@ -444,12 +444,16 @@ def _advice_undecided(tx: Transaction, command: str, repair: str) -> str:
 
 def _dispute(tx: Transaction) -> Iterator[str]:
     """Describe how the fences differ from the journal, and how an operator resolves that."""
-    yield f"An operator is needed, because {dispute(tx)}. Branch {both_sides(tx)}."
-    voting = " ".join(branch.spec.id for branch in _voting_branches(tx))
-    decide = (
-        f"run `trypact tx confirm {tx.xid} {voting} --reason ...` or `trypact tx cancel {tx.xid} "
-        "--reason ...`"
-    )
+    sides = f" Branch {both_sides(tx)}." if tx.branches else ""
+    yield f"An operator is needed, because {dispute(tx)}.{sides}"
+    if tx.is_in_doubt and (tx.spec.interactive or tx.doubt is Doubt.PAYLOADS_LOST):
+        yield (
+            "It may have had further branches. `trypact reconcile -o wide` lists those that have "
+            "reached a participant; run it before and after the decision."
+        )
+    ids = " ".join(branch.spec.id for branch in _non_deliveries(tx))
+    confirm = f"`trypact tx confirm {tx.xid} {ids} --reason ...` or " if ids else ""
+    decide = f"run {confirm}`trypact tx cancel {tx.xid} --reason ...`"
     match tx.doubt:
         case Doubt.NOT_INSPECTED:
             yield (
