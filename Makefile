@@ -94,6 +94,8 @@ soak: .venv/.dev ## Run the faults, loads and simulations that last minutes
 	@$(PYTHON_IN_VENV) -m tests.model --branches 4
 	@$(PYTHON_IN_VENV) -m tests.sim --count 4000
 	@$(PYTHON_IN_VENV) -m tests.sim --cluster --count 1000
+	@$(PYTHON_IN_VENV) -m tests.sim --lost-commits --count 1000
+	@$(PYTHON_IN_VENV) -m tests.sim --restore --count 1000
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600
 	@$(PYTHON_IN_VENV) -m tests.cluster --seconds 600 --shop
 	@$(PYTHON_IN_VENV) -m tests.cluster --journal galera --seconds 600

@@ -64,7 +64,10 @@ class LostHistoryModel(Model):
         for answering in product(answers, repeat=len(ids)):
             read = [id_ for id_, has_answered in zip(ids, answering, strict=True) if has_answered]
             fences = tuple((id_, STATUS[world.fences[self.index[id_]]]) for id_ in read)
-            yield from self.steps(world, Inspected(fences), f"inspect {read}")
+            results = tuple((id_, b"") for id_ in read)
+            yield from self.steps(world, Inspected(fences, results), f"inspect {read}")
+            if False in answers:
+                yield from self.steps(world, Inspected(fences), f"inspect {read} without results")
 
     def steps(self, world: World, event: Event, label: str) -> Iterator[tuple[str, World]]:
         # An initiator does not contradict the decision that it has requested.

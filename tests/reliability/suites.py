@@ -22,7 +22,6 @@ from tests.repo_rules.repository import ROOT
 from tests.shop_sim.runner import run_seeds
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.lost_commits import LostCommits
-from tests.sim.oracle import OracleFailed
 from tests.sim.simulation import Simulation, run_seed
 
 _DATABASES = {
@@ -90,20 +89,13 @@ def simulation(extent: Extent) -> Table:
 
 
 def _simulate(kind: type[Simulation], seeds: int) -> Iterator[str]:
-    jobs = virtual_us = violations = 0
+    """Return the figures of a row. Raises OracleFailed at the first violation."""
+    jobs = virtual_us = 0
     for seed in range(1, seeds + 1):
-        try:
-            run = run_seed(seed, kind)
-        except OracleFailed as error:
-            # The documented risk of an asynchronous standby. Every other violation is a bug.
-            if kind is not LostCommits or not str(error).startswith("R9"):
-                raise
-            print(error, flush=True)
-            violations += 1
-        else:
-            jobs += len(run.jobs)
-            virtual_us += run.loop.now_us
-    yield from (f"{seeds:,}", f"{jobs:,}", f"{virtual_us / 3.6e9:.1f}", str(violations))
+        run = run_seed(seed, kind)
+        jobs += len(run.jobs)
+        virtual_us += run.loop.now_us
+    yield from (f"{seeds:,}", f"{jobs:,}", f"{virtual_us / 3.6e9:.1f}", "0")
 
 
 def shop_simulation(extent: Extent) -> Table:

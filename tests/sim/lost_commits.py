@@ -4,12 +4,15 @@ The decisions that were lost may have reached callers and participants. The rest
 must not decide otherwise. In the end each transaction is atomic, or stuck for an operator.
 """
 
+from trypact.testing.crashable_coordinator import CoordinatorCrashed
+from trypact_coordinator.core.errors import TryUnsettled
 from trypact_coordinator.core.transaction import Decision, Doubt, Kind, Operation, Transaction
 from trypact_coordinator.ports import Write
 
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.oracle import Key, Oracle
 from tests.sim.restores import reconcile
+from tests.sim.workload import Job
 
 # The commits of this time are lost, at most.
 _LOST_US_MAX = 300_000
@@ -26,6 +29,12 @@ class LostCommitsOracle(Oracle):
     # Those that one run of the initiator commits, and another one rolls back. If the first request
     # is lost without a trace, the second one decides.
     disputed: frozenset[str] = frozenset()
+
+    # Those without any record after the failover. A repeated request begins them anew, and its
+    # deadline can cancel them after a Confirm. They must then become stuck.
+    forgotten: frozenset[str] = frozenset()
+    # Those of them whose Cancel a fence has refused.
+    contradicted: frozenset[str] = frozenset()
 
     # Those that were decided and stuck after the failover, until their next record. An operator may
     # have skipped the branch in a lost record.
@@ -58,9 +67,17 @@ class LostCommitsOracle(Oracle):
         elif tx.decided:
             self.on_decision(tx.xid, tx.decision)
 
+    def on_refused_decision(self, key: Key, operation: Operation, row: object) -> None:
+        if key[0] in self.forgotten and operation is Operation.CANCEL:
+            self.contradicted |= {key[0]}
+        else:
+            super().on_refused_decision(key, operation, row)
+
     def on_decision(self, xid: str, decision: Decision) -> None:
         if xid not in self.lost:
             super().on_decision(xid, decision)
+            return
+        if xid in self.forgotten and decision is Decision.CANCEL:
             return
         before = self.reported_decisions.setdefault(xid, decision)
         self.check(
@@ -93,6 +110,7 @@ class LostCommits(ClusterSimulation):
         store.report_loss("the standby lacked the latest commits")
         changed = [xid for xid, row in written.items() if store.transactions.get(xid) != row]
         self.oracle.lost = frozenset(changed)
+        self.oracle.forgotten = frozenset(written.keys() - store.transactions.keys())
         self.oracle.suspended = frozenset(tx.xid for tx in self.rows() if not tx.decided)
         self.oracle.held = frozenset(tx.xid for tx in self.rows() if tx.decided and tx.stuck)
         endings = {(job.spec.xid, job.ending) for job in self.jobs}
@@ -102,10 +120,19 @@ class LostCommits(ClusterSimulation):
         for process in self.processes:
             process.crash("after a failover")
 
+    async def _interact(self, job: Job) -> None:
+        try:
+            await super()._interact(job)
+        except TryUnsettled:
+            # A doubt has begun while the request was queued, so the client repeats it.
+            raise CoordinatorCrashed from None
+
     def _is_stuck_on_poisoned_site(self, xid: str) -> bool:
         """Whether an operator has to decide a transaction."""
         tx = self.oracle.durable(xid)
-        needs_operator = tx is not None and tx.doubt is Doubt.NO_EVIDENCE
+        needs_operator = tx is not None and (
+            tx.doubt is Doubt.NO_EVIDENCE or (xid in self.oracle.contradicted and bool(tx.stuck))
+        )
         return needs_operator or super()._is_stuck_on_poisoned_site(xid)
 
     async def _check_closed_reported(self) -> None:

@@ -281,6 +281,10 @@ class Oracle:
                     branch.result == first, "I5", f"{key} has another result than the first one"
                 )
 
+    def on_refused_decision(self, key: Key, operation: Operation, row: object) -> None:
+        """Fail, because a fence has refused a Confirm or Cancel."""
+        self.check(False, "I4", f"{operation.name} of {key} met {row}")
+
     def on_decision(self, xid: str, decision: Decision) -> None:
         """Check a decision that was returned to a caller, as an outcome or an error."""
         durable = self.durable(xid)

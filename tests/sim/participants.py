@@ -75,8 +75,8 @@ class Site:
             new = rules.new_row(request, now_us=0)
             self.fence[key] = Row(new.action, new.kind, Status(new.status), new.result, new.reason)
         answer = self._commit(key, outcome)
-        if call.operation in (Operation.CONFIRM, Operation.CANCEL):
-            self.oracle.check(answer == Ok(), "I4", f"{call.operation.name} of {key} met {row}")
+        if call.operation in (Operation.CONFIRM, Operation.CANCEL) and answer != Ok():
+            self.oracle.on_refused_decision(key, call.operation, row)
         return answer
 
     def complete(self, call: Call) -> Answer | None:

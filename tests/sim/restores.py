@@ -70,12 +70,12 @@ class RestoredParticipant(Simulation):
         super()._check_end_state()
         site, oracle = self._site, self.oracle
         oracle.check(not await reconcile(self), "restore", "a difference without a restore")
-        expected = self._effects(site)
+        expected, rows = self._effects(site), len(site.fence)
         self.note(f"{site.name}: restored")
         vars(site).update(self._backup)
         # Its handlers now run again, for transactions that are closed.
         oracle.on_effect = lambda *_: None
-        for _ in range(len(expected) + 1):
+        for _ in range(rows + 1):
             if not (await reconcile(self))[Outcome.PENDING]:
                 break
             # The site completes its pending Tries.

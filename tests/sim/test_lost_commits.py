@@ -20,6 +20,19 @@ def test_lost_commits_are_repaired_or_stuck(simulation: type[Simulation], first:
         run_seed(seed, simulation)
 
 
+@pytest.mark.parametrize(
+    ("simulation", "seed"),
+    [
+        pytest.param(LostCommits, 391, id="result of a pivot"),
+        pytest.param(LostCommits, 885, id="repeated request is cancelled"),
+        pytest.param(LostCommits, 1675, id="doubt begins during a request"),
+        pytest.param(RestoredParticipant, 999, id="replayed Try is pending"),
+    ],
+)
+def test_rare_losses_are_repaired_or_stuck(simulation: type[Simulation], seed: int):
+    run_seed(seed, simulation)
+
+
 def test_simulator_detects_a_decision_from_the_journal_alone(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(step, "_begin_doubt", lambda draft: None)
     assert_detected("R9: ", simulation=LostCommits)

@@ -442,6 +442,40 @@ async def test_failed_pivot_cancels_after_a_loss(site: Site) -> None:
 
 
 @on_virtual_time
+async def test_lost_confirm_waits_for_the_result_of_a_try(site: Site) -> None:
+    tx = await site.lose_answer_of_pivot(a=F.TRIED, b=F.TRIED)
+    assert tx.doubt is Doubt.NOT_INSPECTED
+    assert "does not return the result of its Try" in explain(tx, T0)
+    with pytest.raises(AlreadyConfirmed, match="the fences show"):
+        await site.coordinator.run_operator_command("x", DecideCommand("ada", "?", Decision.CANCEL))
+
+    site.answers["b"] = Ok(b"receipt")
+
+    tx = await site.after(15)
+    assert (tx.decision, tx.branches[1].result) == (Decision.CONFIRM, b"receipt")
+
+
+@on_virtual_time
+async def test_repeated_request_follows_the_fences_when_its_reservation_has_expired(
+    site: Site,
+) -> None:
+    await site.execute("x")
+    await site.lose({})
+    site.answers["a"] = Ok(b"seat", expires_at_us=T0)
+    site.rows |= {("confirmed", "a"): F.CONFIRMED, ("undecided", "a"): F.TRIED}
+    site.rows |= {(xid, "b"): F.TRIED for xid in ("confirmed", "undecided")}
+    site.rows["half", "a"] = F.TRIED
+
+    for xid in ("confirmed", "undecided", "half"):
+        await site.coordinator.execute(Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.BEGUN)
+    await site.after(15)
+
+    assert (await site.coordinator.get("confirmed")).decision is Decision.CONFIRM
+    assert (await site.coordinator.get("undecided")).doubt is Doubt.NO_EVIDENCE
+    assert (await site.coordinator.get("half")).decision is Decision.CANCEL
+
+
+@on_virtual_time
 async def test_operator_cancels_in_doubt_when_the_pivot_has_no_inspect(site: Site) -> None:
     site.errors["b"] = Unknown("no Inspect", Failure.NO_HANDLER)
     assert (await site.lose_answer_of_pivot(a=F.TRIED)).doubt is Doubt.NOT_INSPECTED

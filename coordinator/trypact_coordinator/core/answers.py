@@ -37,6 +37,7 @@ from trypact_coordinator.core.transaction import (
     CancelCause,
     Cancellation,
     Decision,
+    Doubt,
     Entry,
     EntryKind,
     Failure,
@@ -95,6 +96,10 @@ def _ok(draft: Draft, index: int, branch: Branch, operation: Operation, answer: 
     draft.entries.append(Entry(draft.now, ANSWERED, branch.spec.id, operation, OK))
     if answer.expires_at_us and branch.role in CANCELLABLE and not draft.tx.decided:
         _shorten_deadline(draft, branch, answer.expires_at_us)
+        # The reservation is from an earlier run that the journal has lost, with its decision.
+        if draft.policy.lost_epoch and answer.expires_at_us <= draft.tx.created_at:
+            draft.update(doubt=Doubt.NOT_INSPECTED)
+            draft.write_forced()
     draft.write_late_result()
 
 

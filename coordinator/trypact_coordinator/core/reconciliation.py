@@ -45,7 +45,7 @@ _F, _B = FenceStatus, BranchState
 _CONFIRM_BEGUN = frozenset({_F.CONFIRM_PENDING, _F.CONFIRMED})
 _CANCEL_BEGUN = frozenset({_F.CANCEL_PENDING, _F.CANCELLED})
 # The Try has succeeded, and is not undone.
-HAS_TRIED = _CONFIRM_BEGUN | {_F.TRIED}
+_HAS_TRIED = _CONFIRM_BEGUN | {_F.TRIED}
 _NOT_TRIED_YET = frozenset({_F.MISSING, _F.TRY_PENDING})
 _DELIVERED_AFTER = {DeliverOn.CONFIRM: Decision.CONFIRM, DeliverOn.CANCEL: Decision.CANCEL}
 
@@ -257,8 +257,18 @@ def _note_fence(draft: Draft, index: int, fence: FenceStatus) -> None:
         draft.write_forced()
 
 
+def lacks_result(branch: Branch, fence: FenceStatus | None) -> bool:
+    """Whether only the fence has the result of a branch's Try."""
+    return branch.role in VOTING and fence in _HAS_TRIED and not branch.tried
+
+
 def _recover_decision(draft: Draft, results: Mapping[str, bytes]) -> None:
     verdict = _verdict(draft)
+    # The initiator would receive an empty result. The next inspection repeats the Try.
+    if verdict is Decision.CONFIRM and any(
+        lacks_result(b, b.fence) and b.spec.id not in results for b in draft.branches
+    ):
+        verdict = Doubt.NOT_INSPECTED
     if verdict is Decision.CONFIRM:
         assume_tried(draft, results)
         draft.decide(Decision.CONFIRM)
@@ -294,7 +304,7 @@ def _verdict(draft: Draft) -> Decision | Doubt:
 
 
 def proven_decision(tx: Transaction) -> Decision | None:
-    """Return the decision that the fences of a lost transaction show; None for neither or both."""
+    """Return the decision that the fences of a transaction show; None for neither or both."""
     # The fence of a delivery does not store after which decision it was due.
     shown = {decision_shown(b, b.fence) for b in tx.branches if b.fence and b.role in VOTING}
     shown.discard(None)

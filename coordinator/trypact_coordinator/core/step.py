@@ -457,7 +457,7 @@ def _decide_command(draft: Draft, event: DecideCommand) -> None:
     if draft.tx.decided:
         raise NothingToChange
     doubt = draft.tx.doubt
-    if doubt is Doubt.PAYLOADS_LOST:
+    if doubt in (Doubt.PAYLOADS_LOST, Doubt.NOT_INSPECTED):
         _require_agreeing_fences(draft.tx, event.decision)
     if event.decision is Decision.CONFIRM and draft.tx.is_in_doubt:
         assume_tried(draft, {})

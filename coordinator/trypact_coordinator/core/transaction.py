@@ -128,7 +128,7 @@ class FenceStatus(IntEnum):
 class Doubt(IntEnum):
     """What the fences show of an undecided transaction whose decision the journal may have lost."""
 
-    # A fence could not be read yet.
+    # A fence, or the result of a Try that it stores, could not be read yet.
     NOT_INSPECTED = 1
     # They show no decision, and neither the deadline nor a budget can have cancelled it. It
     # continues, but only its initiator, a refusal or an operator can cancel it.

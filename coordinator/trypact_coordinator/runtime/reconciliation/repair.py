@@ -20,16 +20,15 @@ from trypact_coordinator.core.events import (
 )
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.reconciliation import (
-    HAS_TRIED,
     decision_shown,
     difference_of,
     has_stuck_call,
     is_half_done,
+    lacks_result,
 )
 from trypact_coordinator.core.step import lost_transaction
 from trypact_coordinator.core.transaction import (
     SETTLED,
-    VOTING,
     Branch,
     BranchSpec,
     Decision,
@@ -148,7 +147,7 @@ class Repairer:
         has_calls = not tx.decided and tx.doubt is not Doubt.PAYLOADS_LOST
         if has_calls and any(decision_shown(*row) is Decision.CONFIRM for row in rows):
             for branch, fence in rows:
-                if branch.role in VOTING and fence in HAS_TRIED and not branch.tried:
+                if lacks_result(branch, fence):
                     # The fence returns the stored result, which the initiator may wait for.
                     answer = await self._fences.call(tx, branch, Operation.TRY)
                     if isinstance(answer, Ok):

@@ -9,7 +9,7 @@ from collections.abc import Container, Iterator
 from trypact.protocol.connection_faults import HTTP_PARTICIPANT, PARTICIPANT, Fault
 
 from trypact_coordinator.core.policy import SECOND
-from trypact_coordinator.core.reconciliation import final_status
+from trypact_coordinator.core.reconciliation import final_status, proven_decision
 from trypact_coordinator.core.sentences import both_sides, cancel_reason, dispute
 from trypact_coordinator.core.state_machine import operation_of_branch
 from trypact_coordinator.core.transaction import (
@@ -455,6 +455,12 @@ def _dispute(tx: Transaction) -> Iterator[str]:
     confirm = f"`trypact tx confirm {tx.xid} {ids} --reason ...` or " if ids else ""
     decide = f"run {confirm}`trypact tx cancel {tx.xid} --reason ...`"
     match tx.doubt:
+        case Doubt.NOT_INSPECTED if proven_decision(tx):
+            yield (
+                "What to do: the fences show a Confirm, but a participant does not return the "
+                "result of its Try. The transaction continues when it does. To continue with an "
+                f"empty result, run `trypact tx confirm {tx.xid} {ids} --reason ...`."
+            )
         case Doubt.NOT_INSPECTED:
             yield (
                 "What to do: start the participants whose state is not known. The transaction then "
