@@ -53,13 +53,17 @@ async def copy(source: str, target: str, owner: str) -> RowCounts:
     """
     async with opened(source, owner) as (original, term), opened(target, owner, create=True):
         await _require_consistent(source)
-        async with _session(source) as old, _session(target) as new:
+        async with _session(target) as new:
             if any(astuple(await _count(new))):
                 why = f"the journal {hide_secrets(target)} is not empty"
                 raise InvalidArgument("TO", why, "an empty database")
-            await _copy_rows(source, old, new)
+            await _copy_transactions(source, new)
+            # Only now, because the server would end a session that has been idle meanwhile.
+            async with _session(source) as old:
+                await _copy_rows(old, new)
+                expected = await _count(old)
             await new.write("copy_term", [asdict(term)])
-            expected, copied = await _count(old), await _count(new)
+            copied = await _count(new)
             if copied != expected:
                 raise JournalUnavailable(f"the copy would have {copied} instead of {expected}")
             if original.cluster:
@@ -85,7 +89,7 @@ async def _count(session: Session) -> RowCounts:
     return RowCounts(*(await session.fetch("count_rows", {}))[0])
 
 
-async def _copy_rows(source: str, old: Session, new: Session) -> None:
+async def _copy_transactions(source: str, new: Session) -> None:
     page: list[dict[str, Any]] = []
     async with aclosing(backend(source).read(source)) as content:
         async for item in content:
@@ -95,6 +99,10 @@ async def _copy_rows(source: str, old: Session, new: Session) -> None:
                 await new.write("copy_transaction", page)
                 page = []
     await new.write("copy_transaction", page)
+
+
+async def _copy_rows(old: Session, new: Session) -> None:
+    """Copy the outcomes, the objects and the audit log."""
     after = ""
     while rows := await old.fetch("outcomes_after", {"after": after, "limit": _PAGE_SIZE}):
         await new.write("copy_outcome", [asdict(OutcomeRow(*row)) for row in rows])

@@ -27,6 +27,7 @@ from trypact_coordinator.journal.mysql.cluster import _HEARTBEATS_IN_QUERY
 from trypact_coordinator.journal.mysql.connection import _ATTEMPTS_MAX
 from trypact_coordinator.journal.mysql.database import SQL, unsafe_settings
 from trypact_coordinator.journal.mysql.journal import MysqlJournal
+from trypact_coordinator.journal.mysql.maintenance import MysqlSession
 from trypact_coordinator.journal.mysql.search import _STEPS_MAX
 from trypact_coordinator.journal.sql_journal import Pool
 from trypact_coordinator.journal_conformance import takeover
@@ -297,6 +298,24 @@ async def test_command_fails_when_a_coordinator_has_started_during_its_pause(
     with pytest.raises(JournalLocked, match="could not renew its lock"):
         await copying.copy(url, target, "journal copy")
     assert execute(target, "SELECT count(*) FROM objects") == [(0,)]
+
+
+async def test_copy_leaves_no_transaction_idle_on_postgres(
+    postgres_url: str, mariadb_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server would end it after 60 s, so that no large journal could be copied."""
+    sessions = "SELECT state FROM pg_stat_activity WHERE datname = current_database()"
+    write_rows, states = MysqlSession.write, list[Any]()
+
+    async def observed(session: MysqlSession, query: str, rows: Any) -> None:
+        if query == "copy_transaction":
+            states.extend(execute(postgres_url, sessions))
+        await write_rows(session, query, rows)
+
+    monkeypatch.setattr(MysqlSession, "write", observed)
+    await copying.copy(postgres_url, mariadb_url, "journal copy")
+    assert states
+    assert ("idle in transaction",) not in states
 
 
 async def test_first_migration_continues_after_a_failure(url: str) -> None:
