@@ -330,6 +330,22 @@ async def test_first_migration_continues_after_a_failure(url: str) -> None:
 # ---------------------------------------------------------------- failovers
 
 
+async def test_loss_is_detected_when_the_connection_survives_a_restore(
+    journal: MysqlJournal, url: str
+) -> None:
+    await journal.cluster.renew()
+    ((writes,),) = execute(url, "SELECT writes FROM coordinators")
+    await journal.append([write(created("lost"))])
+    execute(url, "DELETE FROM transactions")
+    execute(url, f"UPDATE coordinators SET writes = {writes}")
+
+    with pytest.raises(OwnershipLost, match="lacks the last commit of coordinator 'me'"):
+        await journal.append([write(created("x"))])
+    await journal.close()
+    assert "lost history" in (await journal.open("me")).loss
+    assert (await journal.append([write(created("x"))])).statuses == APPLIED
+
+
 @pytest.mark.soak
 @pytest.mark.mariadb
 @pytest.mark.parametrize("has_other", [False, True])

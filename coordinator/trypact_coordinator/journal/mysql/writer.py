@@ -37,7 +37,8 @@ class MysqlWriter(Writer):
 
     def __init__(self, database: MysqlDatabase, *, moved: bool, exclusive: bool) -> None:
         super().__init__(database, moved=moved, exclusive=exclusive)
-        self._commits = 0
+        # The numbers of the last commit that was sent, and of the last one that has succeeded.
+        self._commits = self._acknowledged = 0
         self._lock = AsyncExitStack()
 
     @property
@@ -47,14 +48,20 @@ class MysqlWriter(Writer):
 
     async def with_lease(self, work: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
         self._commits += 1
-        parameters = {"lease_epoch": self.epoch, "number": self._commits}
+        number, acknowledged = self._commits, self._acknowledged
+        parameters = {"lease_epoch": self.epoch, "number": number, "acknowledged": acknowledged}
         try:
-            return await self.connection.atomically(
+            result = await self.connection.atomically(
                 work, statements_of(SQL["write_lease"], parameters)
             )
         except NoLease:
             lease = await self.run_named("read_lease", id=self._id)
+        else:
+            self._acknowledged = number
+            return result
         if lease and lease[0][0]:
+            if await self.run_named("lacks_commit", acknowledged=acknowledged):
+                await self.report_loss(f"it lacks the last commit of coordinator {self._owner!r}")
             # A Galera node reports a conflict too if it has lost its quorum during the commit.
             await self.connection.close()
             raise JournalUnavailable(
@@ -93,6 +100,7 @@ class MysqlWriter(Writer):
         if not self._exclusive:
             await lock.require_unlocked(self.connection)
         ended = [epoch for (epoch,) in await self.run_named("ended_heartbeats", batch=self.batch)]
+        self._acknowledged = 0
         held = [(shard, self.epoch) for shard in shards]
         await self.run_named("join", **member, ended=ended, shards=held)
         await self._take_free_shards(None)

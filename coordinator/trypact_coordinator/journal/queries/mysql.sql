@@ -10,8 +10,13 @@
 -- applied twice, or after a later one. A former primary that is read-only still accepts the writes
 -- of an administrator. The subquery fails without a changed row, which ends the query.
 UPDATE coordinators SET writes = %(number)s
-WHERE epoch = %(lease_epoch)s AND writes < %(number)s AND concat(@@read_only) IN ('0', 'OFF');
+WHERE epoch = %(lease_epoch)s AND writes >= %(acknowledged)s AND writes < %(number)s
+    AND concat(@@read_only) IN ('0', 'OFF');
 SET @lease = (SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE row_count() = 0);
+
+-- name: lacks_commit
+-- A restore, or a proxy that moves the session to a replica, need not close the connection.
+SELECT 1 FROM coordinators WHERE epoch = %(lease_epoch)s AND writes < %(acknowledged)s;
 
 -- name: stored_writes
 SELECT xid, version, epoch, write_id FROM transactions FORCE INDEX (PRIMARY)
