@@ -157,6 +157,8 @@ async def test_journal_works_with_hostile_defaults_and_rejects_oversized_records
         "default-storage-engine": "MyISAM",
         "character-set-server": "latin1",
         "max-allowed-packet": "256K",
+        "innodb-default-row-format": "compact",
+        "idle-transaction-timeout": "600",
     }
     server = await asyncio.to_thread(MariaDbServer, defaults)
     try:
@@ -170,6 +172,7 @@ async def test_journal_works_with_hostile_defaults_and_rejects_oversized_records
         batch = [*records, created("large", branches=(large,))]
         statuses = (await journal.append(list(map(write, batch)))).statuses
         found = await journal.find(Query(name=odd, label=("k", odd)), "", 9)
+        ((idle_s,),) = await journal._writer.run(b"SELECT @@idle_transaction_timeout", None)
         # The journal's user is an administrator, whose writes the server would still accept.
         server.execute("SET GLOBAL read_only = 1")
         with pytest.raises(JournalUnavailable, match="is read-only, not the primary"):
@@ -181,6 +184,20 @@ async def test_journal_works_with_hostile_defaults_and_rejects_oversized_records
     assert statuses == (*APPLIED, *APPLIED, WriteStatus.REJECTED)
     assert found.transactions == tuple(record.transaction for record in records)
     assert "set max_allowed_packet=64M" in [line.get("remedy") for line in logged]
+    assert idle_s == 0
+
+
+async def test_session_commits_when_init_connect_turns_autocommit_off(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server runs `init_connect` after the handshake, but not for the tests' administrator."""
+    describe = SQL["describe_server"].replace(b"SET ", b"SET autocommit = 0, ", 1)
+    monkeypatch.setitem(SQL, "describe_server", describe)
+    await maintenance.mark_restored(url, "journal mark-restored")
+    assert execute(url, "SELECT count(*) FROM coordinators") == [(0,)]
+    assert execute(url, "SELECT locked_by FROM term") == [("",)]
+    await maintenance.prune(url, "journal prune", 0)
+    assert execute(url, "SELECT count(*) FROM coordinators") == [(0,)]
 
 
 # ---------------------------------------------------------------- locks

@@ -157,7 +157,8 @@ class MysqlConnection(Connection):
         return rows
 
     async def apply(self, migration: Migration) -> None:
-        options = f"ENGINE = InnoDB, CHARSET = utf8mb4, COLLATE = {self.collation}"
+        # Older row formats limit a key to 767 bytes.
+        options = f"ENGINE InnoDB, ROW_FORMAT DYNAMIC, CHARSET utf8mb4, COLLATE {self.collation}"
         await self.run(migration.sql.replace("{table_options}", options).rstrip().encode())
         await self.run_named("create_term", journal_id=token_hex(16), incarnation=token_hex(16))
         await self.run_named("record_migration", version=migration.version, name=migration.name)

@@ -37,9 +37,16 @@ _NO_FREE_CONNECTION = (1040, 1203, 1226)
 # The server's defaults must not change the meaning of a query. Each is set if the server has it.
 _SESSION = {
     "sql_mode": "'ANSI_QUOTES,STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
+    # The driver does not see a change by `init_connect`.
+    "autocommit": 1,
     "sql_safe_updates": 0,
+    "sql_big_selects": 1,
     "completion_type": "'NO_CHAIN'",
     "wait_timeout": IDLE_S_MAX,
+    # In MariaDB these replace the short `wait_timeout` of a commit.
+    "idle_transaction_timeout": 0,
+    "idle_write_transaction_timeout": 0,
+    "idle_readonly_transaction_timeout": 0,
     "lock_wait_timeout": 60,
     "max_statement_time": 60,
     "max_execution_time": 60_000,
