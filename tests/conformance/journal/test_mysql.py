@@ -81,6 +81,7 @@ async def open_error(url: str, error: type[Exception] = JournalUnavailable) -> s
     ("rest", "problem"),
     [
         ("db", "names no database"),
+        ("db?ssl_ca=/etc/ca.pem", "names no database"),
         ("db:99999/journal", "out of range"),
         ("db/journal?sslmode=require", "'sslmode' is unknown"),
         ("db/journal?ssl=false", "can only be 'true'"),

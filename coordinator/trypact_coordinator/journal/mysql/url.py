@@ -29,7 +29,7 @@ def parse_url(url: str) -> MysqlUrl:
     credentials, _, hosts = authority.rpartition("@")
     user, _, password = credentials.partition(":")
     database, _, query = rest.partition("?")
-    if not database:
+    if not database or "?" in authority:
         raise invalid_url(url, "names no database", _ALLOWED)
     options = dict(parse_qsl(query, keep_blank_values=True))
     arguments: dict[str, Any] = {
