@@ -134,6 +134,15 @@ class PostgresServer:
             cursor = connection.execute(statement.encode())
             return cursor.fetchall() if cursor.description else []
 
+    def dump(self, url: str) -> bytes:
+        """Return a backup of a database."""
+        return subprocess.check_output([self._binaries / "pg_dump", "--format=custom", url])
+
+    def restore(self, url: str, backup: bytes) -> None:
+        """Replace the tables of a database in one commit, so that its sessions continue."""
+        command = [self._binaries / "pg_restore", "--single-transaction", "--clean", "-d", url]
+        subprocess.run(command, input=backup, check=True)
+
     def start(self) -> None:
         """Start the server, on its previous port if it had one."""
         for _ in range(_STARTS_MAX):

@@ -13,6 +13,7 @@ from trypact_coordinator.core.errors import (
     InvalidArgument,
     JournalLocked,
     JournalUnavailable,
+    OwnershipLost,
 )
 from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import BranchSpec, Kind
@@ -588,3 +589,18 @@ async def test_journal_continues_on_the_promoted_server_of_its_url() -> None:
         await journal.close()
         primary.remove()
         standby.remove()
+
+
+async def test_loss_is_detected_when_the_connection_survives_a_restore(
+    journal: PostgresJournal, postgres_server: PostgresServer, postgres_url: str
+) -> None:
+    await journal.cluster.renew()
+    backup = postgres_server.dump(postgres_url)
+    await journal.append([write(created("lost"))])
+    await journal.cluster.renew()
+    postgres_server.restore(postgres_url, backup)
+
+    with pytest.raises(OwnershipLost, match="lacks the durable batch"):
+        await journal.cluster.renew()
+    await journal.close()
+    assert "lost history" in (await journal.open("me")).loss

@@ -33,12 +33,15 @@ class SqlCluster(ABC):
         """Delete the shards that were taken over and have no open transaction; return them."""
 
     async def renew(self, health: Health | None = None) -> Sequence[Member]:
-        number = self._writer.latest_batch + 1
+        last, number = self._writer.batch, self._writer.latest_batch + 1
         parameters = {"number": number, "health": msgpack.encode(health or Health())}
         rows = await self._run_with_lease("renew", parameters)
         if not rows:
             raise await self._writer.lease_error()
         members = [_member(row) for row in rows]
+        # A restore in one commit does not close the connection, so no reconnect detects it.
+        if any(each.epoch == self._writer.epoch and each.heartbeat < last for each in members):
+            await self._writer.report_loss(f"it lacks the durable batch {last}")
         self._writer.on_heartbeats(number, members)
         return members
 
