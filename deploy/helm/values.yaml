@@ -9,7 +9,8 @@ image:
 
 replicas: 3
 
-# The key `url` of this Secret has the URL of the journal, which all coordinators share.
+# The key `url` of this Secret has the URL of the journal, which all coordinators share. Further
+# keys, such as the certificate of the database's authority, are files in /run/trypact/journal.
 journalSecret: trypact-journal
 # The key `token` has at least 32 random characters. The first start makes them the token `admin`,
 # so that every call needs a token.

@@ -158,6 +158,7 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: admin, mountPath: /run/trypact/admin, readOnly: true}
+            - {name: journal, mountPath: /run/trypact/journal, readOnly: true}
       volumes:
         - name: tmp
           emptyDir: {}
@@ -167,3 +168,5 @@ spec:
             secretName: "trypact-admin-token"
             items: [{key: token, path: token}]
             defaultMode: 288
+        - name: journal
+          secret: {secretName: "trypact-journal", defaultMode: 288}

@@ -24,6 +24,17 @@ def test_coordinator_manifest_is_generated_from_the_chart() -> None:
     assert stored == list(load(template("--no-hooks").stdout)), "run `make manifest`"
 
 
+@pytest.mark.parametrize("kind", ["StatefulSet", "Job"])
+def test_chart_mounts_the_secret_of_the_journal(kind: str) -> None:
+    documents = YAML(typ="safe").load_all(template("--set=journalSecret=database").stdout)
+    (pod,) = (each["spec"]["template"]["spec"] for each in documents if each["kind"] == kind)
+    mounts = {each["mountPath"]: each["name"] for each in pod["containers"][0]["volumeMounts"]}
+    secrets = {each["name"]: each.get("secret") for each in pod["volumes"]}
+
+    mounted = secrets[mounts["/run/trypact/journal"]]
+    assert mounted == {"secretName": "database", "defaultMode": 0o440}
+
+
 @pytest.mark.parametrize("manifest", ["coordinator.yaml", "participant.yaml"])
 def test_manifest_has_the_image_of_this_version(manifest: str) -> None:
     text = (ROOT / "deploy/kubernetes" / manifest).read_text()

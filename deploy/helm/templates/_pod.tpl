@@ -48,3 +48,13 @@ securityContext:
 {{ toYaml . }}
 {{- end }}
 {{- end }}
+
+{{/* The journal's URL can name further keys of its Secret as files, such as a certificate. */}}
+{{- define "trypact.journalMount" -}}
+- {name: journal, mountPath: /run/trypact/journal, readOnly: true}
+{{- end }}
+
+{{- define "trypact.journalVolume" -}}
+- name: journal
+  secret: {secretName: {{ quote .Values.journalSecret }}, defaultMode: 288}
+{{- end }}

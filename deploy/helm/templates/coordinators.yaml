@@ -83,6 +83,7 @@ spec:
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             - {name: admin, mountPath: /run/trypact/admin, readOnly: true}
+            {{- include "trypact.journalMount" . | nindent 12 }}
             {{- if $tls }}
             - {name: tls, mountPath: /run/trypact/tls, readOnly: true}
             {{- end }}
@@ -95,6 +96,7 @@ spec:
             secretName: {{ quote .Values.adminTokenSecret }}
             items: [{key: token, path: token}]
             defaultMode: 288
+        {{- include "trypact.journalVolume" . | nindent 8 }}
         {{- if $tls }}
         - name: tls
           secret:

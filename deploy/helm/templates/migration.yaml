@@ -22,3 +22,5 @@ spec:
           {{- include "trypact.container" . | nindent 10 }}
           args: [journal, migrate]
           env: {{- include "trypact.env" . | nindent 12 }}
+          volumeMounts: {{- include "trypact.journalMount" . | nindent 12 }}
+      volumes: {{- include "trypact.journalVolume" . | nindent 8 }}
