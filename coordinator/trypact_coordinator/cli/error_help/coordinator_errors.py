@@ -287,7 +287,7 @@ COORDINATOR_ERRORS = {
     ),
     "JOURNAL_UNAVAILABLE": ErrorHelp(
         "operator",
-        "Check that the journal's database or directory is available and writable.",
+        "Check the journal's URL, and that its database or directory is available and writable.",
         "The coordinator cannot read or write its journal. The record of this request may have "
         "been written before the error. Retry with the same xid to get the result.",
         "the journal postgresql://trypact@db/journal cannot be reached: connection refused",
