@@ -1,7 +1,9 @@
 """`allowed_commands` lists the commands that a transaction's state allows."""
 
 from trypact.v1 import admin_pb2
+from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Ok, PauseCommand, Unknown
+from trypact_coordinator.core.reconciliation import pause_if_stuck
 from trypact_coordinator.core.step import freeze
 from trypact_coordinator.core.transaction import Operation
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
@@ -56,6 +58,18 @@ def test_paused_transaction_can_be_resumed() -> None:
     scenario = Scenario(STOCK).apply(PauseCommand(actor="ada", reason="audit"))
 
     assert list(commands(scenario)) == ["RESUME", "CANCEL"]
+
+
+def test_resume_warns_of_a_repeated_effect_only_after_lost_history() -> None:
+    scenario = Scenario(STOCK).confirmed_tries().fails_until_stuck("stock", Operation.CONFIRM)
+    scenario.apply(PauseCommand(actor="ada", reason="audit"))
+    assert "repeats the effect" not in commands(scenario)["RESUME"]
+
+    draft = Draft(scenario.tx, scenario.now, POLICY)
+    pause_if_stuck(draft)
+    scenario.tx = draft.advance().transaction
+
+    assert "repeats the effect" in commands(scenario)["RESUME"]
 
 
 def test_closed_and_frozen_transactions_allow_no_command() -> None:

@@ -30,7 +30,11 @@ from trypact_coordinator.core.transaction import (
     Decision,
     Transaction,
 )
-from trypact_coordinator.server.explain.progress import calls_in_backoff, deadline_note
+from trypact_coordinator.server.explain.progress import (
+    calls_in_backoff,
+    deadline_note,
+    is_paused_by_loss,
+)
 
 # The commands are tried only, so these are never written to a timeline.
 _UNRECORDED: dict[str, Any] = {"actor": "", "reason": ""}
@@ -65,13 +69,7 @@ _Candidate = tuple[OperatorCommand, admin_pb2.AllowedCommand]
 def _candidates(tx: Transaction) -> Iterator[_Candidate]:
     """Yield the commands that have an effect if the core accepts them."""
     if tx.paused:
-        yield (
-            ResumeCommand(**_UNRECORDED),
-            admin_pb2.AllowedCommand(
-                kind=admin_pb2.COMMAND_KIND_RESUME,
-                effect="Calls are made again. Those that are due are made immediately.",
-            ),
-        )
+        yield _resume(tx)
     elif (calls := calls_in_backoff(tx)) and not tx.is_in_doubt:
         yield (
             RetryCommand(**_UNRECORDED),
@@ -91,6 +89,17 @@ def _candidates(tx: Transaction) -> Iterator[_Candidate]:
                 effect=f"No calls are made until the transaction is resumed.{deadline_note(tx)}",
             ),
         )
+
+
+def _resume(tx: Transaction) -> _Candidate:
+    effect = "Calls are made again. Those that are due are made immediately."
+    if is_paused_by_loss(tx):
+        effect += (
+            " The journal may have lost a skip: if an operator has corrected a branch by hand, "
+            "its call repeats the effect."
+        )
+    description = admin_pb2.AllowedCommand(kind=admin_pb2.COMMAND_KIND_RESUME, effect=effect)
+    return ResumeCommand(**_UNRECORDED), description
 
 
 def _cancel(tx: Transaction) -> _Candidate:
