@@ -105,8 +105,8 @@ async def _verify(content: AsyncGenerator[Header | StoredRow, None]) -> Verifica
         if isinstance(item, Header):
             header = item
             why = "it is open, but its shard does not exist: no coordinator would resume it"
-            problems += [(xid, why) for xid in header.without_shard]
-            problems_total += len(problems)
+            problems += [(xid, why) for xid in header.without_shard[:PROBLEMS_MAX]]
+            problems_total += len(header.without_shard)
             continue
         states[State(item.state)] += 1
         conditions["open"] += item.due_at is not None and not item.scheduled

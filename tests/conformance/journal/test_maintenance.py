@@ -20,7 +20,13 @@ from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import Kind, State
 from trypact_coordinator.journal import open_journal, schema
 from trypact_coordinator.journal.copying import copy
-from trypact_coordinator.journal.maintenance import mark_restored, migrate, prune, verify
+from trypact_coordinator.journal.maintenance import (
+    PROBLEMS_MAX,
+    mark_restored,
+    migrate,
+    prune,
+    verify,
+)
 from trypact_coordinator.journal.schema import Migration, NotAJournal, migrations
 from trypact_coordinator.journal.url import database_of
 from trypact_coordinator.journal_conformance.sample_transactions import (
@@ -341,6 +347,15 @@ async def test_verify_reports_open_transactions_without_a_shard(url: str) -> Non
     report = await verify(url)
     assert len(report.problems) == report.problems_total == report.open
     assert all("its shard does not exist" in problem for _, problem in report.problems)
+
+
+@pytest.mark.parametrize("url", SERVERS, indirect=True)
+async def test_verify_counts_the_problems_that_it_does_not_list(url: str) -> None:
+    async with running(url) as journal:
+        await journal.append([write(created(f"x{number}")) for number in range(PROBLEMS_MAX + 1)])
+    execute(url, "DELETE FROM shards")
+    report = await verify(url)
+    assert len(report.problems) == PROBLEMS_MAX < report.problems_total == report.open
 
 
 async def test_schema_constraints_reject_invalid_rows(url: str) -> None:

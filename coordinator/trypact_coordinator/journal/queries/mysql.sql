@@ -361,7 +361,7 @@ VALUES (%(version)s, %(name)s, utc_timestamp(6)) ON DUPLICATE KEY UPDATE version
 
 -- name: without_shard
 SELECT xid FROM transactions WHERE due_at >= 0 AND shard NOT IN (SELECT id FROM shards)
-ORDER BY xid LIMIT 10;
+ORDER BY xid;
 
 -- name: rows_after
 SELECT

@@ -500,7 +500,7 @@ INSERT INTO journal_migrations (version, name) VALUES (%(version)s, %(name)s);
 -- name: without_shard
 SELECT xid FROM transactions t
 WHERE due_at IS NOT NULL AND NOT EXISTS (SELECT FROM shards WHERE id = t.shard)
-ORDER BY xid LIMIT 10;
+ORDER BY xid;
 
 -- name: rows_after
 SELECT
