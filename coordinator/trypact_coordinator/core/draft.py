@@ -426,5 +426,8 @@ def _bounded(timeline: tuple[Entry, ...]) -> tuple[Entry, ...]:
     if len(timeline) <= TIMELINE_ENTRIES_MAX:
         return timeline
     head, tail = TIMELINE_ENTRIES_MAX // 2, TIMELINE_ENTRIES_MAX // 4
-    gap = Entry(timeline[-tail].at, EntryKind.OMITTED, number=len(timeline) - head - tail)
+    omitted = sum(
+        entry.number if entry.kind is EntryKind.OMITTED else 1 for entry in timeline[head:-tail]
+    )
+    gap = Entry(timeline[-tail].at, EntryKind.OMITTED, number=omitted)
     return (*timeline[:head], gap, *timeline[-tail:])

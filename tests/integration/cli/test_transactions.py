@@ -11,6 +11,7 @@ import grpc
 import pytest
 import pytest_asyncio
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2, transaction_pb2
+from trypact_coordinator.cli.tx.show import entries_after
 from trypact_coordinator.core.transaction import Transaction
 
 from tests.integration.cli.process import run, start
@@ -101,6 +102,7 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
         "XID", "interactive", "failing", "stuck", "cancelled", "confirmed",
     ]  # fmt: skip
     assert "STUCK confirming" in listed.out
+    assert "Use --label KEY=VALUE for any other." in rows.err
     [row] = json.loads(rows.out)
     assert (row["xid"], row["state"], row["labels"]) == ("confirmed", "CONFIRMED", {"order": "17"})
     assert row["headline"].startswith("Confirmed in ")
@@ -198,6 +200,18 @@ async def test_tx_pause_and_resume(harness: Harness) -> None:
     assert (await run("tx", "resume", "i", "--reason", "seen", server=server)).code == 0
     none = await run("tx", "list", "--paused", server=server)
     assert (none.code, none.out, none.err) == (0, "", "No transactions found.\n")
+
+
+@pytest.mark.parametrize(("last", "new"), [(8, [9, 10]), (5, [7, 8, 9, 10]), (10, [])])
+def test_tx_watch_continues_in_a_timeline_that_has_dropped_its_middle(
+    last: int, new: list[int]
+) -> None:
+    def entry(second: int) -> admin_pb2.TimelineEntry:
+        return admin_pb2.TimelineEntry(at={"seconds": second})
+
+    timeline = [entry(second) for second in (1, 2, 7, 8, 9, 10)]
+
+    assert [each.at.seconds for each in entries_after(timeline, entry(last))] == new
 
 
 @pytest.mark.processes

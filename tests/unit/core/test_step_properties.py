@@ -426,3 +426,5 @@ def test_timeline_is_limited_and_keeps_its_beginning(attempts: int):
     assert tx.timeline[-1].answer is AnswerKind.UNKNOWN
     assert len(tx.timeline) <= TIMELINE_ENTRIES_MAX
     assert any(entry.kind is EntryKind.OMITTED for entry in tx.timeline) == (attempts > 1024)
+    omitted = sum(entry.number for entry in tx.timeline if entry.kind is EntryKind.OMITTED)
+    assert len(tx.timeline) + omitted >= attempts

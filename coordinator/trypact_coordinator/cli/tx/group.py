@@ -57,7 +57,11 @@ for _command in (*COMMANDS, bulk):
 @click.option("--state", metavar="STATE", help="In this state: TRYING, CONFIRMING, ...")
 @click.option("--name", metavar="NAME", help="With this name, such as order.submit.")
 @click.option("--label", metavar="KEY=VALUE", help="With this label.")
-@click.option("--text", metavar="VALUE", help="With this id, or a label of this value.")
+@click.option(
+    "--text",
+    metavar="VALUE",
+    help="With this id, or this value in a label whose key the newest 100 transactions use.",
+)
 @click.option("--participant", metavar="NAME", help="With a branch of this participant.")
 @click.option("--initiator", metavar="NAME", help="Started with a token of this name.")
 @click.option("--stuck", is_flag=True, help="Stuck: an operator is needed.")
@@ -84,6 +88,12 @@ def list_(
         rows, now, remaining = search(remote, text, limit)
     _print_summaries(output, rows[::step], now)
     print_remaining(remaining, limit)
+    if terms["text"] is not None:
+        click.echo(
+            "--text searches only the labels that recent transactions have. "
+            "Use --label KEY=VALUE for any other.",
+            err=True,
+        )
 
 
 def _filter(
@@ -362,7 +372,7 @@ def watch(xid: str, every: int, server: str, timeout: int) -> None:
     from trypact_coordinator.cli.tx.show import is_closed, print_new_entries
 
     request = admin_pb2.ShowTransactionRequest(xid=xid)
-    never, printed = Event(), 0
+    never, last = Event(), None
     failed = f"transaction {xid} could not be watched"
     log = logging.getLogger("trypact.cli")
     # A fault of the first call is an error of the command.
@@ -371,7 +381,7 @@ def watch(xid: str, every: int, server: str, timeout: int) -> None:
         response = remote.call(remote.admin().ShowTransaction, request, failed)
         log.disabled = False
         while True:
-            printed = print_new_entries(response.transaction, printed)
+            last = print_new_entries(response.transaction, last)
             if is_closed(response.transaction):
                 return
             never.wait(every / 1_000)

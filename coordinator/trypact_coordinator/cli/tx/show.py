@@ -1,5 +1,6 @@
 """Prints one transaction for `trypact tx show`: headline, branches, timeline, explanation."""
 
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -156,18 +157,31 @@ _OPEN_BRANCH_STATES = frozenset(
 )
 
 
-def print_new_entries(tx: Any, printed: int) -> int:
-    """Print the timeline's entries from index `printed` on; return the number of entries."""
+def entries_after(timeline: Sequence[Any], last: Any) -> list[Any]:
+    """Return the entries that follow `last`, or all of them if it is None.
+
+    A position would not do, because a timeline beyond its limit drops entries from its middle.
+    """
+    entries = list(timeline)
+    if last is None:
+        return entries
+    if last in entries:
+        return entries[len(entries) - entries[::-1].index(last) :]
+    return [each for each in entries if views.micros(each, "at") >= views.micros(last, "at")]
+
+
+def print_new_entries(tx: Any, last: Any) -> Any:
+    """Print the timeline's entries after `last`; return the last one that has been printed."""
     from rich.text import Text
 
     started = views.micros(tx.summary, "created_at")
-    # A timeline beyond its limit drops entries from its middle and becomes shorter.
-    for entry in tx.timeline[min(printed, len(tx.timeline)) :]:
+    for entry in entries_after(tx.timeline, last):
         line = Text(f"{_offset(views.micros(entry, 'at') - started):>9}  ")
         line.append(f"{event_text(entry):<17}", _entry_style(entry))
         line.append(f"  {entry.branch_id}  {one_line(entry.detail)}")
         print_rich(line)
-    return len(tx.timeline)
+        last = entry
+    return last
 
 
 def is_closed(tx: Any) -> bool:
