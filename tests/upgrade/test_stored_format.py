@@ -119,6 +119,20 @@ def test_stored_objects_have_the_recorded_fields() -> None:
     assert object_fields() == (FORMATS / "objects_1.txt").read_text().splitlines()
 
 
+def transaction_fields() -> list[str]:
+    """Return the fields of both blobs, with the enum values that no sample contains."""
+    blobs = {"spec": codec._SpecBlob, "progress": codec._ProgressBlob}
+    return [
+        line
+        for name, cls in blobs.items()
+        for line in stored_fields(name, msgspec.inspect.type_info(cls))
+    ]
+
+
+def test_stored_transaction_has_the_recorded_fields() -> None:
+    assert transaction_fields() == (FORMATS / "transaction_fields_1.txt").read_text().splitlines()
+
+
 def participant_formats() -> Iterator[str]:
     """Return the tables of fence, outbox and inbox in each SQL dialect, and a row in Redis."""
     tables = [define(sa.MetaData()) for define in (fence_table, outbox_table, inbox_table)]
