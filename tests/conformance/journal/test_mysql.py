@@ -528,6 +528,16 @@ async def test_suite_detects_a_lease_that_is_only_locked_on_galera(
 
 
 @on_galera
+async def test_reads_on_galera_wait_for_the_commits_of_other_nodes(open_another: Opener) -> None:
+    journal = open_another()
+    await journal.open("c0")
+
+    ((waits,),) = await journal._writer.connection.run(b"SELECT @@wsrep_sync_wait")
+
+    assert waits == 1
+
+
+@on_galera
 @pytest.mark.parametrize("joins_statements", [False, True])
 async def test_galera_acknowledges_aborted_commits_only_if_statements_are_joined(
     open_another: Opener, joins_statements: bool
