@@ -64,7 +64,7 @@ services:
     image: postgres:15-bookworm
     restart: unless-stopped
     networks: [shop]
-    # Ten participants have up to 16 connections each, and three coordinators 4 each.
+    # Ten participants have up to 16 connections each, and three coordinators up to 8 each.
     command: [postgres, -c, max_connections=200]
     environment:
       POSTGRES_USER: trypact
