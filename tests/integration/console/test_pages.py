@@ -86,7 +86,7 @@ async def test_list_shows_views_pages_and_errors(harness: Harness, browser: Brow
 
     page = await browser.open("/transactions?view=cancelled")
     assert "Cancelled x25 test inventory refused: sold_out" in page
-    assert page.endswith("Older (1 more)")
+    assert page.endswith("Older When this page was loaded, 1 more matched.")
     assert "No transactions found" in await browser.open("/transactions?view=stuck")
     assert "'red' is no state" in await browser.open("/transactions?q=state=red")
 

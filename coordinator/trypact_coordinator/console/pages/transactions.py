@@ -23,7 +23,6 @@ VIEWS = {
     "cancelled": ("Cancelled", "state=CANCELLED"),
     "hour": ("Last hour", "newer_than=1h"),
 }
-_COUNTED_LIVE = {VIEWS[view][1] for view in ("stuck", "open", "paused")}
 
 
 async def transactions(site: Site, request: Request) -> Response:
@@ -91,8 +90,8 @@ async def _find(
                 [view_filter, filter_],
                 page_size,
                 page_token,
-                # Closed transactions can be too many to count for each update.
-                count_remaining=not api.is_live_update or view_filter in _COUNTED_LIVE,
+                # The matches can be too many to count for each update.
+                count_remaining=not api.is_live_update,
             )
             if found.transactions:
                 break
