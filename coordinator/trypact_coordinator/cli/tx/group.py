@@ -88,12 +88,6 @@ def list_(
         rows, now, remaining = search(remote, text, limit)
     _print_summaries(output, rows[::step], now)
     print_remaining(remaining, limit)
-    if terms["text"] is not None:
-        click.echo(
-            "--text searches only the labels that recent transactions have. "
-            "Use --label KEY=VALUE for any other.",
-            err=True,
-        )
 
 
 def _filter(

@@ -1,7 +1,10 @@
 """Reads the pages of a search for transactions."""
 
+import re
 import sys
 from typing import Any, NamedTuple
+
+import click
 
 from trypact_coordinator.cli.connection import Remote
 
@@ -26,6 +29,12 @@ def search(
 
     from trypact_coordinator.cli.json_output import micros
 
+    if re.search(r"(^|\s)text\s*=", filter_):
+        click.echo(
+            "A search by text compares only the labels that recent transactions have. "
+            "Use the filter label.KEY=VALUE for any other.",
+            err=True,
+        )
     admin = remote.admin()
     rows: list[Any] = []
     token, left = "", limit
