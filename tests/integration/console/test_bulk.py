@@ -4,14 +4,20 @@ import asyncio
 import csv
 import io
 import json
+import random
 import re
+from contextlib import closing
 from html import unescape
 
 import httpx
 import pytest
+from trypact.testing.virtual_loop import VirtualLoop
 from trypact.v1 import admin_pb2, initiator_pb2
+from trypact_coordinator.cli.tx import bulk as bulk_command
+from trypact_coordinator.cli.tx import search
 from trypact_coordinator.console import bulk
 from trypact_coordinator.console.pages import audit
+from trypact_coordinator.console.pages import bulk as bulk_pages
 from trypact_coordinator.core.transaction import BranchState
 from trypact_coordinator.journal.memory import MemoryStore
 
@@ -263,3 +269,71 @@ async def test_lists_are_complete_or_report_what_is_missing(
     assert "Only the newest 7 were read, and 1 more match." in paused.out
     assert "Not listed: 6 more." in rows.err
     assert [row["command"] for row in csv.DictReader(io.StringIO(download.text))] == ["pause"] * 7
+
+
+async def test_previews_and_lists_read_all_pages(
+    harness: Harness, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cause = await make_stuck(harness, "money", "closed", *"abcde")
+    for module in (bulk_pages, search):
+        monkeypatch.setattr(module, "_PAGE_SIZE", 2)
+    server = harness.server.address
+
+    preview = await browser.open(f"/bulk?command=pause&filter=cause%3D{cause}")
+    unconfirmed = await run("tx", "bulk", "pause", "--cause", cause, "--reason", "r", server=server)
+    stuck = await run("tx", "stuck", "-o", "ids", server=server)
+
+    assert "Pause: 5 transactions" in preview
+    assert "Transactions for pause: 5" in unconfirmed.out
+    assert sorted(stuck.out.split()) == list("abcde")
+
+
+async def test_every_search_by_text_states_its_limit(harness: Harness) -> None:
+    await harness.begin("x", labels={"order": "17"})
+
+    for line, is_by_text in (
+        ("list --text 17", True),
+        ("list --open --filter text=17", True),
+        ("bulk pause --filter text=17 --reason r", True),
+        ("list --label text=17", False),
+    ):
+        found = await run("tx", *line.split(), server=harness.server.address)
+
+        assert ("only the labels that recent transactions have" in found.err) == is_by_text, line
+
+
+async def test_tx_bulk_reports_its_progress(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await harness.begin("x")
+    monkeypatch.setattr(bulk_command, "_PIPE_INTERVAL_S", 0)
+
+    done = await run(
+        "tx", "bulk", "pause", "x", "--reason", "r", "--yes", server=harness.server.address
+    )
+
+    assert done.err.startswith("0 changed, 0 rejected, 1 remaining\n")
+
+
+def test_bulk_command_keeps_its_rate_even_after_a_stall() -> None:
+    plan = bulk.Plan(admin_pb2.COMMAND_KIND_PAUSE)
+    commands = [admin_pb2.AllowedCommand(kind=plan.kind)]
+    plan.add(
+        admin_pb2.TransactionSummary(xid=f"x{n}", allowed_commands=commands) for n in range(40)
+    )
+    loop, sent_at = VirtualLoop(random.Random(1)), []
+    responds = asyncio.Event()
+    loop.call_at(5, responds.set)
+
+    async def send(xid: str, command: admin_pb2.AllowedCommand) -> None:
+        sent_at.append(loop.time())
+        await responds.wait()
+
+    async def show(xid: str) -> admin_pb2.ShowTransactionResponse:
+        raise AssertionError("only a retry reads the transactions")
+
+    with closing(loop):
+        loop.run_until_complete(bulk.Run(plan).execute(send, show, rate=10))
+
+    # The coordinator stalls for 5 s with eight commands in flight. Only one command catches up.
+    assert sent_at == pytest.approx([n / 10 for n in (*range(8), 50, *range(50, 81))], abs=0.001)

@@ -1,5 +1,6 @@
 """The console in Chromium: keyboard, dialogs, updates, foreign pages and accessibility."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 from urllib.parse import quote
@@ -8,9 +9,14 @@ import pytest
 import pytest_asyncio
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, BrowserContext, Page, async_playwright, expect
+from trypact.v1 import initiator_pb2
+from trypact_coordinator.console.model.charts import RANGES
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.integration.console.conftest import console_of, execute_until_stuck
 from tests.integration.server.harness import Harness, branch, run_harness
+from tests.integration.server.scripted_participant import ok, refuses
 from tests.servers.programs import require
 
 # One coordinator and one browser serve all tests.
@@ -23,6 +29,15 @@ VIEWS: dict[str, dict[str, Any]] = {
     "wide": {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"},
     "narrow": {"viewport": {"width": 400, "height": 800}, "color_scheme": "dark"},
 }
+# Returns the visible labels of axes that overlap an earlier label.
+OVERLAPPING = """labels => {
+    const boxes = labels.map(label => label.getBoundingClientRect());
+    const overlap = (a, b) =>
+        a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    return labels
+        .filter((_, n) => boxes.slice(0, n).some(earlier => overlap(earlier, boxes[n])))
+        .map(label => label.textContent);
+}"""
 Open = Callable[..., Awaitable[Page]]
 
 
@@ -248,3 +263,62 @@ async def test_pages_are_accessible_and_fit_the_window(
         assert not await page.evaluate(
             "document.documentElement.scrollWidth > document.documentElement.clientWidth"
         ), path
+
+
+@pytest.mark.parametrize("view", VIEWS)
+async def test_labels_of_axes_do_not_overlap(
+    coordinator: Harness, open_page: Open, view: str
+) -> None:
+    xid = f"axis-{view}"
+    await coordinator.execute(*(branch(f"b{n}") for n in range(12)), xid=xid)
+    page = await open_page("/", **VIEWS[view])
+
+    for path in (f"/transaction?xid={xid}", *(f"/?range={each}" for each in RANGES)):
+        await page.goto(path)
+        labels = page.locator("svg text")
+
+        assert await labels.count() > 1, path
+        assert await labels.evaluate_all(OVERLAPPING) == [], path
+
+
+async def refuse_confirms(harness: Harness, name: str, error: str, count: int) -> None:
+    """Start transactions whose Confirm is refused, 50 at a time, and wait until all are stuck."""
+
+    async def execute(xid: str) -> None:
+        await harness.execute(branch(name), xid=xid, wait_until=initiator_pb2.WAIT_UNTIL_DECIDED)
+        await harness.coordinator._driver.wait(xid, lambda tx: tx.stuck)
+
+    harness.participant.on(name, "Confirm", refuses(error))
+    for first in range(0, count, 50):
+        await asyncio.gather(*(execute(f"{name}-{n}") for n in range(first, first + 50)))
+    await harness.coordinator.writer.flush()
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+async def test_incident_of_10000_transactions_with_two_causes_is_repaired_from_the_overview(
+    chromium: Browser,
+) -> None:
+    # The participant sends no heartbeats, and only the operator may repeat its calls.
+    settings = RuntimeSettings(heartbeat_timeout_ms=900_000)
+    policy = Policy(stuck_retry_interval_ms=900_000)
+    async with run_harness(policy=policy, settings=settings) as harness, console_of(harness) as url:
+        await refuse_confirms(harness, "mail", "the mailbox is full", 1_000)
+        await refuse_confirms(harness, "money", "the bank is closed", 9_000)
+        harness.participant.on("money", "Confirm", ok())
+        page = await chromium.new_page(base_url=url)
+        causes = page.locator(".causes li")
+
+        await page.goto("/")
+        await expect(causes).to_contain_text(["all 9000", "all 1000"])
+        bank = causes.filter(has_text="the bank is closed")
+        await bank.get_by_role("button", name="Retry").click(timeout=60_000)
+        await page.get_by_label("Reason").fill("the bank is open again")
+        await page.get_by_label("per second").fill("1000")
+        await page.get_by_role("button", name="9000 transactions").click()
+
+        await expect(page.locator("main")).to_contain_text("9000 succeeded", timeout=600_000)
+        await page.goto("/")
+        await expect(causes).to_contain_text(["the mailbox is full"])
+        await expect(page.locator("#stuck")).to_contain_text("1000 transactions are stuck")
+        await page.close()

@@ -188,6 +188,20 @@ async def test_runbook_repairs_a_restored_participant(site: Site) -> None:
     assert [row["reason"] for row in audit if row["command"] == "replay"] == ["bank restored"] * 30
 
 
+async def test_reconcile_shows_progress_bars_in_a_terminal(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await site.transfer("x")
+    await site.written()
+    for name, value in (("TTY_COMPATIBLE", "1"), ("NO_COLOR", "1"), ("TERM", "xterm")):
+        monkeypatch.setenv(name, value)
+
+    shown = (await site.cli("trypact reconcile")).err
+
+    assert re.search(r"journal .*100%", shown)
+    assert re.search(r"fence of other .*100%", shown)
+
+
 async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) -> None:
     apply = "trypact reconcile --apply --reason restored"
     await asyncio.to_thread(copy, site.bank.file, site.backup)
