@@ -532,9 +532,10 @@ async def test_reads_on_galera_wait_for_the_commits_of_other_nodes(open_another:
     journal = open_another()
     await journal.open("c0")
 
-    ((waits,),) = await journal._writer.connection.run(b"SELECT @@wsrep_sync_wait")
+    for session in (journal._writer.connection, *journal._readers.values()):
+        ((waits,),) = await session.run(b"SELECT @@wsrep_sync_wait", {})
 
-    assert waits == 1
+        assert waits == 1
 
 
 @on_galera
@@ -551,12 +552,13 @@ async def test_galera_acknowledges_aborted_commits_only_if_statements_are_joined
     if joins_statements:
         for each in journals:
             each._writer.connection.variables["wsrep_on"] = "OFF"
-    winners = set()
     for at in range(1, 1_000):
         changes = [replace(alert, notified_at=at, claimed_until=n) for n in range(3)]
         pairs = zip(journals, changes, strict=True)
         won = await asyncio.gather(*(j.objects.compare_and_set(alert, new) for j, new in pairs))
+        # The next round could raise OwnershipLost, because the journal lacks a commit now.
+        if sum(won) != 1:
+            break
         (alert,) = await journals[0].objects.all(Alert)
-        winners.add(sum(won))
 
-    assert (winners == {1}) != joins_statements
+    assert (sum(won) > 1) if joins_statements else (sum(won) == 1)
