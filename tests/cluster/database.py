@@ -1,6 +1,7 @@
 """The databases that contain the journal of several coordinators."""
 
 import asyncio
+import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -153,6 +154,9 @@ class GaleraDatabase(Database):
             yield
 
     def close(self) -> None:
+        if error := sys.exception():
+            for node in self.cluster.nodes:
+                error.add_note(f"Galera node at port {node.port}:\n{node.output[-8_000:]}")
         self.cluster.remove()
 
 
