@@ -1,6 +1,5 @@
 # Scrapes one coordinator on this machine: `trypact serve --http-listen 127.0.0.1:7080`.
 #   prometheus --config.file=deploy/prometheus/prometheus.yml
-# In the network of the Compose file, use dns_sd_configs for the name coordinator and port 7080.
 global:
   scrape_interval: 10s
   evaluation_interval: 10s
@@ -14,4 +13,6 @@ scrape_configs:
     authorization:
       credentials_file: token
     static_configs:
+      # Name each coordinator, because a shared address mixes their counters. The Compose file
+      # publishes its other two at the ports 7081 and 7082.
       - targets: ["127.0.0.1:7080"]
