@@ -216,7 +216,7 @@ class JetStream(Broker):
             error_cb=_ignore,
         )
         self._stream = self._prefix.strip(".")
-        self._jetstream = client.jetstream(timeout=1.0)
+        self._jetstream = client.jetstream()
         subject = self._prefix + TOPIC
         await self._jetstream.add_stream(StreamConfig(self._stream, subjects=[subject]))
         full = StreamConfig(f"{self._stream}-full", subjects=[self._prefix + FULL_TOPIC])
@@ -317,7 +317,7 @@ class Rabbit(WithInbox):
             limit: Any = {"x-max-length": 1, "x-overflow": "reject-publish"}
             full = await channel.declare_queue(f"{self._name}-full", durable=True, arguments=limit)
             await full.bind(exchange, FULL_TOPIC)
-            yield RabbitPublisher(exchange, timeout=1.0)
+            yield RabbitPublisher(exchange)
 
     def subscription(self) -> RabbitSubscription:
         return RabbitSubscription(self._queue)
