@@ -47,7 +47,7 @@ ROLE_TEXT = {
     Role.TCC: ("tcc", "Try reserves. Confirm uses the reservation, and Cancel releases it."),
     Role.SAGA: (
         "saga",
-        "Try does the work, and Cancel compensates it in the reverse order of `after`.",
+        "Try does the work, and Cancel compensates it in the reverse order of the steps.",
     ),
     Role.MESSAGE: (
         "message",

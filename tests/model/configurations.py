@@ -77,6 +77,9 @@ def configurations(branches: int) -> dict[str, Config]:
             interactive=True,
             other_run=(tcc("b"),),
         ),
+        "an added saga step": Config(
+            (saga("a"),), faults=1, interactive=True, other_run=(saga("b"),)
+        ),
         "a pivot": Config(
             (tcc("a"), pivot("p", "a"), saga("f", "p"), message("c", "f", on=DeliverOn.ANY))[
                 :branches

@@ -13,6 +13,7 @@ Each configuration limits the number of faults.
 """
 
 from collections.abc import Iterator
+from itertools import product
 
 from trypact_coordinator.core import step as core
 from trypact_coordinator.core.dependencies import roles_of
@@ -127,6 +128,7 @@ class Model:
             return
         self.check_reason(world, outcome)
         self.check_run(world.tx, event, outcome.transaction)
+        before, world = world, self.observed(world, outcome.transaction)
         record = outcome.record
         if record is None:
             yield label, self.apply_result(world, outcome)
@@ -136,11 +138,24 @@ class Model:
         durable = self.normalized(record.transaction)
         written = self.report(world._replace(durable=durable), durable.decision)
         if world.faults:
-            yield f"{label}; crash before the record", self.crashed(world)
+            yield f"{label}; crash before the record", self.crashed(before)
             yield f"{label}; crash after the record", self.crashed(written)
         yield label, self.apply_result(written, outcome)
         if not record.forced:
             yield f"{label}; not durable yet", self.apply_result(world, outcome)
+
+    def observed(self, world: World, tx: Transaction) -> World:
+        """Note the order of saga steps as an interactive initiator sees it."""
+        if not self.config.other_run or tx.decided:
+            return world
+        assert world.tx is not None
+        steps = {self.index[b.spec.id]: b for b in tx.branches if b.role is Role.SAGA}
+        added = [n for n, branch in steps.items() if not world.tx.branch(branch.spec.id)]
+        answered = {n for n, branch in steps.items() if branch.state is BranchState.TRIED}
+        return world._replace(
+            answered_steps=world.answered_steps | answered,
+            added_after=world.added_after.union(product(world.answered_steps, added)),
+        )
 
     def apply_result(self, world: World, outcome: StepResult) -> World:
         """Send the calls and report the decision."""
@@ -254,9 +269,9 @@ class Model:
             self._check_pivot_order(world, n)
         fences = (*world.fences[:n], fence, *world.fences[n + 1 :])
         if fence is Fence.CANCELLED and world.fences[n] is Fence.TRIED:
-            for first, later in self.saga_pairs:
+            for first, later in (*self.saga_pairs, *world.added_after):
                 if first == n and fences[later] in (Fence.TRIED, Fence.PENDING):
-                    raise Violation("a step was compensated before a later one")
+                    raise Violation("I10: a step was compensated before a later one")
         return world._replace(fences=fences)
 
     def _check_pivot_order(self, world: World, n: int) -> None:

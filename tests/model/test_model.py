@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from msgspec.structs import replace
-from trypact_coordinator.core import answers, draft, step
+from trypact_coordinator.core import answers, dependencies, draft, step
 from trypact_coordinator.core import state_machine as machine
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Answer, Ok, TimerFired
@@ -178,8 +178,19 @@ def test_model_detects_reply_before_the_decision_is_durable():
 
 
 def test_model_detects_compensation_out_of_order(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(draft, "compensation_order", lambda branches: {})
+    monkeypatch.setattr(draft, "compensation_order", lambda tx: {})
     assert_detected(Model(SAGAS), "compensated before a later one")
+
+
+def test_model_detects_ignored_order_of_added_steps(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(dependencies, "_added_after_answer", lambda tx, steps: {})
+    assert_detected(Model(CONFIGS["an added saga step"]), "I10")
+
+
+def test_model_detects_order_that_ignores_lost_answers(monkeypatch: pytest.MonkeyPatch):
+    order = draft.compensation_order
+    monkeypatch.setattr(draft, "compensation_order", lambda tx: order(replace(tx, recovered=False)))
+    assert_detected(Model(CONFIGS["an added saga step"]), "I10")
 
 
 def test_model_detects_missing_compensation(monkeypatch: pytest.MonkeyPatch):

@@ -1,7 +1,7 @@
 """The state of the model: the coordinator, its journal, the network, the participants and time.
 
 Instants are relative to the current time, in ticks. Fields without influence on the future, such as
-the timeline, are cleared. So equivalent situations are equal, and the number of states is finite.
+most of the timeline, are cleared. So equivalent situations are equal, and the states are finite.
 """
 
 from enum import IntEnum
@@ -14,12 +14,16 @@ from trypact_coordinator.core.transaction import (
     IN_FLIGHT,
     NEVER,
     NO_TIMER,
+    AnswerKind,
     Branch,
     BranchSpec,
     BranchState,
     Decision,
+    Entry,
+    EntryKind,
     FenceStatus,
     Operation,
+    Role,
     Transaction,
 )
 
@@ -94,6 +98,10 @@ class World(NamedTuple):
     decision: Decision
     # The initiator or an operator requested Cancel.
     cancel_requested: bool
+    # The saga steps whose OK an interactive initiator may have received, and the pairs of such a
+    # step and a step that was added later. A crash of the coordinator changes neither.
+    answered_steps: frozenset[int] = frozenset()
+    added_after: frozenset[tuple[int, int]] = frozenset()
     # For `LostHistoryModel`: the record that a failover restores, and whether it has happened.
     standby: Transaction | None = None
     has_failed_over: bool = False
@@ -160,7 +168,23 @@ def normalized(tx: Transaction) -> Transaction:
         decided_at=0,
         settled_at=0,
         cancellation=None,
-        timeline=(),
+        timeline=order_of_steps(tx),
+    )
+
+
+def order_of_steps(tx: Transaction) -> tuple[Entry, ...]:
+    """Return the entries that determine the order of added saga steps."""
+    if not tx.spec.interactive:
+        return ()
+    steps = {branch.spec.id for branch in tx.branches if branch.role is Role.SAGA}
+    return tuple(
+        entry
+        for entry in tx.timeline
+        if entry.branch_id in steps
+        and (
+            entry.kind is EntryKind.REGISTERED
+            or (entry.operation, entry.answer) == (Operation.TRY, AnswerKind.OK)
+        )
     )
 
 

@@ -6,7 +6,7 @@ The oracle sees the durable rows, the effects at every participant, and the repl
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from trypact_coordinator.core.dependencies import compensation_order
+from trypact_coordinator.core.dependencies import descendants
 from trypact_coordinator.core.policy import MILLISECOND, deadline
 from trypact_coordinator.core.sentences import cancel_reason
 from trypact_coordinator.core.topics import as_submitted
@@ -61,6 +61,8 @@ class Oracle:
         self.reported_decisions: dict[str, Decision] = {}
         # The first result of each Try.
         self.first_results: dict[Key, bytes] = {}
+        # The branches that existed when an initiator first received the result of a Try.
+        self.known_at_result: dict[Key, set[str]] = {}
         # The end of each reservation that expires.
         self.reservation_ends_at: dict[Key, int] = {}
         self.cancel_causes: dict[str, set[str]] = {}
@@ -160,14 +162,19 @@ class Oracle:
                 self.check(ready, "pivot", f"{key} ran while {other.spec.id} could be refused")
 
     def _check_compensation(self, tx: Transaction, key: Key) -> None:
-        for later in compensation_order(tx.branches).get(key[1], ()):
-            branch = tx.branch(later)
-            skipped = branch is not None and branch.state is BranchState.SKIPPED
+        steps = {branch.spec.id: branch for branch in tx.branches if branch.role is Role.SAGA}
+        if key[1] not in steps:
+            return
+        declared = descendants(key[1], (branch.spec for branch in tx.branches))
+        for later, branch in steps.items():
+            if later not in declared and later in self.known_at_result.get(key, steps):
+                continue
+            skipped = branch.state is BranchState.SKIPPED
             other = (tx.xid, later)
             uncompensated = (
                 self.effects[other, Operation.TRY] - self.effects[other, Operation.CANCEL]
             )
-            self.check(not uncompensated or skipped, "order", f"{key} compensated before {later}")
+            self.check(not uncompensated or skipped, "I10", f"{key} compensated before {later}")
 
     # ------------------------------------------------------------ the journal
 
@@ -321,6 +328,7 @@ class Oracle:
         is_first = tried.state is BranchState.REFUSED or tried.result == self.first_results.get(key)
         self.check(is_first, "I5", f"{key} has another result than the first one")
         known, sent = self._branch_ids(xid), (tried.spec, *deliveries)
+        self.known_at_result.setdefault(key, known)
         lost = [spec.id for spec in sent if spec.id not in known]
         self.check(not lost, "records first", f"{xid} was tried, and the journal has no {lost}")
 

@@ -196,8 +196,8 @@ def test_simulator_detects_confirm_before_every_try_is_ok(monkeypatch: pytest.Mo
 
 
 def test_simulator_detects_compensation_out_of_order(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(draft, "compensation_order", lambda branches: {})
-    assert_detected("order: .* compensated before")
+    monkeypatch.setattr(draft, "compensation_order", lambda tx: {})
+    assert_detected("I10: .* compensated before")
 
 
 def test_simulator_detects_write_without_a_lease(monkeypatch: pytest.MonkeyPatch):

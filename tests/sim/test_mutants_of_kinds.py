@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pytest
-from trypact_coordinator.core import answers, draft, step, topics
+from trypact_coordinator.core import answers, dependencies, draft, step, topics
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Registered
 from trypact_coordinator.core.policy import deadline
@@ -30,7 +30,12 @@ from tests.sim.mutants import assert_detected, patch_recovery
 
 pytestmark = pytest.mark.long
 
-# ---------------------------------------------------------------- pivots and budgets
+# ---------------------------------------------------------------- sagas, pivots and budgets
+
+
+def test_simulator_detects_ignored_order_of_added_steps(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(dependencies, "_added_after_answer", lambda tx, steps: {})
+    assert_detected("I10: .* compensated before")
 
 
 def test_simulator_detects_pivot_sent_without_a_record(monkeypatch: pytest.MonkeyPatch):

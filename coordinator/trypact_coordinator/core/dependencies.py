@@ -1,12 +1,20 @@
-"""The order among branches, as declared by `after`.
+"""The order among branches, as `after` declares it or an interactive initiator implies it.
 
-Tries and deliveries follow this order. Compensation follows its reverse among saga steps. The
-order around a pivot determines the role of each branch.
+Tries and deliveries follow the declared order. Compensation follows the reverse of both among saga
+steps. The order around a pivot determines the role of each branch.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from trypact_coordinator.core.transaction import Branch, BranchSpec, Kind, Role
+from trypact_coordinator.core.transaction import (
+    AnswerKind,
+    Branch,
+    BranchSpec,
+    EntryKind,
+    Kind,
+    Role,
+    Transaction,
+)
 
 _ROLE_OF = {
     Kind.TCC: Role.TCC,
@@ -92,15 +100,37 @@ def find_cycle(specs: Iterable[BranchSpec]) -> list[str]:
     return []
 
 
-def compensation_order(branches: Sequence[Branch]) -> dict[str, set[str]]:
+def compensation_order(tx: Transaction) -> dict[str, set[str]]:
     """Return, for each saga step, the saga steps that must be compensated before it.
 
-    These are all later saga steps, including those reached through branches of other kinds.
+    These are the steps that follow it by `after`, even through branches of other kinds, and the
+    steps that were added after it had answered.
     """
-    sagas = [branch.spec for branch in branches if branch.role is Role.SAGA]
-    if not any(spec.after for spec in sagas):
-        return {}
-    saga_ids = {spec.id for spec in sagas}
-    followers = _followers(branch.spec for branch in branches)
-    later = {branch_id: _reached(branch_id, followers) & saga_ids for branch_id in saga_ids}
-    return {branch_id: first for branch_id, first in later.items() if first}
+    sagas = [branch.spec for branch in tx.branches if branch.role is Role.SAGA]
+    steps = [spec.id for spec in sagas]
+    later = _added_after_answer(tx, steps) if tx.spec.interactive else {}
+    if any(spec.after for spec in sagas):
+        followers = _followers(branch.spec for branch in tx.branches)
+        for step in steps:
+            later.setdefault(step, set()).update(_reached(step, followers).intersection(steps))
+    return {step: first for step, first in later.items() if first}
+
+
+def _added_after_answer(tx: Transaction, steps: Sequence[str]) -> dict[str, set[str]]:
+    """Return, for each of the steps, those that may have been added after its Try had returned OK.
+
+    Steps are ordered as they were added, unless the timeline proves that they overlapped. It proves
+    nothing beyond omitted entries, or if a restart may have lost an answer that the initiator has
+    received. Decision 0037 explains why this order is not stored in `after`.
+    """
+    later = {step: set(steps[index:]) for index, step in enumerate(steps, 1)}
+    unanswered = set(steps)
+    for entry in () if tx.recovered else tx.timeline:
+        if entry.kind is EntryKind.OMITTED:
+            break
+        if entry.answer is AnswerKind.OK:
+            unanswered.discard(entry.branch_id)
+        elif entry.kind is EntryKind.REGISTERED:
+            for step in unanswered:
+                later[step].discard(entry.branch_id)
+    return later

@@ -109,6 +109,11 @@ class Draft:
                 return index, branch
         raise UnknownBranch(f"transaction {self.tx.xid} has no branch {branch_id!r}")
 
+    def current(self) -> Transaction:
+        """Return the transaction with the branches and entries that this step has changed."""
+        timeline = (*self.tx.timeline, *self.entries)
+        return replace(self.tx, branches=tuple(self.branches), timeline=timeline)
+
     def update(self, **fields: Any) -> None:
         """Set fields of the transaction."""
         self.tx = replace(self.tx, **fields)
@@ -284,7 +289,7 @@ class Draft:
         """Send every call that is allowed now. Return the instant of the next timer, or NEVER."""
         decision, now = self.tx.decision, self.now
         wake_at = NEVER
-        compensated_first = compensation_order(self.branches) if decision is CANCEL else {}
+        compensated_first = compensation_order(self.current()) if decision is CANCEL else {}
         states: dict[str, BranchState] | None = None
         sends_nothing = self.tx.paused or self._is_suspended
         for index, branch in enumerate(() if sends_nothing else self.branches):

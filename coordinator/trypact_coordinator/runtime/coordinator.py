@@ -974,7 +974,6 @@ def _check_joining(
 ) -> None:
     if spec is not None or deliveries:
         raise InvalidArgument("call_id", "is set together with a begin or deliveries")
-    # The Cancel of a saga step waits for those of the steps after it.
     for field, ids in (("id", (branch.id,)), ("after", branch.after)):
         if not all(map(call.contains, ids)):
             allowed = f"ids that begin with {call.id}/"

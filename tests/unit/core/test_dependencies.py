@@ -1,7 +1,9 @@
 """Cycles, compensation order and roles."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from trypact.protocol.limits import TIMELINE_ENTRIES_MAX
 from trypact_coordinator.core.dependencies import (
     compensation_order,
     descendants,
@@ -9,7 +11,30 @@ from trypact_coordinator.core.dependencies import (
     new_branches,
     roles_of,
 )
-from trypact_coordinator.core.transaction import BranchSpec, Kind, Role
+from trypact_coordinator.core.events import (
+    Answered,
+    Event,
+    Ok,
+    PauseCommand,
+    Recovered,
+    Registered,
+    ResumeCommand,
+    RollbackRequested,
+)
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.step import begin, step, step_together
+from trypact_coordinator.core.transaction import (
+    BranchSpec,
+    Kind,
+    Operation,
+    Role,
+    Spec,
+    Transaction,
+)
+
+
+def one_shot(specs: list[BranchSpec]) -> Transaction:
+    return Transaction(Spec("x", "n", 1_000, b""), new_branches(specs), 0, 0)
 
 
 def chain(length: int) -> list[BranchSpec]:
@@ -38,7 +63,7 @@ def test_find_cycle_accepts_a_diamond():
         BranchSpec("d", Kind.SAGA, "a.b", after=("b", "c")),
     ]
     assert find_cycle(specs) == []
-    first = compensation_order(new_branches(specs))
+    first = compensation_order(one_shot(specs))
     assert first == {"a": {"b", "c", "d"}, "b": {"d"}, "c": {"d"}}
 
 
@@ -51,7 +76,7 @@ def test_find_cycle_handles_a_long_chain():
 
 def test_compensation_is_parallel_without_after():
     specs = [BranchSpec("a", Kind.SAGA, "a.b"), BranchSpec("b", Kind.TCC, "a.b", after=("a",))]
-    assert compensation_order(new_branches(specs)) == {}
+    assert compensation_order(one_shot(specs)) == {}
 
 
 @given(st.data())
@@ -75,7 +100,7 @@ def test_compensation_order_is_the_transitive_reverse_of_after(data: st.DataObje
         for one in sagas
         if any(follows(other, one) for other in sagas)
     }
-    assert compensation_order(new_branches(specs)) == expected
+    assert compensation_order(one_shot(specs)) == expected
 
 
 def test_saga_steps_after_a_pivot_are_retriable():
@@ -101,3 +126,46 @@ def test_saga_steps_after_a_pivot_are_retriable():
 def test_role_is_the_kind_without_a_pivot():
     specs = [*chain(2), *(BranchSpec(kind.name, kind, "a.b", after=("b0",)) for kind in Kind)]
     assert [role.name for role in roles_of(specs)] == [spec.kind.name for spec in specs]
+
+
+def add(branch_id: str, *after: str, kind: Kind = Kind.SAGA) -> Event:
+    return Registered(BranchSpec(branch_id, kind, "a.b", after=after))
+
+
+def ok(branch_id: str, operation: Operation = Operation.TRY) -> Event:
+    return Answered(branch_id, operation, 1, Ok())
+
+
+HALF_A_TIMELINE = [PauseCommand("o", "r"), ResumeCommand("o", "r")] * (TIMELINE_ENTRIES_MAX // 4)
+# The events after the begin with the step "a", and the Cancels that are sent together.
+RUNS = {
+    "in sequence": ([ok("a"), add("b"), ok("b"), add("c"), ok("c")], ["c", "b", "a"]),
+    "concurrent": ([ok("a"), add("b"), add("c"), ok("c"), ok("b")], ["b c", "a"]),
+    "one slow step": ([add("b"), ok("b"), add("c"), ok("c"), ok("a")], ["a c", "b"]),
+    "declared too": ([ok("a"), add("b"), add("c", "b"), ok("b"), ok("c")], ["c", "b", "a"]),
+    "tcc": ([ok("a"), add("t", kind=Kind.TCC), ok("t"), add("b"), ok("b")], ["t b", "a"]),
+    "joined call": ([ok("a"), add("1/b"), ok("1/b"), add("c"), ok("c")], ["c", "1/b", "a"]),
+    "repeated run": ([ok("a"), add("b"), ok("b"), add("a"), add("b")], ["b", "a"]),
+    "lost answer": ([Recovered(2), add("b"), ok("b"), ok("a")], ["b", "a"]),
+    "omitted answer": (
+        [*HALF_A_TIMELINE, ok("a"), *HALF_A_TIMELINE, add("b"), ok("b")],
+        ["b", "a"],
+    ),
+}
+
+
+@pytest.mark.parametrize(("events", "expected"), RUNS.values(), ids=RUNS)
+def test_added_saga_step_is_compensated_before_the_steps_that_had_answered(
+    events: list[Event], expected: list[str]
+):
+    spec = Spec("x", "n", 1_000, b"", interactive=True)
+    result = begin(spec, (BranchSpec("a", Kind.SAGA, "a.b"),), 1, 1, Policy())
+    for event in [*events, RollbackRequested("")]:
+        result = step(result.transaction, event, 1, Policy())
+    rounds = []
+    while sent := [call.branch_id for call in result.calls]:
+        rounds.append(" ".join(sent))
+        answers = [ok(branch_id, Operation.CANCEL) for branch_id in sent]
+        result = step_together(result.transaction, answers, 1, Policy())
+    assert rounds == expected
+    assert result.transaction.settled

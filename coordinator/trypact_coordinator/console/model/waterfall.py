@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import combinations
 
 from trypact.v1 import admin_pb2, transaction_pb2
 
@@ -167,6 +168,11 @@ class _Calls:
                 if entry.answer == admin_pb2.ANSWER_KIND_OK:
                     operation = operation_name(entry.operation).lower()
                     self._ok_at[entry.branch_id, operation] = micros(entry, "at")
+        # A saga step also follows the steps that had answered when it was added.
+        steps = [each.id for each in tx.branches if each.kind == transaction_pb2.BRANCH_KIND_SAGA]
+        for earlier, later in combinations(steps, 2):
+            if 0 < self._ok_at.get((earlier, "try"), 0) <= self._registered_at.get(later, 0):
+                self._followers[earlier].append(later)
 
     def bars_of(self, branch: admin_pb2.BranchDetail) -> list[Bar]:
         """Return one bar for each operation with an answer."""
