@@ -430,7 +430,7 @@ class UnknownBranch(RequestRefused):
 
 
 class XidConflict(RequestRefused):
-    """A transaction with this xid exists and has other content.
+    """A transaction with this xid exists and has other content; the message names its state.
 
     >>> for pieces in (1, 2):
     ...     reserve = tcc("inventory.reserve", {"pieces": pieces})

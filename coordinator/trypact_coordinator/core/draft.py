@@ -133,7 +133,7 @@ class Draft:
 
         Raises BranchConflict for a known id with other content, and InvalidArgument.
         """
-        new = not_yet_admitted(self.branches, specs)
+        new = not_yet_admitted(self.current(), specs)
         if not new:
             return
         known = tuple(branch.spec for branch in self.branches)

@@ -84,6 +84,11 @@ def cancel_reason(tx: Transaction, *, conceals: bool = False) -> str:
             return shorten(f"the deadline passed{last_error}", REASON_BYTES_MAX)
 
 
+def with_state(tx: Transaction) -> str:
+    """Return "transaction order-17 (confirmed)", because a conflict does not mean a failure."""
+    return f"transaction {tx.xid} ({tx.state.name.lower()})"
+
+
 def already_cancelled(tx: Transaction, suffix: str = "") -> AlreadyCancelled:
     """Return the error for a request that a cancelled transaction rejects."""
     start = f"transaction {tx.xid} is cancelled: "

@@ -61,7 +61,7 @@ from trypact_coordinator.core.reconciliation import (
     proven_decision,
     skip_lost_branches,
 )
-from trypact_coordinator.core.sentences import already_cancelled, both_sides
+from trypact_coordinator.core.sentences import already_cancelled, both_sides, with_state
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.topics import as_submitted, expansion_of, not_yet_admitted
@@ -204,12 +204,12 @@ def _registered(draft: Draft, event: Registered) -> None:
             raise already_cancelled(draft.tx)
         raise InvalidArgument("xid", "is a one-shot transaction, which accepts no more branches")
     branches = (event.branch, *event.deliveries)
-    new = not_yet_admitted(draft.branches, branches)
+    new = not_yet_admitted(draft.current(), branches)
     _require_admissible(draft.tx, new)
     for spec in new:
         if "/" in spec.id and _is_in_call(spec.id, draft.tx.ended_calls):
             raise XidConflict(
-                f"transaction {draft.tx.xid} has a call that ended without a branch {spec.id!r}"
+                f"{with_state(draft.tx)} has a call that ended without a branch {spec.id!r}"
             )
     draft.admit(branches, event.actor)
 
@@ -231,7 +231,7 @@ def _commit_requested(draft: Draft, event: CommitRequested) -> None:
     tx = draft.tx
     if tx.decision is Decision.CANCEL:
         raise already_cancelled(tx)
-    _require_admissible(tx, not_yet_admitted(draft.branches, event.deliveries))
+    _require_admissible(tx, not_yet_admitted(draft.current(), event.deliveries))
     added = [as_submitted(spec).id for spec in event.deliveries]
     _require_same_branches(draft, "", event.branch_ids, event.call_ids, added)
     if tx.decided or tx.auto_commit:
@@ -257,7 +257,7 @@ def _require_admissible(tx: Transaction, new: Sequence[BranchSpec]) -> None:
             "the retention time"
         )
     elif new and (tx.decided or tx.auto_commit):
-        raise XidConflict(f"transaction {tx.xid} was committed without a branch {new[0].id!r}")
+        raise XidConflict(f"{with_state(tx)} was committed without a branch {new[0].id!r}")
 
 
 def _require_same_branches(
@@ -280,15 +280,15 @@ def _require_same_branches(
     for other in others:
         if not _is_in_call(other, calls):
             raise XidConflict(
-                f"transaction {tx.xid} has a branch {other!r} of another run or of a failed call"
+                f"{with_state(tx)} has a branch {other!r} of another run or of a failed call"
             )
         if not tx.decided and not _is_in_call(other, ended):
             raise XidConflict(
-                f"transaction {tx.xid} has a branch {other!r} of a call that its service has not "
+                f"{with_state(tx)} has a branch {other!r} of a call that its service has not "
                 "completed"
             )
     if missing := sorted(listed.difference(known, added)):
-        raise XidConflict(f"transaction {tx.xid} has no branch {missing[0]!r}")
+        raise XidConflict(f"{with_state(tx)} has no branch {missing[0]!r}")
 
 
 def _is_in_call(branch_id: str, call_ids: Container[str]) -> bool:
@@ -305,7 +305,7 @@ def _has_outstanding_try(tx: Transaction) -> bool:
 def _rollback_requested(draft: Draft, event: RollbackRequested) -> None:
     tx = draft.tx
     if tx.decision is Decision.CANCEL:
-        if not_yet_admitted(draft.branches, event.deliveries):
+        if not_yet_admitted(draft.current(), event.deliveries):
             raise already_cancelled(tx, ", without these deliveries")
         return
     if tx.decision is Decision.CONFIRM:

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from trypact.protocol.limits import TOPIC_BRANCH_ID_BYTES_MAX
 
 from trypact_coordinator.core.errors import BranchConflict, InvalidArgument, UnknownTopic
-from trypact_coordinator.core.transaction import Branch, BranchSpec, BranchState
+from trypact_coordinator.core.sentences import with_state
+from trypact_coordinator.core.transaction import Branch, BranchSpec, BranchState, Transaction
 from trypact_coordinator.core.validation import check_id, check_topic
 
 # Returns the subscribed actions of a topic, ordered by participant.
@@ -64,19 +65,19 @@ def _check_after(specs: Sequence[BranchSpec], field: str) -> None:
             )
 
 
-def not_yet_admitted(
-    branches: Iterable[Branch], specs: Iterable[BranchSpec]
-) -> tuple[BranchSpec, ...]:
-    """Return the specs that are not among the branches.
+def not_yet_admitted(tx: Transaction, specs: Iterable[BranchSpec]) -> tuple[BranchSpec, ...]:
+    """Return the specs that are not among the branches of a transaction.
 
     Raises BranchConflict for a known id with other content.
     """
-    known = {spec.id: spec for spec in (as_submitted(branch.spec) for branch in branches)}
+    known = {spec.id: spec for spec in (as_submitted(branch.spec) for branch in tx.branches)}
     new = []
     for spec in specs:
         submitted = as_submitted(spec)
         if known.get(submitted.id, submitted) != submitted:
-            raise BranchConflict(f"branch {submitted.id!r} exists with different content")
+            raise BranchConflict(
+                f"branch {submitted.id!r} exists with different content in {with_state(tx)}"
+            )
         if submitted.id not in known:
             new.append(spec)
     return tuple(new)

@@ -553,7 +553,7 @@ class Coordinator:
         JournalError.
         """
         return await self.starter.submit_and_wait(
-            spec, branches, settled_or_conflicting(spec, until, rights), rights
+            spec, branches, settled_or_conflicting(spec, branches, until, rights), rights
         )
 
     async def begin(self, spec: Spec, rights: Rights = UNRESTRICTED) -> Transaction:
@@ -956,7 +956,7 @@ class Coordinator:
             return ()
         check_deliveries(deliveries)
         tx = await self.get(xid)
-        new = not_yet_admitted(tx.branches, deliveries)
+        new = not_yet_admitted(tx, deliveries)
         if tx.decided:
             # The core rejects them with the decision, which is a better answer than the registry's.
             return new

@@ -6,6 +6,7 @@ from operator import attrgetter
 
 from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.scopes import Rights
+from trypact_coordinator.core.sentences import with_state
 from trypact_coordinator.core.topics import as_submitted
 from trypact_coordinator.core.transaction import (
     LOST_FINGERPRINT,
@@ -16,6 +17,7 @@ from trypact_coordinator.core.transaction import (
     Spec,
     Transaction,
 )
+from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.ports import DecisionStatus
 from trypact_coordinator.runtime.active_transaction import Condition
 
@@ -51,10 +53,12 @@ def tried(tx: Transaction, branch_id: str) -> bool:
     return branch is not None and branch.state is BranchState.TRIED
 
 
-def settled_or_conflicting(spec: Spec, until: WaitUntil, rights: Rights) -> Condition:
+def settled_or_conflicting(
+    spec: Spec, branches: Sequence[BranchSpec], until: WaitUntil, rights: Rights
+) -> Condition:
     """Return a condition that holds when `until` is reached, or at once for another transaction."""
-    is_reached, fingerprint = CONDITION_FOR[until], spec.fingerprint
-    return lambda tx: is_reached(tx) or tx.spec.fingerprint != fingerprint or not rights.owns(tx)
+    is_reached = CONDITION_FOR[until]
+    return lambda tx: is_reached(tx) or _differs(tx.spec, spec, branches) or not rights.owns(tx)
 
 
 def decision_status(tx: Transaction, flushed: Transaction | None) -> DecisionStatus:
@@ -81,14 +85,19 @@ def require_same_content(
             f"the journal has lost transaction {requested.xid}, and an operator completes it by "
             "hand. Do not start it again with another xid"
         )
-    if (
-        existing.interactive != requested.interactive
-        or existing.fingerprint != requested.fingerprint
-    ):
+    if _differs(existing, requested, branches):
         difference = _difference(tx, requested, branches)
-        raise XidConflict(
-            f"transaction {requested.xid} exists with different content: {difference}"
-        )
+        raise XidConflict(f"{with_state(tx)} exists with different content: {difference}")
+
+
+def _differs(existing: Spec, requested: Spec, branches: Sequence[BranchSpec]) -> bool:
+    """Whether a request differs in more than its timeout, which is often the time that remains."""
+    content = requested.fingerprint
+    if existing.timeout_ms != requested.timeout_ms:
+        # The stored fingerprint covers the timeout, so the request is hashed with the stored one.
+        covered = () if requested.interactive else branches
+        content = fingerprint(requested.name, existing.timeout_ms, covered, requested.metadata)
+    return existing.interactive != requested.interactive or existing.fingerprint != content
 
 
 def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]) -> str:
@@ -99,8 +108,6 @@ def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]
         return f"it is {forms[0]}, and the request is {forms[1]}"
     if existing.name != requested.name:
         return f"its name is {existing.name!r}, not {requested.name!r}"
-    if existing.timeout_ms != requested.timeout_ms:
-        return f"its timeout is {existing.timeout_ms} ms, not {requested.timeout_ms} ms"
     if tx.pruned:
         return "its branches or metadata differ; they were removed after the retention time"
     if existing.metadata != requested.metadata:

@@ -67,7 +67,7 @@ class _ExecuteRequest(StartRequest):
             self.spec, self.branches, until = wire.execution_of(
                 self._item.execute, default_timeout_ms, self.rights.name
             )
-            self.condition = settled_or_conflicting(self.spec, until, self.rights)
+            self.condition = settled_or_conflicting(self.spec, self.branches, until, self.rights)
             self._item = None
 
     def reply(self, result: Transaction | Exception) -> None:

@@ -65,13 +65,12 @@ async def test_repeated_execute_returns_same_outcome(harness: Harness) -> None:
     assert harness.participant.count("b", "Try") == 1
 
 
-async def test_labels_and_trace_parent_are_not_compared_but_timeout_is(harness: Harness) -> None:
-    await harness.execute(branch(), labels={"a": "1"}, trace_parent="00-a")
+async def test_labels_trace_parent_and_timeout_are_not_compared(harness: Harness) -> None:
+    first = await harness.execute(branch(), labels={"a": "1"}, trace_parent="00-a")
 
-    await harness.execute(branch(), labels={"a": "2"}, trace_parent="00-b", timeout_ms=60_000)
-    with refused("ALREADY_EXISTS", "XID_CONFLICT") as conflict:
-        await harness.execute(branch(), timeout_ms=59_999)
-    assert "its timeout is 60000 ms, not 59999 ms" in conflict[0].message
+    again = await harness.execute(branch(), labels={"a": "2"}, trace_parent="00-b", timeout_ms=999)
+
+    assert again == first
 
 
 async def test_metadata_is_part_of_the_identity(harness: Harness) -> None:
@@ -101,7 +100,10 @@ async def test_xid_conflict_names_the_difference(
 
     with refused("ALREADY_EXISTS", "XID_CONFLICT") as conflict:
         await harness.execute(*other)
-    assert conflict[0].message == f"transaction x exists with different content: {difference}"
+    assert (
+        conflict[0].message
+        == f"transaction x (confirmed) exists with different content: {difference}"
+    )
 
     outcome = (await harness.transactions.Get(initiator_pb2.GetRequest(xid="x"))).outcome
     assert outcome == first

@@ -289,6 +289,22 @@ async def test_execute_with_other_content_raises_xid_conflict(shop: Shop) -> Non
         await shop.coordinator.execute(spec_of("x", COUPON), (COUPON,), WaitUntil.SETTLED)
 
 
+async def test_execute_with_another_timeout_conflicts_only_with_other_content(shop: Shop) -> None:
+    def repeat(branch: BranchSpec) -> asyncio.Task[Transaction]:
+        spec = spec_of("x", branch, timeout_ms=4_321)
+        return asyncio.create_task(shop.coordinator.execute(spec, (branch,), WaitUntil.SETTLED))
+
+    first, second = shop.execute("x", STOCK), repeat(STOCK)
+    with pytest.raises(XidConflict, match=r"x \(trying\)"):
+        await repeat(COUPON)
+    await shop.answer(Ok(), calls=2)
+
+    assert await second == await first
+    assert (await repeat(STOCK)).spec == (await first).spec
+    with pytest.raises(XidConflict, match=r"x \(confirmed\)"):
+        await repeat(COUPON)
+
+
 async def test_xid_may_be_prefix_of_another_xid(shop: Shop) -> None:
     runs = [shop.execute(xid, STOCK) for xid in ("x", "x1")]
     await shop.answer(Ok(), calls=4)
@@ -375,10 +391,8 @@ async def test_repeated_try_returns_first_result(shop: Shop) -> None:
 
 
 async def test_begin_joins_only_a_transaction_with_the_same_content(shop: Shop) -> None:
-    for _ in range(2):
-        await shop.coordinator.begin(spec_of("x", interactive=True))
-    with pytest.raises(XidConflict):
-        await shop.coordinator.begin(spec_of("x", interactive=True, timeout_ms=5_000))
+    first = await shop.coordinator.begin(spec_of("x", interactive=True))
+    assert await shop.coordinator.begin(spec_of("x", interactive=True, timeout_ms=5_000)) == first
     with pytest.raises(XidConflict):
         await shop.coordinator.execute(spec_of("x", STOCK), (STOCK,), WaitUntil.SETTLED)
     await shop.coordinator.rollback("x", "done", (), WaitUntil.SETTLED)

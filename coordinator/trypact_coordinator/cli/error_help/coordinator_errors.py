@@ -117,13 +117,14 @@ COORDINATOR_ERRORS = {
         "caller",
         "Send exactly the first request again; see `trypact tx show XID`. Use another xid only for "
         "another operation, because the first one may be confirmed.",
-        "A transaction with this xid exists, but with another name, timeout, branch, payload or "
+        "A transaction with this xid exists, but with another name, branch, payload or "
         "order, or one of the two is interactive. The coordinator rejects the request, because the "
         "outcome of the first one would be wrong for the second. Usually two different operations "
         "use the same id. A run of an interactive transaction also gets this error if it has fewer "
         "branches than an earlier run, or more than a committed one. The message names the first "
-        "difference.",
-        "transaction order-17 exists with different content: branch 'reserve' has another payload",
+        "difference, and the state of the existing transaction.",
+        "transaction order-17 (confirmed) exists with different content: branch 'reserve' has "
+        "another payload",
         "XidConflict",
     ),
     "BRANCH_CONFLICT": ErrorHelp(
@@ -133,7 +134,7 @@ COORDINATOR_ERRORS = {
         "A Try that is repeated with the same branch id returns the first result. This one has the "
         "id of an existing branch, but another action or payload. The transaction may be confirmed "
         "with the first content, so another xid could repeat its effect.",
-        "branch 'reserve' exists with different content",
+        "branch 'reserve' exists with different content in transaction order-17 (trying)",
         "BranchConflict",
     ),
     "ALREADY_CONFIRMED": ErrorHelp(

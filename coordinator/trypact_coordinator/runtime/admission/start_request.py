@@ -7,7 +7,7 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
 from trypact_coordinator.runtime.active_transaction import Condition
-from trypact_coordinator.runtime.wait_conditions import require_same_content
+from trypact_coordinator.runtime.wait_conditions import exists, require_same_content
 
 
 class StartRequest(ABC):
@@ -48,8 +48,8 @@ class StartRequest(ABC):
     def on_result(self, result: Transaction | CoordinatorError) -> None:
         """Reply, with an error if the transaction has another owner or other content."""
         if isinstance(result, Transaction):
-            # Released, because a timer may reference the request for some time.
-            branches, self.branches = self.branches, ()
+            # The payloads are released, because a timer may reference the request for some time.
+            branches, self.branches, self.condition = self.branches, (), exists
             try:
                 self.rights.require_owner(result)
                 require_same_content(result, self.spec, branches)
