@@ -260,6 +260,12 @@ async def test_database_with_other_tables_is_rejected_unchanged(url: str) -> Non
     assert execute(url, tables) == [("songs",)]
 
 
+async def test_database_with_only_an_extension_becomes_a_journal(postgres_url: str) -> None:
+    execute(postgres_url, "CREATE EXTENSION pg_stat_statements")
+    await maintenance.migrate(postgres_url)
+    assert execute(postgres_url, "SELECT count(*) FROM transactions") == [(0,)]
+
+
 async def test_schema_of_a_newer_release_is_rejected(url: str) -> None:
     newer = (await maintenance.migrate(url)).version_after + 1
     execute(url, f"INSERT INTO journal_migrations VALUES ({newer}, 'newer', now())")

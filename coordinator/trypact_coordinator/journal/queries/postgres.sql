@@ -473,11 +473,16 @@ LEFT JOIN objects ON changed_by >= %(since)s::text::xid8 AND kind <> 'traffic';
 
 -- name: count_tables
 -- The numbers of all tables, of the table of migrations, and of those of a development version.
+-- Cloud services install extensions in each new database, so their tables and views do not count.
 SELECT
     count(*), count(*) FILTER (WHERE relname = 'journal_migrations'),
     count(*) FILTER (WHERE relname IN ('migrations', 'term', 'transactions'))
 FROM pg_class
-WHERE relnamespace = current_schema()::regnamespace AND relkind IN ('r', 'p', 'v', 'm');
+WHERE relnamespace = current_schema()::regnamespace AND relkind IN ('r', 'p', 'v', 'm')
+    AND NOT EXISTS (
+        SELECT FROM pg_depend
+        WHERE (classid, objid, deptype) = (pg_class.tableoid, pg_class.oid, 'e')
+    );
 
 -- name: schemas
 -- The schema in which tables are created, and the one in which a journal is found.
