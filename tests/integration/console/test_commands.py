@@ -24,6 +24,13 @@ async def test_skip_branch_settles_a_stuck_transaction(browser: Browser, stuck: 
     assert "is not possible" in await browser.open(SKIP, 409)
 
 
+async def test_link_reports_no_command_that_has_not_run(browser: Browser, stuck: str) -> None:
+    for name in ("retry", "pause", "resume", "cancel", "skip-branch"):
+        page = await browser.client.get(f"/transaction?xid={quote(stuck, safe='')}&done={name}")
+        assert page.status_code == 200
+        assert "notice good" not in page.text
+
+
 async def test_every_command_of_an_undecided_transaction_works(
     harness: Harness, browser: Browser
 ) -> None:
@@ -33,6 +40,7 @@ async def test_every_command_of_an_undecided_transaction_works(
     for name in ("pause", "resume", "cancel"):
         response = await browser.submit(f"/command/{name}?xid=x", reason="test")
         assert response.headers["location"] == f"/transaction?xid=x&done={name}"
+        assert "(ada: test)." in await browser.open(response.headers["location"])
 
     await harness.transactions.Wait(initiator_pb2.WaitRequest(xid="x"))
     assert "x Cancelled Cancelled by ada: test" in await browser.open("/transaction?xid=x")

@@ -12,17 +12,26 @@ class CommandText:
     # In URLs, and the subcommand of `trypact tx`.
     name: str
     title: str
-    # Shown after the command was run.
+    # Shown after the command was run, if the timeline has an entry of this kind.
     done: str
+    entry_kind: admin_pb2.EntryKind.ValueType
 
 
 COMMANDS = {
-    admin_pb2.COMMAND_KIND_RETRY: CommandText("retry", "Retry now", "Retried."),
-    admin_pb2.COMMAND_KIND_PAUSE: CommandText("pause", "Pause", "Paused."),
-    admin_pb2.COMMAND_KIND_RESUME: CommandText("resume", "Resume", "Resumed."),
-    admin_pb2.COMMAND_KIND_CANCEL: CommandText("cancel", "Cancel", "Decided: Cancel."),
+    admin_pb2.COMMAND_KIND_RETRY: CommandText(
+        "retry", "Retry now", "Retried.", admin_pb2.ENTRY_KIND_RETRY_REQUESTED
+    ),
+    admin_pb2.COMMAND_KIND_PAUSE: CommandText(
+        "pause", "Pause", "Paused.", admin_pb2.ENTRY_KIND_PAUSED
+    ),
+    admin_pb2.COMMAND_KIND_RESUME: CommandText(
+        "resume", "Resume", "Resumed.", admin_pb2.ENTRY_KIND_RESUMED
+    ),
+    admin_pb2.COMMAND_KIND_CANCEL: CommandText(
+        "cancel", "Cancel", "Decided: Cancel.", admin_pb2.ENTRY_KIND_CANCEL_BY_OPERATOR
+    ),
     admin_pb2.COMMAND_KIND_SKIP_BRANCH: CommandText(
-        "skip-branch", "Skip branch", "The branch was skipped."
+        "skip-branch", "Skip branch", "The branch was skipped.", admin_pb2.ENTRY_KIND_SKIPPED
     ),
 }
 
