@@ -22,7 +22,7 @@ def alert() -> None:
 def send_test(server: str, timeout: int) -> None:
     """Send a notification from the coordinator to its --alert-url, and print the response.
 
-    The exit code is 1 if the receiver does not accept it. The command needs the scope admin, or
+    The exit code is 1 if the status is other than 2xx. The command needs the scope admin, or
     the Unix socket on the coordinator's host.
     """
     from trypact.v1 import admin_pb2
@@ -36,4 +36,4 @@ def send_test(server: str, timeout: int) -> None:
             one_line(sent.response),
             "Check the coordinator's --alert-url and --alert-secret-file, and the receiver's log.",
         )
-    click.echo(f"The receiver accepted the test alert: {one_line(sent.response)}")
+    click.echo(f"The receiver responded to the test alert: {one_line(sent.response)}")

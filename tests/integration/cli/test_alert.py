@@ -22,7 +22,7 @@ async def test_alert_test_prints_the_response_of_the_receiver(tmp_path: Path) ->
         assert [each.json["event"] for each in receiver.take_all()] == ["test", "test"]
     assert (accepted.code, accepted.out) == (
         0,
-        "The receiver accepted the test alert: 200 OK: ok\n",
+        "The receiver responded to the test alert: 200 OK: ok\n",
     )
     assert rejected.code == 1
     assert "404 Not Found: no_service\ufffd[2J" in rejected.err

@@ -198,6 +198,21 @@ async def test_notification_is_retried_at_each_check_and_logged_once_when_the_re
     assert [each["event"] for each in logged].count("alert not sent; will retry") == 1
 
 
+@pytest.mark.parametrize("status", [200, 404])
+async def test_log_has_the_response_without_the_token_of_the_url(
+    harness: Harness, clock: SetClock, receiver: WebhookReceiver, status: int
+) -> None:
+    await execute_until_stuck(harness, "x")
+    receiver.url += "?key=693a91f6-7aa1"
+    receiver.status, receiver.body = status, b"errcode 93000: invalid key 693a91f6-7aa1"
+
+    with capture_logs() as logged:
+        await new_alerts(harness, clock, receiver).check()
+
+    (line,) = [each for each in logged if each["event"].startswith("alert")]
+    assert line["response"].endswith(": errcode 93000: invalid key ***")
+
+
 async def test_second_cause_is_notified_a_minute_later(
     harness: Harness, clock: SetClock, receiver: WebhookReceiver
 ) -> None:

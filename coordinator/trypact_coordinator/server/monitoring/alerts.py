@@ -161,7 +161,7 @@ class Alerts:
         # The same if this notification is repeated.
         message_id = f"{cause}-{claimed.begun_at}-{claimed.notified_at}-{event}"
         try:
-            await self._webhook.send(message_id, now // SECOND, dict(body))
+            response = await self._webhook.send(message_id, now // SECOND, dict(body))
         except WebhookFailed as error:
             self._on_failure(error, now)
             await self._storage.compare_and_set(claimed, replace(claimed, claimed_until=0))
@@ -170,7 +170,9 @@ class Alerts:
         self._logged.clear()
         sent = None if event == RESOLVED else replace(claimed, notified_at=now, claimed_until=0)
         await self._storage.compare_and_set(claimed, sent)
-        log.info("alert sent", event_type=event, summary=summary)
+        # Some chats reject a message with the status 200, and explain that only in the body.
+        response = self._webhook.redact(response)
+        log.info("alert sent", event_type=event, summary=summary, response=response)
 
     def _on_failure(self, error: WebhookFailed, now: int) -> None:
         if isinstance(error, WebhookRejected):
@@ -178,7 +180,8 @@ class Alerts:
             self._failures = min(self._failures + 1, 10)
         if str(error) not in self._logged and len(self._logged) < _LOGGED_ERRORS_MAX:
             self._logged.add(str(error))
-            log.warning("alert not sent; will retry", error=str(error))
+            response = self._webhook.redact(error.response)
+            log.warning("alert not sent; will retry", error=str(error), response=response)
 
     def _body_of_cause(
         self, event: str, cause: admin_pb2.Cause, tx: Transaction, now: int

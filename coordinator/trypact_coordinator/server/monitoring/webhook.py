@@ -6,6 +6,7 @@ The headers are those of https://www.standardwebhooks.com, whose libraries verif
 import asyncio
 import base64
 import json
+import re
 import urllib.error
 import urllib.request
 from contextlib import suppress
@@ -19,6 +20,7 @@ _TIMEOUT_S = 5.0
 _RESPONSE_BYTES_MAX = 300
 # The statuses of a proxy whose server is down.
 _GATEWAY_ERRORS = (502, 503, 504)
+_WORD = re.compile(r"[\w-]{6,}")
 
 
 class WebhookFailed(Exception):
@@ -56,6 +58,17 @@ class Webhook:
             pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
             self._headers["authorization"] = f"Basic {base64.b64encode(pair).decode()}"
         self._keys = [key_of(secret)] if secret else []
+        self._url_words = _WORD.findall(f"{credentials} {parts.path} {parts.query}")
+
+    def redact(self, response: str) -> str:
+        """Return a response without the long words of the URL, where chats put their tokens."""
+
+        def replacement(word: re.Match[str]) -> str:
+            # A truncated response can end within a token.
+            is_quoted = any(word[0] in own or own in word[0] for own in self._url_words)
+            return "***" if is_quoted else word[0]
+
+        return _WORD.sub(replacement, response)
 
     async def send(self, message_id: str, timestamp_s: int, body: dict[str, Any]) -> str:
         """Send a notification; return the response's status and the start of its body.
