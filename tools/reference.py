@@ -67,6 +67,8 @@ LIMIT_DESCRIPTIONS = {
     "PAYLOAD_BYTES_MAX": "The payload of one branch",
     "PAYLOAD_DEPTH_MAX": "Levels of nesting in a payload of the SDK, or of a request or "
     "a call over HTTP",
+    "DECIMAL_EXPONENT_MAX": "The positive or negative exponent of a decimal in a payload; a "
+    "decimal must also be below 1.8e308",
     "JOINED_CALLS_MAX": "Calls between services that join one transaction",
     "TRANSACTION_BYTES_MAX": "All payloads of one transaction together",
     "CALL_BYTES_MAX": "The body of a call to a Python participant over HTTP",

@@ -8,11 +8,13 @@ bytes, which protobuf's binary form does not guarantee, and operators can read t
 import json
 import re
 from collections.abc import Iterator
+from decimal import Decimal
 from functools import cache
 from typing import Any, Protocol
 
 from google.protobuf.message import Message
 
+from trypact._numbers import Number, check_number, untyped
 from trypact.errors import PayloadError
 
 
@@ -48,6 +50,20 @@ def join_path(path: str, name: str | int) -> str:
     return f"{path}.{name}" if path else name
 
 
+def _check_decimals(value: Any, path: str) -> None:
+    """Check the Decimals in a model, or in its collections."""
+    if isinstance(value, Decimal):
+        check_number(value, path)
+    elif isinstance(value, dict):
+        for name, item in value.items():
+            _check_decimals(item, join_path(path, str(name)))
+    elif isinstance(value, list | tuple | set | frozenset):
+        for index, item in enumerate(value):
+            _check_decimals(item, join_path(path, index))
+    elif names := getattr(value, "__struct_fields__", getattr(value, "__dataclass_fields__", ())):
+        _check_decimals({name: getattr(value, name, None) for name in names}, path)
+
+
 class _Msgspec:
     """msgspec structs, converted in strict mode."""
 
@@ -57,6 +73,7 @@ class _Msgspec:
     def to_json(self, value: Any, path: str) -> Any:
         import msgspec
 
+        _check_decimals(value, path)
         try:
             return msgspec.to_builtins(value, str_keys=True, order="deterministic")
         except (TypeError, ValueError) as error:
@@ -66,11 +83,15 @@ class _Msgspec:
         import msgspec
 
         try:
-            return msgspec.convert(value, model, str_keys=True)
-        except msgspec.ValidationError as error:
+            # Only from JSON does msgspec read a number as exactly as the type of its field allows.
+            data = msgspec.json.encode(value, enc_hook=lambda number: msgspec.Raw(str(number)))
+            struct = msgspec.json.Decoder(model, float_hook=untyped).decode(data)
+        except (msgspec.DecodeError, UnicodeError) as error:
             reason, _, place = str(error).partition(" - at `$")
             inside = place.rstrip("`").removeprefix(".")
             raise PayloadError(_join_inner_path(path, inside), reason) from error
+        _check_decimals(struct, path)
+        return struct
 
 
 class _Pydantic:
@@ -82,11 +103,15 @@ class _Pydantic:
     def to_json(self, value: Any, path: str) -> Any:
         try:
             plain = value.model_dump(mode="json", by_alias=True, round_trip=True)
-            return _in_order(plain, value.model_dump(by_alias=True, round_trip=True))
+            fields = value.model_dump(by_alias=True, round_trip=True)
+            _check_decimals(fields, path)
+            return _in_order(plain, fields)
         except ValueError as error:
             raise PayloadError(path, str(error)) from error
 
     def from_json(self, model: Any, value: Any, path: str, *, strict: bool) -> Any:
+        model.model_rebuild()
+        value = _for_pydantic(value, [model.__pydantic_core_schema__], {}, path)
         try:
             return model.model_validate_json(json.dumps(value))
         except ValueError as error:
@@ -94,6 +119,57 @@ class _Pydantic:
             for name in first["loc"]:
                 path = join_path(path, name)
             raise PayloadError(path, first["msg"]) from error
+
+
+def _for_pydantic(value: Any, schemas: list[Any], named: dict[str, Any], path: str) -> Any:
+    """Check the numbers in plain JSON values, and replace those of Decimals by their text.
+
+    pydantic reads each JSON number as a float first, which loses the scale and further digits.
+    `schemas` are the core schemas that may apply to the value, and `named` collects definitions.
+    """
+    schemas = [option for schema in schemas for option in _options(schema, named)]
+    if isinstance(value, dict | list):
+        copy: Any = value.copy()
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            inside = [each for schema in schemas for each in _schemas_at(schema, key)]
+            copy[key] = _for_pydantic(item, inside, named, join_path(path, key))
+        return copy
+    types = {schema["type"] for schema in schemas}
+    is_numeric = bool(types) and types <= {"int", "float", "decimal"}
+    if is_numeric or (types and isinstance(value, Number)):
+        check_number(value, path, is_integer=types == {"int"})
+    if not isinstance(value, Number) or types in ({"int"}, {"float"}):
+        return value
+    is_decimal = is_numeric and "float" not in types
+    return str(value) if is_decimal or isinstance(untyped(str(value)), Decimal) else value
+
+
+def _options(schema: Any, named: dict[str, Any]) -> list[Any]:
+    """Return the alternatives of a core schema, without wrappers such as validators."""
+    if isinstance(schema, tuple):  # a choice with its label
+        schema = schema[0]
+    named.update((each["ref"], each) for each in schema.get("definitions", ()))
+    if choices := schema.get("choices"):
+        choices = choices.values() if isinstance(choices, dict) else choices
+        return [option for choice in choices for option in _options(choice, named)]
+    inner = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
+    inner = inner or named.get(schema.get("schema_ref"))
+    return _options(inner, named) if inner else [schema]
+
+
+def _schemas_at(schema: Any, key: str | int) -> list[Any]:
+    """Return the core schemas for a field or an item of a value."""
+    if items := schema.get("items_schema" if isinstance(key, int) else "values_schema"):
+        return [items[min(int(key), len(items) - 1)] if isinstance(items, list) else items]
+    fields = schema.get("fields", {})
+    if isinstance(fields, list):
+        fields = {field["name"]: field for field in fields}
+    return [
+        field
+        for name, field in fields.items()
+        if key in (name, alias := field.get("validation_alias"))
+        or (isinstance(alias, list) and [key] in alias)
+    ]
 
 
 def _in_order(plain: Any, value: Any) -> Any:
@@ -118,9 +194,10 @@ class _Protobuf:
         from google.protobuf import json_format
 
         try:
-            return json_format.MessageToDict(value, preserving_proto_field_name=True)
+            plain = json_format.MessageToDict(value, preserving_proto_field_name=True)
         except (json_format.Error, TypeError, ValueError) as error:
             raise PayloadError(path, str(error)) from error
+        return _known_fields(value.DESCRIPTOR, plain, path, strict=True)
 
     def from_json(self, model: Any, value: Any, path: str, *, strict: bool) -> Any:
         from google.protobuf import json_format
@@ -128,40 +205,42 @@ class _Protobuf:
         # protobuf's own error for other values depends on the message type.
         if not isinstance(value, dict) and not _is_special(model.DESCRIPTOR):
             raise PayloadError(path, f"is not an object with the fields of {model.DESCRIPTOR.name}")
-        if not strict:
-            value = _without_unknown_fields(model.DESCRIPTOR, value)
+        value = _known_fields(model.DESCRIPTOR, value, path, strict)
         try:
             return _parsed(model, value)
         except json_format.ParseError as error:
             raise PayloadError(*_locate_error(model, value, path, str(error))) from error
 
 
-def _without_unknown_fields(descriptor: Any, value: Any) -> Any:
-    """Return plain JSON values without the fields that the message type or its fields lack.
+def _known_fields(descriptor: Any, value: Any, path: str, strict: bool) -> Any:
+    """Check the numbers in plain JSON values, and remove unknown fields unless `strict` is set.
 
     protobuf's own `ignore_unknown_fields` would also ignore unknown enum values.
     """
+    if descriptor.file.name == "google/protobuf/wrappers.proto":
+        return _field_value(descriptor.fields[0], value, path, strict)
     if not isinstance(value, dict) or _is_special(descriptor):
         return value
-    known = {}
+    known = dict(value) if strict else {}
     for name, item in value.items():
-        field = _field(descriptor, name)
-        if field is None:
-            continue
-        inner = field.message_type
-        if inner is None:
-            known[name] = item
-        elif inner.GetOptions().map_entry and isinstance(item, dict):
-            entry = inner.fields_by_name["value"].message_type
-            known[name] = {
-                key: _without_unknown_fields(entry, each) if entry else each
-                for key, each in item.items()
-            }
-        elif field.is_repeated and isinstance(item, list):
-            known[name] = [_without_unknown_fields(inner, each) for each in item]
-        else:
-            known[name] = _without_unknown_fields(inner, item)
+        if (field := _field(descriptor, name)) is not None:
+            known[name] = _field_value(field, item, join_path(path, name), strict)
     return known
+
+
+def _field_value(field: Any, value: Any, path: str, strict: bool) -> Any:
+    inner = field.message_type
+    if inner is not None and inner.GetOptions().map_entry and isinstance(value, dict):
+        entry = inner.fields_by_name["value"]
+        return {key: _field_value(entry, value[key], join_path(path, key), strict) for key in value}
+    if field.is_repeated and isinstance(value, list):
+        return [_field_value(field, one, join_path(path, i), strict) for i, one in enumerate(value)]
+    if inner is not None:
+        return _known_fields(inner, value, path, strict)
+    if field.cpp_type not in (field.CPPTYPE_STRING, field.CPPTYPE_BOOL, field.CPPTYPE_ENUM):
+        is_float = field.cpp_type in (field.CPPTYPE_DOUBLE, field.CPPTYPE_FLOAT)
+        check_number(value, path, is_integer=not is_float)
+    return value
 
 
 def _parsed(model: Any, value: Any) -> Any:

@@ -7,6 +7,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Any, Final, Generic, NamedTuple, TypeVar, overload
 
+from trypact._numbers import after_try
 from trypact.enums import Decision, Kind, Operation
 from trypact.payload import decode
 
@@ -56,7 +57,7 @@ class Call(Generic[RequestT]):
         returned nothing, or is still PENDING. Raises PayloadError if the result does not fit the
         type.
         """
-        return decode(self.encoded_try_result, as_type)
+        return after_try(lambda: decode(self.encoded_try_result, as_type))
 
 
 class FenceRequest(NamedTuple):

@@ -19,6 +19,7 @@ from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints, overload
 from uuid import UUID
 
+from trypact._numbers import Number, check_number, untyped
 from trypact._payload_codecs import codec_of, join_path
 from trypact.errors import PayloadError
 from trypact.protocol.limits import PAYLOAD_DEPTH_MAX
@@ -55,6 +56,8 @@ def _to_json(value: Any, path: str, depth: int) -> Any:
         return value
     if isinstance(value, datetime | date):
         return value.isoformat()
+    if isinstance(value, Decimal):
+        check_number(value, path)
     if isinstance(value, Decimal | UUID):
         return str(value)
     if depth > PAYLOAD_DEPTH_MAX:
@@ -108,7 +111,8 @@ def decode(data: bytes, as_type: Any = dict, *, strict: bool = False) -> Any:
         data: JSON in UTF-8, or any bytes for the type `bytes`.
         as_type: `bytes` for the undecoded data; or a dataclass, a msgspec struct, a pydantic model,
             a protobuf message, a scalar, or lists, dicts, tuples, unions and Literals of them.
-            `dict` and `Any` accept plain JSON values.
+            `dict` and `Any` accept plain JSON values, in which a number with more digits than a
+            float has is a Decimal.
         strict: reject the unknown fields of dataclasses and protobuf messages instead of ignoring
             them. For structs and pydantic models, their own configuration applies.
 
@@ -123,6 +127,9 @@ def decode(data: bytes, as_type: Any = dict, *, strict: bool = False) -> Any:
         return _reader(as_type, strict)(value, "")
     except RecursionError:
         raise PayloadError("", "is nested too deeply") from None
+    except InvalidOperation:
+        # From an exponent that no Decimal has, or from a model's validator that compares a NaN.
+        raise PayloadError("", "has a number that is not finite, or out of range") from None
 
 
 def _parsed(data: bytes) -> Any:
@@ -139,7 +146,7 @@ def _no_constant(name: str) -> Any:
 
 
 # `json.loads` with an argument would create a decoder for each payload.
-_DECODER = json.JSONDecoder(parse_constant=_no_constant)
+_DECODER = json.JSONDecoder(parse_constant=_no_constant, parse_float=Number)
 # Checks the syntax only. It leaves numbers as text, because Python limits the digits of integers.
 JSON_SYNTAX = json.JSONDecoder(parse_constant=_no_constant, parse_int=str, parse_float=str)
 
@@ -151,7 +158,7 @@ JSON_SYNTAX = json.JSONDecoder(parse_constant=_no_constant, parse_int=str, parse
 def _reader(wanted: Any, strict: bool) -> _Reader:
     """Return the function that converts a plain JSON value to that type."""
     if wanted is Any:
-        return lambda value, path: value
+        return _plain
     if dataclasses.is_dataclass(wanted) and isinstance(wanted, type):
         return _dataclass_reader(wanted, strict)
     if wanted in _SCALARS:
@@ -187,7 +194,7 @@ def _wrong(value: Any, path: str, wanted: str) -> PayloadError:
 _JSON_NAMES: dict[type, str] = {
     str: "a string",
     int: "an integer",
-    float: "a number",
+    Number: "a number",
     bool: "a boolean",
     list: "an array",
     dict: "an object",
@@ -204,13 +211,33 @@ def _exactly(wanted: type, name: str) -> _Reader:
     return read
 
 
-def _float(value: Any, path: str) -> float:
-    if type(value) not in (int, float):
-        raise _wrong(value, path, "a number")
+def _plain(value: Any, path: str) -> Any:
+    if type(value) is Number:
+        check_number(value, path)
+        return untyped(str(value))
+    if type(value) is dict or type(value) is list:
+        value = value.copy()
+        for key, item in value.items() if type(value) is dict else enumerate(value):
+            if type(item) not in _JSON_SCALARS:
+                value[key] = _plain(item, join_path(path, key))
+    return value
+
+
+def _decimal(value: Any, path: str) -> Decimal:
+    if type(value) not in (str, int, Number):
+        raise _wrong(value, path, "a decimal number")
+    check_number(value, path)
     try:
-        return float(value)
-    except OverflowError:
-        raise PayloadError(path, "is too large for a number") from None
+        return Decimal(str(value))
+    except InvalidOperation:
+        raise PayloadError(path, "is not a decimal number") from None
+
+
+def _float(value: Any, path: str) -> float:
+    if type(value) not in (int, Number):
+        raise _wrong(value, path, "a number")
+    check_number(value, path)
+    return float(value)
 
 
 def _from_text(parse: Callable[[str], Any], name: str) -> _Reader:
@@ -219,7 +246,7 @@ def _from_text(parse: Callable[[str], Any], name: str) -> _Reader:
             raise _wrong(value, path, f"{name} in a string")
         try:
             return parse(value)
-        except (ValueError, InvalidOperation):
+        except ValueError:
             raise PayloadError(path, f"is not {name}") from None
 
     return read
@@ -232,7 +259,7 @@ _SCALARS: dict[Any, _Reader] = {
     NoneType: _exactly(NoneType, "null"),
     None: _exactly(NoneType, "null"),
     float: _float,
-    Decimal: _from_text(Decimal, "a decimal number"),
+    Decimal: _decimal,
     UUID: _from_text(UUID, "a UUID"),
     datetime: _from_text(datetime.fromisoformat, "a date and time"),
     date: _from_text(date.fromisoformat, "a date"),
@@ -306,6 +333,7 @@ def _count_unknown_fields(value: Any, wanted: Any) -> int:
 
 def _literal_reader(options: tuple[Any, ...]) -> _Reader:
     def read(value: Any, path: str) -> Any:
+        value = _plain(value, path)
         for option in options:
             if type(option) is type(value) and option == value:
                 return option
@@ -316,6 +344,7 @@ def _literal_reader(options: tuple[Any, ...]) -> _Reader:
 
 def _enum_reader(wanted: type[Enum]) -> _Reader:
     def read(value: Any, path: str) -> Any:
+        value = _plain(value, path)
         for member in wanted:
             if type(member.value) is type(value) and member.value == value:
                 return member

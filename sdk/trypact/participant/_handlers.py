@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from trypact._database.loaded_types import is_loaded_type
 from trypact._local_transactions.results import require_finished
+from trypact._numbers import after_try
 from trypact._result_encoding import decode_result, encode_checked
 from trypact.call import Call, FenceRequest, IncomingCall, PendingType
 from trypact.enums import Kind, Operation
@@ -330,8 +331,9 @@ class BoundHandler:
     def _decode(self, incoming: IncomingCall, try_result: bytes) -> Call[Any]:
         """Return the handler's argument. Raises Refuse for an invalid payload."""
         call = incoming.fenced
+        read = partial(decode, incoming.payload, self._request, strict=self._strict)
         try:
-            request = decode(incoming.payload, self._request, strict=self._strict)
+            request = read() if call.operation in WITH_RESULT else after_try(read)
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
@@ -374,14 +376,16 @@ def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | Pen
         raise result
     subject = f"{call.action} {call.operation}"
     reserves = call.kind is Kind.TCC and call.operation is Operation.TRY
+    write = partial(
+        encode_checked,
+        result,
+        subject,
+        allow_reserved=reserves,
+        coordinator_ahead_us=incoming.coordinator_ahead_us,
+        needs_json=incoming.needs_json and call.operation in WITH_RESULT,
+    )
     try:
-        return encode_checked(
-            result,
-            subject,
-            allow_reserved=reserves,
-            coordinator_ahead_us=incoming.coordinator_ahead_us,
-            needs_json=incoming.needs_json and call.operation in WITH_RESULT,
-        )
+        return write() if call.operation in WITH_RESULT else after_try(write)
     except PayloadError as error:
         raise ParticipantError(
             f"the handler of {subject} returned an invalid result: {error}; fix the handler, since "

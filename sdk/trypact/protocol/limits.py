@@ -16,6 +16,9 @@ JOINED_CALLS_MAX = 1024
 PAYLOAD_BYTES_MAX = 256 * 1024
 # Nesting of a payload. Python's stack would not hold much more; not checked for gRPC alone.
 PAYLOAD_DEPTH_MAX = 64
+# The exponent of a decimal in a payload or a result, in both directions. A decimal must also be
+# below 1.8e308, as a float is.
+DECIMAL_EXPONENT_MAX = 324
 # All payloads of one transaction together. gRPC's limit for a message is 4 MiB.
 TRANSACTION_BYTES_MAX = 2 * 1024 * 1024
 # The body of a call over HTTP, and the time in which it must arrive; checked by the SDK only.

@@ -204,7 +204,7 @@ LINES = (
         (b'{"branches": 4}', transaction_pb2.TransactionOutcome, "branches", "must be in"),
         (b'{"m": {"id": []}}', dict[str, transaction_pb2.Branch], "m.id", ""),
         (b'"x"', Int32Value, "", "is not a valid Int32Value"),
-        (b"1e300", Int32Value, "", "is not a valid Int32Value"),
+        (b"1e20", Int32Value, "", "is not a valid Int32Value"),
         (b'{"m": 7}', dict[str, BytesValue], "m", "is not a valid BytesValue"),
         (b'{"@type": 4}', AnyMessage, "", "is not a valid Any"),
     ],
