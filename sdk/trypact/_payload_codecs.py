@@ -50,18 +50,18 @@ def join_path(path: str, name: str | int) -> str:
     return f"{path}.{name}" if path else name
 
 
-def _check_decimals(value: Any, path: str) -> None:
-    """Check the Decimals in a model, or in its collections."""
-    if isinstance(value, Decimal):
+def _check_numbers(value: Any, path: str, types: Any = Decimal) -> None:
+    """Check the numbers of these types in a model, and in its collections."""
+    if isinstance(value, types):
         check_number(value, path)
     elif isinstance(value, dict):
         for name, item in value.items():
-            _check_decimals(item, join_path(path, str(name)))
+            _check_numbers(item, join_path(path, str(name)), types)
     elif isinstance(value, list | tuple | set | frozenset):
         for index, item in enumerate(value):
-            _check_decimals(item, join_path(path, index))
+            _check_numbers(item, join_path(path, index), types)
     elif names := getattr(value, "__struct_fields__", getattr(value, "__dataclass_fields__", ())):
-        _check_decimals({name: getattr(value, name, None) for name in names}, path)
+        _check_numbers({name: getattr(value, name, None) for name in names}, path, types)
 
 
 class _Msgspec:
@@ -73,7 +73,7 @@ class _Msgspec:
     def to_json(self, value: Any, path: str) -> Any:
         import msgspec
 
-        _check_decimals(value, path)
+        _check_numbers(value, path)
         try:
             return msgspec.to_builtins(value, str_keys=True, order="deterministic")
         except (TypeError, ValueError) as error:
@@ -90,7 +90,7 @@ class _Msgspec:
             reason, _, place = str(error).partition(" - at `$")
             inside = place.rstrip("`").removeprefix(".")
             raise PayloadError(_join_inner_path(path, inside), reason) from error
-        _check_decimals(struct, path)
+        _check_numbers(struct, path)
         return struct
 
 
@@ -104,7 +104,8 @@ class _Pydantic:
         try:
             plain = value.model_dump(mode="json", by_alias=True, round_trip=True)
             fields = value.model_dump(by_alias=True, round_trip=True)
-            _check_decimals(fields, path)
+            # In a field without a type, pydantic has replaced a NaN by null.
+            _check_numbers(fields, path, Decimal | float)
             return _in_order(plain, fields)
         except ValueError as error:
             raise PayloadError(path, str(error)) from error
@@ -163,7 +164,11 @@ def _schemas_at(schema: Any, key: str | int) -> list[Any]:
         return [items[min(int(key), len(items) - 1)] if isinstance(items, list) else items]
     fields = schema.get("fields", {})
     if isinstance(fields, list):
-        fields = {field["name"]: field for field in fields}
+        return [
+            field
+            for index, field in enumerate(fields)
+            if key in (index, field["name"], field.get("validation_alias"))
+        ]
     return [
         field
         for name, field in fields.items()
