@@ -15,6 +15,7 @@ import msgspec
 from trypact.protocol import limits
 from trypact.protocol.signatures import SECRET_PREFIX, key_of
 
+from trypact_coordinator.core.comparison import comparable, is_json
 from trypact_coordinator.core.dependencies import ancestors, descendants, find_cycle
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind, Spec
@@ -23,7 +24,6 @@ _ACTION = re.compile(r"[a-z][a-z0-9_]*\.[a-z][a-z0-9_]*")
 _TOPIC = re.compile(r"[a-z][a-z0-9_]*(\.[a-z][a-z0-9_]*)*")
 _PARTICIPANT = re.compile(r"[a-z][a-z0-9_]*")
 _encode = msgspec.msgpack.Encoder().encode
-_decode_json = msgspec.json.Decoder(msgspec.Raw).decode
 _ESCAPE = re.compile(rb"\\.")
 _DEPTH_CHANGES = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
 _NO_BRACKETS = bytes(byte for byte in range(256) if byte not in _DEPTH_CHANGES)
@@ -272,14 +272,17 @@ def fingerprint(
     timeout_ms: int,
     branches: Sequence[BranchSpec],
     metadata: Sequence[tuple[str, str]] = (),
+    *,
+    as_sent: bool = False,
 ) -> bytes:
     """Return a hash of a transaction's content: 16 bytes of BLAKE2b over its msgpack encoding.
 
     It covers the name, the timeout, the metadata and every field of every branch, but not labels
     and trace context. It is stored, so a field that a later release adds must not change the
-    fingerprints of transactions that leave the field unset.
+    fingerprints of transactions that leave the field unset. With `as_sent` it also covers the
+    notation of numbers, as release 0.1.0 did for requests over gRPC.
     """
-    whole = (name, timeout_ms, branches, metadata)
+    whole = (name, timeout_ms, branches if as_sent else [*map(comparable, branches)], metadata)
     return hashlib.blake2b(_encode(whole), digest_size=16).digest()
 
 
@@ -316,15 +319,6 @@ def check_http_payload(spec: BranchSpec) -> None:
         return
     why = f"of branch {spec.id!r} {fault}, and {spec.action} is called over HTTP"
     raise InvalidArgument("payload", why, allowed)
-
-
-def is_json(payload: bytes) -> bool:
-    """Return whether a payload is empty, or one JSON value in UTF-8."""
-    try:
-        _decode_json(payload.decode() or "null")
-    except (ValueError, RecursionError):
-        return False
-    return True
 
 
 def _is_too_deep(payload: bytes) -> bool:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from enum import Enum
 from operator import attrgetter
 
+from trypact_coordinator.core.comparison import comparable
 from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.sentences import with_state
@@ -92,12 +93,14 @@ def require_same_content(
 
 def _differs(existing: Spec, requested: Spec, branches: Sequence[BranchSpec]) -> bool:
     """Whether a request differs in more than its timeout, which is often the time that remains."""
-    content = requested.fingerprint
-    if existing.timeout_ms != requested.timeout_ms:
-        # The stored fingerprint covers the timeout, so the request is hashed with the stored one.
-        covered = () if requested.interactive else branches
-        content = fingerprint(requested.name, existing.timeout_ms, covered, requested.metadata)
-    return existing.interactive != requested.interactive or existing.fingerprint != content
+    if existing.interactive != requested.interactive:
+        return True
+    if existing.fingerprint == requested.fingerprint:
+        return False
+    # The stored fingerprint covers the timeout, so the request is hashed with the stored one.
+    covered = () if requested.interactive else branches
+    content = (requested.name, existing.timeout_ms, covered, requested.metadata)
+    return existing.fingerprint not in (fingerprint(*content), fingerprint(*content, as_sent=True))
 
 
 def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]) -> str:
@@ -112,8 +115,8 @@ def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]
         return "its branches or metadata differ; they were removed after the retention time"
     if existing.metadata != requested.metadata:
         return "it has other metadata"
-    old = {spec.id: spec for spec in (as_submitted(branch.spec) for branch in tx.branches)}
-    new = {branch.id: branch for branch in branches}
+    old = {spec.id: comparable(spec) for spec in (as_submitted(one.spec) for one in tx.branches)}
+    new = {branch.id: comparable(branch) for branch in branches}
     for id_ in [*old, *new]:
         if id_ not in new:
             return f"it has a branch {id_!r}"

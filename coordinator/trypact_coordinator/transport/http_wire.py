@@ -17,11 +17,11 @@ from trypact.protocol import limits
 from trypact.protocol.signatures import signed_headers
 from trypact.protocol.text import shorten
 
+from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
-from trypact_coordinator.core.validation import is_json
 from trypact_coordinator.transport.wire import invalid_answer
 
 JSON = "application/json"

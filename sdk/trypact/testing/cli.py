@@ -12,7 +12,7 @@ import click
 from trypact_coordinator.cli.connection import duration_ms
 from trypact_coordinator.cli.errors import USAGE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
-from trypact_coordinator.core.validation import is_json
+from trypact_coordinator.core.comparison import is_json
 
 from trypact import clock
 from trypact.enums import Kind

@@ -8,7 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trypact import payload
 from trypact.errors import PayloadError
+from trypact_coordinator.core.comparison import comparable
 from trypact_coordinator.core.errors import LimitExceeded
+from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.server.http_api import canonical_json
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.text()
@@ -21,6 +23,11 @@ VALUES = st.recursive(
 
 def canonical(text: str) -> bytes:
     return canonical_json.encode(canonical_json.parse(text.encode()), "payload")
+
+
+def compared(text: str) -> str:
+    spec = BranchSpec(id="a", kind=Kind.TCC, action="a.b", payload=canonical(text))
+    return comparable(spec).payload.decode()
 
 
 @settings(derandomize=True, deadline=None, max_examples=60)
@@ -48,9 +55,11 @@ def test_characters_are_escaped_and_sorted_as_by_the_sdk() -> None:
         ("9.007199254740993e+15", ["9007199254740993.0"]),
     ],
 )
-def test_number_has_one_exact_form(expected: str, texts: list[str]) -> None:
+def test_number_keeps_its_text_and_is_compared_in_one_form(expected: str, texts: list[str]) -> None:
     for text in (expected, *texts):
-        assert canonical(text).decode() == expected
+        assert canonical(text).decode() == text
+        assert compared(text) == expected
+        assert compared(f'["\\":1.50",{text}]') == f'["\\":1.50",{expected}]'
         assert Decimal(text) == Decimal(expected)
 
 

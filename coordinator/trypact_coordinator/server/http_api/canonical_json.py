@@ -1,7 +1,8 @@
 """Parses JSON without loss, and encodes payloads as the Python SDK does.
 
 The coordinator compares payloads by their bytes, so equal values from different JSON libraries must
-become equal bytes. `1` and `1.0` stay different, because participants distinguish integers.
+become equal bytes. Numbers stay as they were written, because a decimal has a scale;
+`core.comparison` ignores their notation.
 """
 
 import json
@@ -64,12 +65,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _fraction(text: str) -> msgspec.Raw:
-    """Return a number as Python writes a float, or with all its digits if a float would round."""
-    shortest = repr(float(text))
-    if shortest != text and Decimal(shortest) != (exact := Decimal(text)):
-        digits, _, exponent = f"{exact:e}".partition("e")
-        shortest = f"{digits.rstrip('0').rstrip('.')}e{exponent}"
-    return msgspec.Raw(shortest.encode())
+    Decimal(text)  # Rejects an exponent with too many digits.
+    return msgspec.Raw(text.encode())
 
 
 def _constant(name: str) -> NoReturn:

@@ -1,0 +1,114 @@
+"""Requests and open transactions with decimals outlive an upgrade from the last release."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import trypact
+from trypact.fence import SqlAlchemyFence, sqlite_engine
+
+from tests.repo_rules.repository import ROOT
+from tests.servers.process import free_address, start_coordinator
+from tests.upgrade.last_release import environment_of
+
+pytestmark = pytest.mark.processes
+
+
+@dataclass
+class Money:
+    amount: Decimal
+
+
+class Bank:
+    """A coordinator and a participant, whose files outlive their restarts."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.finished: list[tuple[str, str, Any]] = []
+
+    @asynccontextmanager
+    async def running(self, tree: Path, request: Any) -> AsyncIterator[trypact.Client]:
+        fence = SqlAlchemyFence(engine := sqlite_engine(str(self.folder / "bank.db")))
+        fence.create_tables()
+        bank, finished = trypact.Participant("bank", fence=fence), self.finished
+
+        @bank.tcc("pay", request=request)
+        class Pay:
+            def try_(self, call: trypact.Call[Any], _: object) -> Any:
+                return call.request
+
+            def confirm(self, call: trypact.Call[Any], _: object) -> Any:
+                finished.append((call.xid, call.operation.name, str(call.try_result(Money).amount)))
+                return call.request
+
+            cancel = confirm
+
+        self.http = free_address()
+        coordinator, address = start_coordinator(
+            f"sqlite:///{self.folder}/journal.db",
+            free_address(),
+            environment_of(tree),
+            ("--http-listen", self.http),
+        )
+        try:
+            async with bank.serve(coordinator=address) as server, trypact.Client(address) as client:
+                await server.wait_registered()
+                yield client
+        finally:
+            coordinator.kill()
+            engine.dispose()
+
+    async def send(self, method: str, path: str, body: str) -> int:
+        url, headers = (
+            f"http://{self.http}/v1/transactions/{path}",
+            {"content-type": "application/json"},
+        )
+        async with aiohttp.request(method, url, data=body, headers=headers) as response:
+            status = response.status
+        return await self.send(method, path, body) if status == 202 else status
+
+    async def execute(self, xid: str, amount: str) -> int:
+        return await self.send("PUT", xid, f'{{"name": "pay", "branches": [{branch(amount)}]}}')
+
+    async def add(self, xid: str, amount: str) -> int:
+        await self.send("PUT", xid, '{"name": "pay", "timeout_ms": 600000}')
+        return await self.send("PUT", f"{xid}/branches/pay", branch(amount))
+
+
+def branch(amount: str) -> str:
+    return f'{{"action": "bank.pay", "payload": {{"amount": {amount}}}}}'
+
+
+async def test_requests_match_and_open_transactions_finish_after_upgrade(
+    release: Path, tmp_path: Path
+) -> None:
+    bank, raw = Bank(tmp_path), [trypact.tcc("bank.pay", b'{"amount":19.90}')]
+    # Without a type, the Try accepts "NaN", as the typed Try of 0.1.0 did.
+    async with bank.running(release, dict) as client:
+        assert await bank.add("interactive", "19.90") == 200
+        assert await bank.add("confirmed", '"NaN"') == 200
+        assert await bank.add("cancelled", '"NaN"') == 200
+        assert await bank.execute("http", "19.90") == 200
+        await client.execute("pay", raw, xid="grpc")
+
+    async with bank.running(ROOT, Money) as client:
+        await client.execute("pay", raw, xid="grpc")
+        for amount, status in (("19.90", 200), ("1.99e1", 200), ("19.91", 422)):
+            assert await bank.execute("http", amount) == status
+            assert await bank.execute("new", amount) == status
+            assert await bank.add("interactive", amount) == status
+        assert await bank.send("POST", "confirmed/commit", '{"branches": ["pay"]}') == 200
+        assert await bank.send("POST", "cancelled/rollback", "{}") == 200
+
+    assert bank.finished == [
+        ("http", "CONFIRM", "19.9"),
+        ("grpc", "CONFIRM", "19.9"),
+        ("new", "CONFIRM", "19.90"),
+        ("confirmed", "CONFIRM", "NaN"),
+        ("cancelled", "CANCEL", "NaN"),
+    ]
