@@ -15,7 +15,8 @@ const app = express();
 const seats = new Participant(pool);
 seats.tcc("seats.book", {
   parse({ show, count }): { show: string; count: number } {
-    if (typeof show === "string" && Number.isInteger(count) && count > 0) return { show, count };
+    if (typeof show === "string" && Number.isSafeInteger(count) && count > 0)
+      return { show, count };
     throw new Error("expected a show, and a count above 0");
   },
   async try(db, { payload }) {

@@ -137,7 +137,12 @@ func serve[P any](p *Participant, at route, handler TryHandler[P]) {
 	}
 	p.handlers[at] = func(ctx context.Context, tx *sql.Tx, raw rawCall) (any, error) {
 		var payload P
-		if err := decode(raw.Payload, &payload); err != nil {
+		err := decode(raw.Payload, &payload)
+		// A Confirm or Cancel must finish even if an earlier release has accepted its Try.
+		if err == nil && (at.operation == "try" || at.operation == "deliver") {
+			err = checkNumbers(raw.Payload, &payload)
+		}
+		if err != nil {
 			// A repetition would have the same payload, so this is a refusal.
 			return nil, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
 		}

@@ -195,10 +195,22 @@ func TestParticipantRunsEachOperationOnce(t *testing.T) {
 		b.expectEffects("cancel5 try")
 		b.xid += "notice"
 		for range 2 {
-			b.expect(signed(b.body("bank.notify", "notice", "deliver", "null"), time.Now()), "200")
+			body := b.body("bank.notify", "notice", "deliver", `{"cents": 0}`)
+			b.expect(signed(body, time.Now()), "200")
 		}
 		b.expectEffects("deliver")
 	})
+}
+
+func TestMissingNumberIsRefusedExceptAfterTheTry(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	b.expect(b.debit("try"), ok)
+	b.expect(signed(b.body("bank.debit", "tcc", "cancel", "{}"), time.Now()), "200")
+	b.expectEffects("cancel9007199254740993 try")
+	b.xid += "message"
+	b.expect(signed(b.body("bank.notify", "message", "deliver", "{}"), time.Now()),
+		`200 {"refused": "invalid payload: $.Cents is missing`)
+	b.expectEffects("")
 }
 
 func TestParticipantRejectsBadRequestsBeforeTheFence(t *testing.T) {

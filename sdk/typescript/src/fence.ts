@@ -1,5 +1,7 @@
 // Runs local transactions in the user's pool, and calls the routines of `trypact fence sql`.
 
+import { ExactDecimal } from "./json.js";
+
 /** A `Pool` of node-postgres, whose connections have the type C. */
 export interface PostgresPool<C> {
   readonly totalCount: number;
@@ -105,6 +107,10 @@ export async function lend<C, T>(connection: C, business: (db: C) => Promise<T>)
         if (ENDS_TRANSACTION.has(name)) {
           throw new Error(`trypact: a handler must not call ${String(name)}; the fence does that`);
         }
+        // mysql2 can bind a decimal only as a string, with which MariaDB calculates as with a float.
+        if (name === "execute" && hasDecimal(values)) {
+          return (Reflect.get(target, "query") as typeof value).apply(target, values);
+        }
         return name === "release" ? undefined : value.apply(target, values);
       };
     },
@@ -114,6 +120,11 @@ export async function lend<C, T>(connection: C, business: (db: C) => Promise<T>)
   } finally {
     hasEnded = true;
   }
+}
+
+function hasDecimal([statement, parameters]: unknown[]): boolean {
+  const all = parameters ?? (statement as { values?: object } | null)?.values ?? [];
+  return Object.values(all).some((value) => value instanceof ExactDecimal);
 }
 
 function unavailable(cause: unknown): never {

@@ -1,5 +1,5 @@
 // JSON without rounding. JSON.parse gives a reviver the text of a number only from Node 21 on, so
-// a number that would be rounded passes through JSON.parse and JSON.stringify as a marked string.
+// a number whose text would change passes through JSON.parse and JSON.stringify as a marked string.
 
 import { randomUUID } from "node:crypto";
 
@@ -10,11 +10,39 @@ const INTEGER = /^-?\d+$/;
 // Random, so that no payload can contain it.
 const MARK = randomUUID();
 const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
+// The exponent of the smallest `number`.
+const EXPONENT_MAX = 324;
+// The texts of numbers such as 19.90, by the parsed object or array that has them.
+const WRITTEN = new WeakMap<object, Map<string, string>>();
 
-/** A JSON number with more digits than a `number` has. Arithmetic on it throws a TypeError. */
+/** A decimal with all its digits, for JSON, pg and mysql2. Arithmetic on it throws a TypeError. */
 export class ExactDecimal {
   constructor(readonly text: string) {
     if (!ONLY_NUMBER.test(text)) throw new TypeError(`${text} is not a JSON number`);
+  }
+
+  /**
+   * Reads a field of a payload or a result with its scale, from a JSON number or a string. Throws
+   * for any other value, and for a decimal beyond the range of a `number`.
+   */
+  static field(parent: unknown, key: string | number): ExactDecimal {
+    const value = (parent as Record<string, unknown> | null)?.[key];
+    const written = WRITTEN.get(parent as object)?.get(String(key));
+    const text = written && Number(written) === value ? written : String(value);
+    if (Array.isArray(value) || !ONLY_NUMBER.test(text)) {
+      throw new TypeError(`${key} is not a decimal number`);
+    }
+    return new ExactDecimal(withoutExponent(text));
+  }
+
+  /** Called by pg for a parameter. */
+  toPostgres(): string {
+    return withoutExponent(this.text);
+  }
+
+  /** Called by mysql2. MySQL would calculate with a string or an exponent as with a float. */
+  toSqlString(): string {
+    return withoutExponent(this.text);
   }
 
   [Symbol.toPrimitive](hint: string): string {
@@ -26,12 +54,16 @@ export class ExactDecimal {
 /** Parses JSON. An unsafe integer becomes a bigint, and a longer decimal an ExactDecimal. */
 export function parse(text: string): unknown {
   const marked = text.replace(STRING_OR_NUMBER, (token) =>
-    token.startsWith('"') || fitsNumber(token) ? token : `"${MARK}${token}"`,
+    token.startsWith('"') || (fitsNumber(token) && String(Number(token)) === token)
+      ? token
+      : `"${MARK}${token}"`,
   );
-  return JSON.parse(marked, (_, value: unknown) => {
+  return JSON.parse(marked, function (this: object, key, value: unknown) {
     if (typeof value !== "string" || !value.startsWith(MARK)) return value;
     const token = value.slice(MARK.length);
-    return INTEGER.test(token) ? BigInt(token) : new ExactDecimal(token);
+    if (!fitsNumber(token)) return INTEGER.test(token) ? BigInt(token) : new ExactDecimal(token);
+    WRITTEN.set(this, (WRITTEN.get(this) ?? new Map()).set(key, token));
+    return Number(token);
   });
 }
 
@@ -44,6 +76,19 @@ export function stringify(root: unknown): string {
     return typeof value === "bigint" || value instanceof ExactDecimal ? `${MARK}${value}` : value;
   });
   return text.replace(MARKED, "$1");
+}
+
+function withoutExponent(text: string): string {
+  const [, sign, whole = "", fraction = "", exponent = "0"] =
+    /^(-?)(\d+)(?:\.(\d+))?(?:e(.+))?$/i.exec(text)!;
+  if (Math.abs(Number(exponent)) > EXPONENT_MAX || !Number.isFinite(Number(text))) {
+    throw new RangeError("a decimal is too large or too small for a number");
+  }
+  const scale = fraction.length - Number(exponent);
+  const digits = (whole + fraction + "0".repeat(Math.max(0, -scale)))
+    .replace(/^0+(?=.)/, "")
+    .padStart(scale + 1, "0");
+  return sign + (scale > 0 ? `${digits.slice(0, -scale)}.${digits.slice(-scale)}` : digits);
 }
 
 function fitsNumber(token: string): boolean {

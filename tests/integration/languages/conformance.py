@@ -16,8 +16,8 @@ from trypact.testing.conformance_suite.cases import CASES, KILL_FRACTIONS
 from trypact.testing.conformance_suite.http_target import HttpTarget
 from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
 from trypact.testing.conformance_suite.target import Restart
-from trypact.v1 import participant_pb2
-from trypact_coordinator.core.events import Answer, Unknown
+from trypact.v1 import participant_pb2, transaction_pb2
+from trypact_coordinator.core.events import Answer, Refused, Unknown
 
 from tests.integration.languages.services import Service, connect, execute
 from tests.servers.process import SECONDS_MAX
@@ -94,14 +94,21 @@ class _GatedTarget(HttpTarget):
 
 
 async def check_conformance(
-    service: Service, action: str, *, payload: object, refused: object, probe: str
+    service: Service,
+    action: str,
+    *,
+    payload: dict[str, object],
+    amount: str,
+    refused: object,
+    probe: str,
 ) -> None:
-    """Run all conformance cases, and fail unless each passes.
+    """Run all conformance cases, and fail unless each passes and each wrong amount is refused.
 
     Args:
         service: the example.
         action: its tcc action.
         payload: a payload that the action accepts.
+        amount: the field of the payload that must be a positive integer.
         refused: a payload that the action refuses.
         probe: the path whose GET shows the business state.
     """
@@ -122,6 +129,17 @@ async def check_conformance(
     target = _GatedTarget(service)
     try:
         report = await run_cases(target, subject, (*CASES, *SIGNATURE_CASES))
+        before = service.get(probe)
+        for number, wrong in enumerate([-5, 0, 0.4, 1e21, 10**30, "five", "NaN", True, None]):
+            call = participant_pb2.BranchCall(
+                xid=f"wrong-amount-{number}",
+                branch_id="it",
+                action=action,
+                kind=transaction_pb2.BRANCH_KIND_TCC,
+                payload=json.dumps(payload | {amount: wrong}).encode(),
+            )
+            assert isinstance(await target.call(Operation.TRY, call), Refused), wrong
+        assert service.get(probe) == before
     finally:
         await target.close()
     assert [one for one in report.results if one.status is not CaseStatus.PASSED] == []

@@ -68,6 +68,7 @@ async def test_java_example_passes_all_conformance_cases(mysql_url: str) -> None
             "wallet.debit",
             # The note shows that the signature is verified on bytes, not on decoded text.
             payload={"account": "ada", "cents": 510, "note": "é€😀"},
+            amount="cents",
             refused={"account": "ada", "cents": 2_000_000},
             probe="/accounts/ada",
         )

@@ -82,6 +82,7 @@ async def test_go_example_passes_all_conformance_cases(postgres_url: str) -> Non
             limits,
             "limits.use",
             payload={"account": "ada", "cents": 500},
+            amount="cents",
             refused={"account": "ada", "cents": 100_001},
             probe="/limits/ada",
         )
@@ -107,6 +108,7 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
             seats,
             "seats.book",
             payload={"show": "hamlet", "count": 2},
+            amount="count",
             refused={"show": "hamlet", "count": 501},
             probe="/shows/hamlet",
         )

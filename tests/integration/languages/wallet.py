@@ -40,6 +40,12 @@ def start_wallet(database_url: str, secret: str, port: int = 0) -> Service:
     return Service(command, database_url, secret=secret, ready=ready, port=port)
 
 
+def source_command(source: Path) -> list[str | Path]:
+    """Return the command that runs a source file with the library and the example's jars."""
+    build()
+    return [*_java(), "-cp", f"{LIBRARY}/target/classes:{_JAR.parent}/lib/*", source]
+
+
 def _java() -> list[str | Path]:
     return [require("maven")[1].resolve().with_name("java"), *QUICK_JVM]
 

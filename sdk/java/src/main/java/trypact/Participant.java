@@ -244,9 +244,11 @@ public final class Participant {
     return fields;
   }
 
-  private static <P> P decode(String body, Class<P> type) throws IOException {
+  private static <P> P decode(String body, String operation, Class<P> type) throws IOException {
+    // A Confirm or Cancel must finish even if an earlier release has accepted its Try.
+    var mapper = List.of("try", "deliver").contains(operation) ? Json.FINITE : Json.MAPPER;
     try {
-      P value = Json.MAPPER.readerFor(type).at("/payload").readValue(body);
+      P value = mapper.readerFor(type).at("/payload").readValue(body);
       if (value == null && type != Void.class && type != Object.class) {
         throw new Refusal("invalid payload: it is missing", true);
       }
@@ -293,7 +295,7 @@ public final class Participant {
         return answer;
       }
       hasEntered = true;
-      P payload = decode(body, route.type);
+      P payload = decode(body, fields.path("operation").asText(), route.type);
       var call = new Call<>(body, fields, payload, Routines.withoutCommit(db));
       try {
         route.handler.run(call);

@@ -1,0 +1,68 @@
+package trypact
+
+import (
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+// The exponent of the smallest float64. Databases read a number such as 1e-999999 as zero.
+const exponentMax = 324
+
+// checkNumbers rejects a payload in which encoding/json has left a missing or null number as zero,
+// or which has a number out of range. It encodes the decoded value again, so that encoding/json
+// itself names the fields, and leaves out the optional numbers: pointers and those with omitempty.
+func checkNumbers(payload []byte, decoded any) error {
+	var sent, read any
+	encoded, err := json.Marshal(decoded)
+	if err != nil || decode(encoded, &read) != nil || decode(payload, &sent) != nil {
+		return nil // the type can only be decoded
+	}
+	return compareNumbers("$", sent, read)
+}
+
+func compareNumbers(path string, sent, read any) error {
+	switch read := read.(type) {
+	case json.Number:
+		value, err := read.Float64()
+		_, suffix, _ := strings.Cut(strings.ToLower(read.String()), "e")
+		exponent, _ := strconv.Atoi(suffix)
+		if err != nil || exponent < -exponentMax || exponent > exponentMax {
+			return fmt.Errorf("%s is too large or too small for a number", path)
+		} else if sent == nil && value == 0 {
+			return fmt.Errorf("%s is missing; an optional number is a pointer or has omitempty", path)
+		}
+	case []any:
+		items, _ := sent.([]any)
+		for i := 0; i < min(len(items), len(read)); i++ {
+			if err := compareNumbers(fmt.Sprintf("%s[%d]", path, i), items[i], read[i]); err != nil {
+				return err
+			}
+		}
+	case map[string]any:
+		fields, isObject := sent.(map[string]any)
+		if sent != nil && !isObject {
+			return nil // the type has its own UnmarshalJSON
+		}
+		for name, item := range read {
+			if err := compareNumbers(path+"."+name, field(fields, name), item); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// field ignores the case of names, as encoding/json does.
+func field(fields map[string]any, name string) any {
+	if value, found := fields[name]; found {
+		return value
+	}
+	for other, value := range fields {
+		if strings.EqualFold(other, name) {
+			return value
+		}
+	}
+	return nil
+}
