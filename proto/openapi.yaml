@@ -265,7 +265,8 @@ webhooks:
                 required: [error]
                 properties:
                   error:
-                    enum: [handler_failed, database_unavailable, no_handler, try_too_late]
+                    enum: [handler_failed, database_unavailable, no_handler, try_too_late,
+                           participant_error]
               example: {error: handler_failed}
         "503": {$ref: "#/components/responses/NotRun"}
         default:

@@ -133,6 +133,8 @@ LIMIT_DESCRIPTIONS = {
     "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
     "REGISTRY_WAIT_MS_MAX": "Wait of a command until all coordinators have loaded its change "
     "of a participant",
+    "TRY_HANDLER_FAILURES_MAX": "Failures of its handler after which a Try without a retry budget "
+    "cancels its transaction",
     "FAST_RETRIES_MAX": "Failed calls of an operation after which the shortest delay of a RETRY "
     "answer grows by 10 ms with each failure, up to 1 s",
     "HANDOVERS_PER_HOUR_MAX": "Handovers of a coordinator because it cannot reach the "

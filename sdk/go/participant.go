@@ -180,6 +180,8 @@ func (p *Participant) respond(w http.ResponseWriter, call rawCall, answer string
 			code = "no_handler"
 		} else if errors.Is(err, errDatabase) {
 			code = "database_unavailable"
+		} else if isTransient(err) {
+			code = "participant_error"
 		}
 		p.Logger.Error("trypact: a call has failed", "xid", call.Xid, "branch", call.BranchID,
 			"action", call.Action, "operation", call.Operation, "error", err)

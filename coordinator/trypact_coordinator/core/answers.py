@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
-from trypact.protocol.limits import FAST_RETRIES_MAX, RETRY_AFTER_MS_MAX
+from trypact.protocol.limits import FAST_RETRIES_MAX, RETRY_AFTER_MS_MAX, TRY_HANDLER_FAILURES_MAX
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.enum_members import ANSWERED, OK, TRY
@@ -275,6 +275,7 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
     """Whether the branch's retry budget allows no further call.
 
     For a Try, only failed calls count, so PENDING costs nothing. For a notice, every call counts.
+    The default budget of a Try counts only the failures of its handler, which waiting rarely ends.
     """
     spec = branch.spec
     calls_max, calls = spec.attempts_max, branch.failures
@@ -282,6 +283,12 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
         calls = branch.attempt
         if not spec.retry_for_ms:
             calls_max = calls_max or draft.policy.notice_attempts
+    elif branch.failure is Failure.HANDLER_FAILED and not (calls_max or spec.retry_for_ms):
+        calls_max = TRY_HANDLER_FAILURES_MAX
+        calls = sum(
+            entry.branch_id == spec.id and entry.failure is Failure.HANDLER_FAILED
+            for entry in draft.current().timeline
+        )
     if calls_max and calls >= calls_max:
         return True
     return 0 < branch.retry_until <= branch.due_at

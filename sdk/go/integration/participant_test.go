@@ -277,6 +277,7 @@ func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
 
 func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 	const failed, unavailable = `500 {"error": "handler_failed"}`, `500 {"error": "database_un`
+	const transient = `500 {"error": "participant_error"}`
 	faults := map[string]struct {
 		cause    func(*bank, *sql.Tx) error
 		response string
@@ -289,6 +290,22 @@ func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 			b.write(tx, "late")
 			return nil
 		}, failed},
+		"invalid statement": {func(_ *bank, tx *sql.Tx) error {
+			_, err := tx.Exec("SELECT missing FROM effects")
+			return err
+		}, failed},
+		"locked row": {func(b *bank, tx *sql.Tx) error {
+			const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE"
+			other := must(open(b.t, b.dialect).Begin())
+			defer other.Rollback()
+			must(other.Exec(lock))
+			_, err := tx.Exec(lock + " NOWAIT")
+			return fmt.Errorf("wrapped: %w", err)
+		}, transient},
+		"outage of another server": {func(*bank, *sql.Tx) error {
+			_, err := http.Get("http://127.0.0.1:1")
+			return err
+		}, transient},
 		"lost connection": {func(b *bank, tx *sql.Tx) error {
 			tx.Exec(map[trypact.Dialect]string{
 				trypact.PostgreSQL: "SELECT pg_terminate_backend(pg_backend_pid())",

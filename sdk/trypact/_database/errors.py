@@ -17,9 +17,9 @@ _RETRYABLE = frozenset({"40001", "40P01", 1213, 1020})
 # intervention.
 _UNAVAILABLE_CLASSES = frozenset({"08", "53", "55", "57"})
 # MySQL: too many connections, Galera not ready, shutdown, network, lock wait timeout, interrupted,
-# killed; a rejected login; 2000 to 2999 are the client library's errors.
+# killed, a lock with NOWAIT; a rejected login; 2000 to 2999 are the client library's errors.
 _UNAVAILABLE_NUMBERS = frozenset(
-    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1317, 1927}
+    {1040, 1047, 1053, 1158, 1159, 1160, 1161, 1203, 1205, 1317, 1927, 3572}
     | {1044, 1045, 1049, 1129, 1130, 1698, *range(2000, 3000)}
 )
 # A write on a standby, or on a server with one of the settings for read-only transactions.
@@ -27,6 +27,10 @@ _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 _CANCELLED = frozenset({"57014", 1317})
 # Lock timeouts and deadlocks.
 _LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
+# By name, because requests, redis-py and SQLAlchemy have classes of their own with these names.
+_NETWORK_ERRORS = frozenset({"ConnectionError", "TimeoutError", "gaierror"})
+# A chain of causes can have a cycle.
+_CAUSES_MAX = 32
 
 
 class ErrorClass(Enum):
@@ -54,6 +58,9 @@ def classify(error: Exception, *, operational: bool) -> ErrorClass:
         return ErrorClass.UNAVAILABLE
     if isinstance(code, int):
         unavailable = code in _UNAVAILABLE_NUMBERS
+    elif code == "SQLITE_ERROR":
+        # An invalid statement, which sqlite3 raises as an OperationalError.
+        unavailable = False
     else:
         unavailable = operational or code[:2] in _UNAVAILABLE_CLASSES
     return ErrorClass.UNAVAILABLE if unavailable else ErrorClass.NONE
@@ -68,7 +75,7 @@ def is_read_only(error: Exception) -> bool:
     """Whether a server has rejected a write, as a former primary does after a failover."""
     code = error_code(error)
     # A handler's own exception can have any number as its argument, as in KeyError(1290).
-    is_of_driver = any(each.__name__ == "DatabaseError" for each in type(_original(error)).__mro__)
+    is_of_driver = "DatabaseError" in _class_names(_original(error))
     return code in _READ_ONLY and (is_of_driver or isinstance(code, str))
 
 
@@ -76,6 +83,30 @@ def is_outage(error: Exception) -> bool:
     """Whether a connection of SQLAlchemy could not be opened, is lost, or is read-only."""
     is_lost = getattr(error, "connection_invalidated", False)
     return is_lost or isinstance(error, FenceUnavailable) or is_read_only(error)
+
+
+def is_transient(error: BaseException) -> bool:
+    """Whether an outage, a deadlock or a timeout has caused the exception of a handler.
+
+    The handler may have wrapped the error, and may use any library for other servers.
+    """
+    cause: BaseException | None = error
+    for _ in range(_CAUSES_MAX):
+        if not isinstance(cause, Exception):
+            break
+        names = _class_names(cause)
+        if names & _NETWORK_ERRORS:
+            return True
+        is_of_driver = names & {"DatabaseError", "PostgresError"}
+        meaning = classify(cause, operational="OperationalError" in names) if is_of_driver else None
+        if meaning in (ErrorClass.RETRYABLE, ErrorClass.UNAVAILABLE):
+            return True
+        cause = cause.__cause__ or cause.__context__
+    return False
+
+
+def _class_names(error: BaseException) -> set[str]:
+    return {each.__name__ for each in type(error).__mro__}
 
 
 @contextmanager

@@ -82,10 +82,10 @@ def tcc(
             or None; at most 256 KiB as JSON.
         id: the branch's id, unique in its transaction. The default is the action's verb.
         after: ids of branches whose Try must succeed first.
-        attempts: the number of failed Try calls after which the transaction is cancelled; 0 to
-            retry until the deadline. PENDING is not a failure.
-        retry_for: seconds from the first failed call until the transaction is cancelled; 0 to
-            retry until the deadline.
+        attempts: the number of failed Try calls after which the transaction is cancelled. PENDING
+            is not a failure.
+        retry_for: seconds from the first failed call until the transaction is cancelled. Without
+            either limit, the Try is retried until the deadline or its handler's fifth exception.
 
     Raises PayloadError, LimitExceeded or InvalidRequest.
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import traceback
 
+from trypact._database.errors import is_transient
 from trypact._database.outage_log import OutageLog
 from trypact._result_encoding import decode_result
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
@@ -82,7 +83,7 @@ def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answ
             return error_answer(transaction_pb2.FAILURE_UNREACHABLE, stopped)
         case ParticipantError():
             logger.error("%s: %s", _describe(call), error)
-            return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, str(error))
+            return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, str(error))
     # The exception's message may contain business data, so only its type is sent.
     name = type(error).__name__
     if incoming.attempt <= 1:
@@ -94,4 +95,7 @@ def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answ
         again = "%s failed again in attempt %d: %s%s: %s"
         logger.error(again, _describe(call), incoming.attempt, name, place, error)
     message = f"{subject}: the handler raised {name}; see the participant's log"
+    if is_transient(error):
+        # The coordinator gives a Try up after a few failures of its handler.
+        return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, message)
     return error_answer(transaction_pb2.FAILURE_HANDLER_FAILED, message)

@@ -27,6 +27,7 @@ _MICROSECOND = timedelta(microseconds=1)
 # The punctuation of a JSON object, with the white space around it.
 _PUNCTUATION = re.compile(r"[ \t\n\r]*([{:,}]?)[ \t\n\r]*")
 _ERROR_CODES = {
+    transaction_pb2.FAILURE_HANDLER_FAILED: "handler_failed",
     transaction_pb2.FAILURE_DATABASE_UNAVAILABLE: "database_unavailable",
     transaction_pb2.FAILURE_NO_HANDLER: "no_handler",
     transaction_pb2.FAILURE_TRY_TOO_LATE: "try_too_late",
@@ -193,7 +194,7 @@ def response_of(answer: transaction_pb2.Answer) -> Response:
                 {"retry": retry.reason, "after_ms": retry.after_ms},
                 {"retry-after": str(math.ceil(retry.after_ms / 1000))},
             )
-    return _response(500, {"error": _ERROR_CODES.get(answer.error.failure, "handler_failed")})
+    return _response(500, {"error": _ERROR_CODES.get(answer.error.failure, "participant_error")})
 
 
 def response_of_inspection(answer: InspectResponse) -> Response:

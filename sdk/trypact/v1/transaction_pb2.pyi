@@ -201,7 +201,9 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     FAILURE_PARTICIPANT_ERROR: _Failure.ValueType  # 1
     """Any error of the participant without a code of its own."""
     FAILURE_HANDLER_FAILED: _Failure.ValueType  # 2
-    """The handler raised an exception."""
+    """The handler raised an exception. The fifth such failure of a Try without a retry budget cancels
+    its transaction, so use another code for outages, deadlocks and lock timeouts.
+    """
     FAILURE_DATABASE_UNAVAILABLE: _Failure.ValueType  # 3
     """The participant's database does not respond, or the result of its commit is unknown."""
     FAILURE_NO_HANDLER: _Failure.ValueType  # 4
@@ -248,7 +250,9 @@ FAILURE_UNSPECIFIED: Failure.ValueType  # 0
 FAILURE_PARTICIPANT_ERROR: Failure.ValueType  # 1
 """Any error of the participant without a code of its own."""
 FAILURE_HANDLER_FAILED: Failure.ValueType  # 2
-"""The handler raised an exception."""
+"""The handler raised an exception. The fifth such failure of a Try without a retry budget cancels
+its transaction, so use another code for outages, deadlocks and lock timeouts.
+"""
 FAILURE_DATABASE_UNAVAILABLE: Failure.ValueType  # 3
 """The participant's database does not respond, or the result of its commit is unknown."""
 FAILURE_NO_HANDLER: Failure.ValueType  # 4
@@ -323,7 +327,7 @@ class Branch(_message.Message):
     attempts_max: _builtins.int
     """For tcc and saga branches up to the pivot: the number of failed calls after which the
     transaction is cancelled. For notices: the number of calls without an OK after which the notice
-    is dropped. Zero means no limit, or the default of notices.
+    is dropped. Zero means the default: see FAILURE_HANDLER_FAILED for a Try.
     """
     retry_for_ms: _builtins.int
     """The same limit as a time, counted from the first failed call."""

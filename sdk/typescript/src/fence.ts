@@ -16,10 +16,31 @@ export interface MySqlPool<C> {
 }
 
 /** The database has not responded, or has rejected the commit. */
-export class DatabaseUnavailable extends Error {
+class DatabaseUnavailable extends Error {
   constructor(cause: unknown) {
     super("the database is unavailable, or has rejected the commit", { cause });
   }
+}
+
+// Connection, read-only server, deadlock or serialization, resources, lock, timeout or shutdown.
+const TRANSIENT_STATE = /^(?=\w{5}$)(08|25006|40|53|55P03|57)/;
+// The same for MySQL, which has the SQLSTATE HY000 for many of them.
+const TRANSIENT_NUMBERS = [1020, 1040, 1047, 1053, 1205, 1213, 1290, 1317, 1792, 1836, 3572];
+const NETWORK_CODE = /^(ECONN|ENOTFOUND|EAI_AGAIN|EPIPE|UND_ERR_SOCKET)|(UNREACH|TIMED?OUT)$/;
+
+/**
+ * Returns the code of a failed call. An outage, a deadlock or a timeout is not reported as a
+ * failure of the handler, because the coordinator gives a Try up after a few of those.
+ */
+export function failureCode(error: unknown): string {
+  if (error instanceof DatabaseUnavailable) return "database_unavailable";
+  for (let depth = 0; error instanceof Error && depth < 32; depth++, error = error.cause) {
+    const { name, code = "", errno = 0 } = error as NodeJS.ErrnoException;
+    const isOfDatabase = TRANSIENT_STATE.test(code) || TRANSIENT_NUMBERS.includes(errno);
+    const isOfNetwork = NETWORK_CODE.test(code) || name === "TimeoutError";
+    if (isOfDatabase || isOfNetwork) return "participant_error";
+  }
+  return "handler_failed";
 }
 
 /** A connection of either driver. */

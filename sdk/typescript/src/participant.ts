@@ -1,7 +1,7 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 
 import { Client } from "./client.js";
-import { DatabaseUnavailable, Fence, lend } from "./fence.js";
+import { failureCode, Fence, lend } from "./fence.js";
 import type { MySqlPool, PostgresPool, Session } from "./fence.js";
 import { parse, stringify } from "./json.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
@@ -234,8 +234,7 @@ export class Participant<C> {
         return [503, { "retry-after": String(Math.max(0, Math.ceil(error.seconds))) }, ""];
       }
       this.#log(`trypact: ${route} has failed in ${call.xid}, branch ${call.branch_id}`, error);
-      const code = error instanceof DatabaseUnavailable ? "database_unavailable" : "handler_failed";
-      return replyWith(stringify({ error: handler ? code : "no_handler" }));
+      return replyWith(stringify({ error: handler ? failureCode(error) : "no_handler" }));
     }
   }
 

@@ -14,6 +14,7 @@ import { Bank, type Db, DIALECTS, openPool, serve, signed } from "./bank.js";
 const OK = '200 {"ok":{"cents":9007199254740993}}';
 const FAILED = '500 {"error":"handler_failed"}';
 const UNAVAILABLE = '500 {"error":"database_unavailable"}';
+const TRANSIENT = '500 {"error":"participant_error"}';
 const ignore = () => {};
 
 /** Causes an error that ends the transaction, and ignores it. */
@@ -38,6 +39,18 @@ const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]>
     (bank, db) => abort(bank, db).then(() => bank.write(db, "late").then(ignore, ignore)),
     FAILED,
   ],
+  "runs an invalid statement": [(_, db) => db.query("SELECT missing FROM effects"), FAILED],
+  "finds a locked row": [
+    async ({ t, dialect }, db) => {
+      const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE";
+      const other: Db = openPool(t, dialect);
+      await other.query("BEGIN");
+      await other.query(lock);
+      return db.query(`${lock} NOWAIT`).finally(() => other.query("ROLLBACK"));
+    },
+    TRANSIENT,
+  ],
+  "cannot reach another server": [() => fetch("http://127.0.0.1:2"), TRANSIENT],
   "loses its connection": [
     ({ dialect }, db) => {
       const terminate = "SELECT pg_terminate_backend(pg_backend_pid())";

@@ -29,7 +29,7 @@ SERVICE_ERRORS = {
             "participant",
             "`trypact tx explain XID` shows which participant failed. Find the error in its log, "
             "and repair it. Then start a new transaction.",
-            "A handler raised an exception until the deadline or the retry budget of its branch, "
+            "A handler raised five exceptions or has spent the retry budget of its branch, "
             "the payload does not fit the participant's request type, or the participant did not "
             "answer in time. A business refusal is a BRANCH_REFUSED or TRANSACTION_CANCELLED.",
             "transaction order-17 was cancelled, because branch 'reserve' failed: invalid payload: "
@@ -95,7 +95,7 @@ SERVICE_ERRORS = {
             "retries the call automatically.",
             "A handler refuses with `raise Refuse(reason)` and postpones a call with RetryLater. "
             "Any other exception may be temporary, so the coordinator retries with increasing "
-            "delays: a Try until the transaction's deadline, a Confirm or Cancel until it "
+            "delays: a Try until its fifth exception, a Confirm or Cancel until it "
             "succeeds. The local transaction of the handler was rolled back.",
             "wallet.charge cancel: the handler raised KeyError; see the participant's log",
         ),

@@ -12,7 +12,6 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
 import java.sql.Connection;
-import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Arrays;
 import java.util.LinkedHashMap;
@@ -136,9 +135,7 @@ public final class Participant {
       return new Response(503, delay, "{}");
     } catch (Throwable error) {
       LOG.log(ERROR, subject + " failed; the coordinator repeats the call", error);
-      // SQLSTATE 08 is a lost connection, and 57P is PostgreSQL's end of a session.
-      boolean isDatabase = !run.hasEntered || hasSqlState(error, "(08|57P).*");
-      return error(500, isDatabase ? "database_unavailable" : "handler_failed");
+      return error(500, run.hasEntered ? Failures.code(error) : "database_unavailable");
     }
   }
 
@@ -220,12 +217,6 @@ public final class Participant {
 
   private static Response error(int status, String code) {
     return new Response(status, Map.of("content-type", JSON), "{\"error\":\"" + code + "\"}");
-  }
-
-  private static boolean hasSqlState(Throwable error, String pattern) {
-    return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
-        .limit(32)
-        .anyMatch(e -> e instanceof SQLException sql && ("" + sql.getSQLState()).matches(pattern));
   }
 
   /**

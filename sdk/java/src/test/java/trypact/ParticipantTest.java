@@ -13,6 +13,7 @@ import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.math.BigDecimal;
 import java.math.BigInteger;
+import java.net.Socket;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
@@ -196,6 +197,20 @@ class ParticipantTest {
       assertThrows(SQLException.class, () -> query(connection, second));
       waiting.get();
     }
+  }
+
+  @Test
+  void lockTimeoutAndOutageAreNoFailuresOfTheHandler() throws Exception {
+    String temporary = "500 {'error':'participant_error'}";
+    String lock = "SELECT id FROM effect WHERE id = '" + xid + "' FOR UPDATE NOWAIT";
+    database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
+    try (Connection other = database.connect()) {
+      other.setAutoCommit(false);
+      query(other, lock);
+      assertEquals(temporary, tryWith(call -> query(call.connection(), lock)));
+    }
+    assertEquals(temporary, tryWith(call -> new Socket("127.0.0.1", 1).close()));
+    assertEquals(FAILED, tryWith(call -> query(call.connection(), "SELECT missing")));
   }
 
   @Test

@@ -1,0 +1,41 @@
+package trypact
+
+import (
+	"context"
+	"net"
+	"os"
+	"reflect"
+	"regexp"
+	"slices"
+)
+
+// Connection, read-only server, deadlock or serialization, resources, lock, timeout or shutdown.
+var transientState = regexp.MustCompile(`^(08|25006|40|53|55P03|57)`)
+
+// The same for MySQL, which has the SQLSTATE HY000 for many of them.
+var transientNumbers = []uint64{1020, 1040, 1047, 1053, 1205, 1213, 1290, 1317, 1792, 1836, 3572}
+
+// isTransient reports whether an outage, a deadlock or a timeout has caused an error. Such an error
+// is not reported as the handler's, because the coordinator gives a Try up after a few of those.
+func isTransient(err error) bool {
+	if os.IsTimeout(err) || err == context.Canceled {
+		return true
+	}
+	switch cause := err.(type) {
+	case *net.OpError, *net.DNSError:
+		return true
+	case interface{ SQLState() string }:
+		return transientState.MatchString(cause.SQLState())
+	case interface{ Unwrap() error }:
+		return isTransient(cause.Unwrap())
+	case interface{ Unwrap() []error }:
+		return slices.ContainsFunc(cause.Unwrap(), isTransient)
+	}
+	// MySQLError has no method for its number, and this package imports no driver.
+	value := reflect.Indirect(reflect.ValueOf(err))
+	if value.Kind() != reflect.Struct {
+		return false
+	}
+	number := value.FieldByName("Number")
+	return number.CanUint() && slices.Contains(transientNumbers, number.Uint())
+}

@@ -1,0 +1,58 @@
+package trypact;
+
+import java.io.InterruptedIOException;
+import java.net.SocketException;
+import java.net.UnknownHostException;
+import java.net.http.HttpTimeoutException;
+import java.sql.SQLException;
+import java.sql.SQLTimeoutException;
+import java.sql.SQLTransientException;
+import java.util.List;
+import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.TimeoutException;
+import java.util.stream.Stream;
+
+/**
+ * Selects the code of a failed call. An outage, a deadlock or a timeout is not reported as a
+ * failure of the handler, because the coordinator gives a Try up after a few of those.
+ */
+final class Failures {
+  // A lost connection, and PostgreSQL's end of a session.
+  private static final String LOST_STATES = "(08|57P).*";
+  // Read-only server, deadlock or serialization, resources, lock, timeout.
+  private static final String TRANSIENT_STATES = "(25006|40|53|55P03|57).*";
+  // The same for MySQL, which has the SQLSTATE HY000 for many of them.
+  private static final Set<Integer> TRANSIENT_NUMBERS =
+      Set.of(1020, 1205, 1290, 1317, 1792, 1836, 3572);
+  private static final List<Class<?>> TRANSIENT_TYPES =
+      List.of(
+          SQLTimeoutException.class,
+          SocketException.class,
+          UnknownHostException.class,
+          InterruptedIOException.class,
+          HttpTimeoutException.class,
+          TimeoutException.class);
+
+  private Failures() {}
+
+  static String code(Throwable error) {
+    var causes = Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(32).toList();
+    if (causes.stream().anyMatch(cause -> hasState(cause, LOST_STATES))) {
+      return "database_unavailable";
+    }
+    return causes.stream().anyMatch(Failures::isTransient) ? "participant_error" : "handler_failed";
+  }
+
+  private static boolean isTransient(Throwable error) {
+    return hasState(error, TRANSIENT_STATES)
+        || (error instanceof SQLException sql && TRANSIENT_NUMBERS.contains(sql.getErrorCode()))
+        // An exhausted pool. MariaDB's driver also uses this class for the server's other errors.
+        || (error instanceof SQLTransientException pool && pool.getErrorCode() == 0)
+        || TRANSIENT_TYPES.stream().anyMatch(type -> type.isInstance(error));
+  }
+
+  private static boolean hasState(Throwable error, String pattern) {
+    return error instanceof SQLException sql && ("" + sql.getSQLState()).matches(pattern);
+  }
+}

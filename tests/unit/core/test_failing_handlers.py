@@ -1,0 +1,58 @@
+"""The default retry budget of a Try, which counts only the failures of its handler."""
+
+import pytest
+from msgspec.structs import replace
+from trypact.protocol.limits import TRY_HANDLER_FAILURES_MAX
+from trypact_coordinator.core.events import Answer, Answered, Ok, Retry, TimerFired, Unknown
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.sentences import cancel_reason
+from trypact_coordinator.core.step import begin, step
+from trypact_coordinator.core.transaction import BranchSpec, Failure, Kind, Spec, State, Transaction
+
+HOUR_MS = 3_600_000
+RAISED = Unknown("KeyError", Failure.HANDLER_FAILED)
+STEP = BranchSpec("a", Kind.SAGA, "p.do")
+
+
+def run(branch: BranchSpec, answers: list[Answer]) -> Transaction:
+    """Give the answers to the successive calls of a transaction with one branch."""
+    now, policy = 1, Policy()
+    result = begin(Spec("x", "n", HOUR_MS, b""), (branch,), now, 1, policy)
+    for answer in answers:
+        if not result.calls:
+            assert result.wake_at is not None
+            now = result.wake_at
+            result = step(result.transaction, TimerFired(), now, policy)
+        (call,) = result.calls
+        event = Answered(branch.id, call.operation, call.attempt, answer)
+        result = step(result.transaction, event, now, policy)
+    return result.transaction
+
+
+@pytest.mark.parametrize("kind", [Kind.TCC, Kind.SAGA])
+def test_try_is_given_up_at_the_fifth_failure_of_its_handler(kind: Kind):
+    branch = replace(STEP, kind=kind)
+    others = [Unknown("?", each) for each in Failure if each is not Failure.HANDLER_FAILED]
+    tolerated = [*[RAISED] * (TRY_HANDLER_FAILURES_MAX - 1), *others, Retry(1)]
+
+    assert run(branch, tolerated).state is State.TRYING
+    reason = cancel_reason(run(branch, [*tolerated, RAISED]))
+    assert reason == f"given up after {len(tolerated) + 1} calls: KeyError"
+
+
+@pytest.mark.parametrize(
+    ("branch", "first"),
+    [
+        pytest.param(replace(STEP, attempts_max=20), [], id="a budget of calls"),
+        pytest.param(replace(STEP, retry_for_ms=HOUR_MS), [], id="a budget of time"),
+        pytest.param(replace(STEP, pivot=True), [], id="pivot"),
+        pytest.param(replace(STEP, kind=Kind.MESSAGE), [], id="message"),
+        pytest.param(replace(STEP, kind=Kind.TCC), [Ok()], id="confirm"),
+    ],
+)
+def test_default_budget_limits_no_other_call(branch: BranchSpec, first: list[Answer]):
+    assert run(branch, [*first, *[RAISED] * 19, Ok()]).state is State.CONFIRMED
+
+
+def test_cancel_is_never_given_up():
+    assert run(STEP, [RAISED] * 30).state is State.CANCELLING
