@@ -152,10 +152,22 @@ func (p *Participant) store(
 	encoded, err := json.Marshal(result)
 	if err != nil {
 		return "", err
+	} else if isFalse(encoded) { // only the handler of a Try has a result
+		return "", errFalseResult
 	} else if expiresAt != "" {
 		return p.fence.call(ctx, tx, "trypact_ok_until", body, string(encoded), expiresAt)
 	}
 	return p.fence.call(ctx, tx, "trypact_ok", body, string(encoded))
+}
+
+var errFalseResult = errors.New(
+	"the result of a Try is false, which does not refuse it; to refuse, use trypact.Refuse(reason)")
+
+// isFalse reports whether a result reads as a refusal: false, or an object with "ok": false.
+func isFalse(result []byte) bool {
+	var fields struct{ Ok json.RawMessage }
+	_ = json.Unmarshal(result, &fields)
+	return string(result) == "false" || string(fields.Ok) == "false"
 }
 
 func splitExpiry(result any) (any, string) {
@@ -212,6 +224,9 @@ func (p *Participant) Complete(
 	ctx context.Context, key Key, result any, effect func(*sql.Tx) error,
 ) error {
 	result, expiresAt := splitExpiry(result)
+	if encoded, _ := json.Marshal(result); key.Operation == "try" && isFalse(encoded) {
+		return errFalseResult
+	}
 	answer := map[string]any{"ok": result}
 	if expiresAt != "" {
 		answer["expires_at"] = expiresAt

@@ -253,6 +253,24 @@ func TestRefusalRollsBackAndIsFinal(t *testing.T) {
 	})
 }
 
+func TestTryWhoseResultIsFalseFailsWithoutAnEffect(t *testing.T) {
+	b := newBank(t, trypact.PostgreSQL)
+	key := trypact.Key{Xid: b.xid, BranchID: "b", Operation: "try"}
+	expiring := trypact.Expiring{Result: false, At: time.Now()}
+	for _, result := range []any{false, new(bool), expiring, map[string]bool{"ok": false}} {
+		b.log.Reset()
+		b.returns(result, nil)
+		b.expect(b.debit("try"), `500 {"error": "handler_failed"}`)
+		b.expectEffects("")
+		err := b.Complete(context.Background(), key, result, nil)
+		if errs := fmt.Sprint(&b.log, err); strings.Count(errs, "trypact.Refuse(reason)") != 2 {
+			t.Error("the remedy is missing:", errs)
+		}
+	}
+	b.returns(map[string]bool{"vip": false}, nil)
+	b.expect(b.debit("try"), `200 {"ok": {"vip": false}}`)
+}
+
 func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
 	b, soldOut := newBank(t, trypact.PostgreSQL), errors.New("sold out")
 	failure := fmt.Errorf("wrapped: %w", soldOut)

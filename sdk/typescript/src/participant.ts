@@ -39,7 +39,7 @@ export interface Call<P> extends Key {
 /**
  * Writes the effect of an operation with `db`, and must neither commit nor roll back.
  * If it throws, its writes are rolled back and the call is repeated. The result of a Try is any
- * JSON value of at most 64 KiB.
+ * JSON value of at most 64 KiB, except `false` and `{ ok: false }`; throw a Refuse instead.
  */
 export type Handler<C, P> = (db: C, call: Call<P>) => Promise<unknown>;
 
@@ -160,6 +160,7 @@ export class Participant<C> {
    */
   async complete(key: Key, result: unknown, effect?: (db: C) => Promise<unknown>): Promise<void> {
     const { xid, branch_id, operation } = key;
+    if (operation === "try") rejectFalse(result, "pass");
     let answer: object = { ok: result ?? null };
     if (result instanceof Refuse) answer = { refused: result.reason, failed: result.failed };
     else if (result instanceof Error) throw result;
@@ -256,6 +257,7 @@ export class Participant<C> {
       const result = await lend(session.connection, (db) => handler(db, { ...call, tryResult }));
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;
+      if (call.operation === "try") rejectFalse(result, "throw");
       if (result === PENDING) return session.call("trypact_pending", body);
       if (result instanceof Expiring) {
         const at = result.at.toISOString();
@@ -273,6 +275,15 @@ export class Participant<C> {
       const routine = error.failed ? "trypact_fail" : "trypact_refuse";
       return this.#fence.transact((session) => session.call(routine, body, error.reason));
     }
+  }
+}
+
+/** Throws if the result of a Try reads as a refusal, because it would be confirmed. */
+function rejectFalse(result: unknown, verb: "throw" | "pass"): void {
+  const value = result instanceof Expiring ? result.result : result;
+  if (value === false || (value as { ok?: unknown } | null)?.ok === false) {
+    const remedy = `to refuse, ${verb} new Refuse(reason)`;
+    throw new TypeError(`the result of a Try is false, which does not refuse it; ${remedy}`);
   }
 }
 

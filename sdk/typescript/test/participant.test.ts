@@ -170,6 +170,19 @@ for (const dialect of DIALECTS) {
   });
 }
 
+test("Try whose result is false fails without an effect", async (t) => {
+  const bank = new Bank(t);
+  const key = { xid: bank.xid, branch_id: "b", operation: "try" } as const;
+  for (const result of [false, { ok: false }, new Expiring(false, new Date())]) {
+    bank.finishTry = async () => result;
+    assert.deepEqual([await bank.call("try"), await bank.effects()], [FAILED, []]);
+    assert.match(String(bank.log.pop()), /throw new Refuse/);
+    await assert.rejects(bank.participant.complete(key, result), /pass new Refuse/);
+  }
+  bank.finishTry = async () => ({ vip: false });
+  assert.equal(await bank.call("try"), '200 {"ok":{"vip":false}}');
+});
+
 test("participant needs a secret and a pool", () => {
   for (const secret of ["", "whsec_", "whsec_abc!"]) {
     assert.throws(() => new Participant(new pg.Pool(), { secret }), /signing secret/);

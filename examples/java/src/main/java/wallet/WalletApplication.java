@@ -24,7 +24,10 @@ public class WalletApplication {
     participant.tcc(
         "wallet.debit",
         Wallet.Debit.class,
-        call -> wallet.freeze(call.payload()), // Try
+        call -> { // Try
+          wallet.freeze(call.payload());
+          return call.ok();
+        },
         call -> wallet.spend(call.payload()), // Confirm
         call -> wallet.release(call.payload())); // Cancel
     return new ServletRegistrationBean<>(new ParticipantServlet(participant), "/trypact");

@@ -8,6 +8,11 @@ import java.time.Instant;
 
 /** One call of the coordinator, with its decoded payload. It is valid while its handler runs. */
 public final class Call<P> {
+  /** The value with which a {@link TryHandler} states that it does not refuse its call. */
+  public static final class Accepted {
+    private Accepted() {}
+  }
+
   private final String body;
   private final JsonNode fields;
   private final P payload;
@@ -50,9 +55,15 @@ public final class Call<P> {
     return Json.MAPPER.readValue(Routines.call(connection, "try_result", body), type);
   }
 
-  /** Sets the result, which is stored as JSON of at most 64 KiB. */
-  public void result(Object value) {
+  /** Returns the value of a Try that has succeeded. */
+  public Accepted ok() {
+    return new Accepted();
+  }
+
+  /** Sets the result, which is stored as JSON of at most 64 KiB. A Try's must not be false. */
+  public Accepted result(Object value) {
     result = value;
+    return ok();
   }
 
   /** Sets the end of a tcc Try's reservation, before which the transaction is decided. */
@@ -61,7 +72,8 @@ public final class Call<P> {
   }
 
   /** Leaves the operation open after the commit, until {@link Participant#complete} ends it. */
-  public void pending() {
+  public Accepted pending() {
     isPending = true;
+    return ok();
   }
 }

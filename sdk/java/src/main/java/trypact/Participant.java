@@ -8,6 +8,7 @@ import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
+import com.fasterxml.jackson.databind.node.BooleanNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
@@ -57,18 +58,19 @@ public final class Participant {
   public <P> Participant tcc(
       String action,
       Class<P> type,
-      Handler<Call<P>> reserve,
+      TryHandler<P> reserve,
       Handler<Call<P>> confirm,
       Handler<Call<P>> cancel) {
-    return add(action, "tcc", "try", type, reserve)
+    return add(action, "tcc", "try", type, checked(reserve))
         .add(action, "tcc", "confirm", type, confirm)
         .add(action, "tcc", "cancel", type, cancel);
   }
 
   /** Adds a saga step with its compensation. */
   public <P> Participant saga(
-      String action, Class<P> type, Handler<Call<P>> step, Handler<Call<P>> compensate) {
-    return add(action, "saga", "try", type, step).add(action, "saga", "cancel", type, compensate);
+      String action, Class<P> type, TryHandler<P> step, Handler<Call<P>> compensate) {
+    return add(action, "saga", "try", type, checked(step))
+        .add(action, "saga", "cancel", type, compensate);
   }
 
   /** Adds an action that receives messages and notices. */
@@ -81,6 +83,26 @@ public final class Participant {
   public Participant refuseOn(Class<? extends Exception> type, String reason) {
     reasons.put(type, Objects.requireNonNull(reason));
     return this;
+  }
+
+  private static <P> Handler<Call<P>> checked(TryHandler<P> handler) {
+    Objects.requireNonNull(handler);
+    return call -> {
+      if (handler.run(call) == null) {
+        throw new NullPointerException(
+            "a Try returned null; return call.ok(), or throw new Refusal(reason) to refuse");
+      }
+    };
+  }
+
+  /** Throws if the result of a Try reads as a refusal, because it would be confirmed. */
+  private static void rejectFalse(String operation, Object result, String remedy) {
+    JsonNode json = Json.MAPPER.valueToTree(result);
+    if (operation.equals("try")
+        && BooleanNode.FALSE.equals(json.has("ok") ? json.get("ok") : json)) {
+      throw new IllegalArgumentException(
+          "the result of a Try is false, which does not refuse it; to refuse, " + remedy);
+    }
   }
 
   private <P> Participant add(
@@ -157,6 +179,7 @@ public final class Participant {
       Object result,
       Handler<Connection> effect)
       throws Exception {
+    rejectFalse(operation, result, "call refuse instead of complete");
     ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", Json.MAPPER.valueToTree(result));
     return finish(client, xid, branchId, operation, answer, effect);
   }
@@ -300,6 +323,7 @@ public final class Participant {
         }
         throw error;
       }
+      rejectFalse(fields.path("operation").asText(), call.result, "throw new Refusal(reason)");
       String result = Json.MAPPER.writeValueAsString(call.result);
       return call.isPending
           ? Routines.call(db, "pending", body)

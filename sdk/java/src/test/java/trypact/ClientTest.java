@@ -57,7 +57,12 @@ class ClientTest {
   static void serveParticipantAndProxy() throws IOException {
     database = Database.all().get(0);
     bank = new Participant(Transactions.jdbc(database.pool));
-    bank.tcc("bank.debit", Debit.class, ClientTest::reserve, Database::write, call -> {});
+    bank.tcc(
+        "bank.debit",
+        Debit.class,
+        Database.accepting(ClientTest::reserve),
+        Database::write,
+        call -> {});
     int port = Integer.parseInt(System.getenv("PORT"));
     proxy = "http://127.0.0.1:" + port;
     server = HttpServer.create(new InetSocketAddress("127.0.0.1", port), 0);

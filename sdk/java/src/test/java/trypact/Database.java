@@ -76,6 +76,13 @@ final class Database {
         + query("SELECT status FROM trypact_fence" + where);
   }
 
+  static <P> TryHandler<P> accepting(Handler<Call<P>> handler) {
+    return call -> {
+      handler.run(call);
+      return call.ok();
+    };
+  }
+
   static String id() {
     return UUID.randomUUID().toString();
   }

@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static trypact.Database.SECRET;
+import static trypact.Database.accepting;
 import static trypact.Database.call;
 import static trypact.Database.query;
 import static trypact.Database.write;
@@ -62,7 +63,8 @@ class ParticipantTest {
   }
 
   private <P> Participant participant(Class<P> type, Handler<Call<P>> handler) {
-    return new Participant(transactions, SECRET).tcc("a.b", type, handler, handler, handler);
+    return new Participant(transactions, SECRET)
+        .tcc("a.b", type, accepting(handler), handler, handler);
   }
 
   private String tryWith(Handler<Call<Void>> afterWrite) throws IOException {
@@ -105,7 +107,7 @@ class ParticipantTest {
   void sagasMessagesAndNoticesRunOnce() throws Exception {
     var participant =
         new Participant(transactions, SECRET)
-            .saga("a.b", Void.class, Database::write, Database::write)
+            .saga("a.b", Void.class, accepting(Database::write), Database::write)
             .message("a.b", Void.class, Database::write);
     for (String step : List.of("saga try", "saga cancel", "message deliver", "notice deliver")) {
       String[] words = step.split(" ");
@@ -125,6 +127,15 @@ class ParticipantTest {
     assertEquals("200 {'refused':'NO'}", tryWith(throwing(new Refusal("NO"))));
     assertEquals("200 {'refused':'NO'}", tryWith(call -> {}));
     assertEquals("0 REFUSED", database.state(xid));
+  }
+
+  @Test
+  void tryThatReturnsNullFails() throws Exception {
+    var participant =
+        new Participant(transactions, SECRET)
+            .tcc("a.b", Void.class, call -> null, call -> {}, call -> {});
+    assertEquals(FAILED, call(participant, xid, "try", "null"));
+    assertEquals("0 null", database.state(xid));
   }
 
   @Test
@@ -160,6 +171,8 @@ class ParticipantTest {
             call -> assertEquals("an Error", ""),
             call -> call.connection().commit(),
             call -> call.connection().setAutoCommit(true),
+            call -> call.result(false),
+            call -> call.result(Map.of("ok", false)),
             call -> call.result("x".repeat(70_000)),
             call -> {
               query(call.connection(), "ROLLBACK");
@@ -228,7 +241,8 @@ class ParticipantTest {
           }
         };
     Handler<Call<Void>> write = Database::write;
-    var participant = new Participant(dying, SECRET).tcc("a.b", Void.class, write, write, write);
+    var participant =
+        new Participant(dying, SECRET).tcc("a.b", Void.class, accepting(write), write, write);
 
     assertEquals("500 {'error':'database_unavailable'}", call(participant, xid, "try", "null"));
     assertEquals("0 null", database.state(xid));
@@ -271,6 +285,9 @@ class ParticipantTest {
 
     assertThrows(
         SQLException.class, () -> participant.complete(UNREACHABLE, xid, "b", "try", 7, aborted));
+    assertThrows(
+        IllegalArgumentException.class,
+        () -> participant.complete(UNREACHABLE, xid, "b", "try", false, effect));
     assertEquals("0 TRY_PENDING", database.state(xid));
     assertNull(participant.complete(UNREACHABLE, xid, "b", "try", 7, effect));
     assertEquals("TRIED", participant.complete(UNREACHABLE, xid, "b", "try", 8, effect));

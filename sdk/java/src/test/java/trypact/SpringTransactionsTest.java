@@ -107,7 +107,7 @@ class SpringTransactionsTest {
 
   private Participant participant(DataSource pool, Handler<Call<Void>> handler) {
     return new Participant(new SpringTransactions(setup.manager, pool), Database.SECRET)
-        .tcc("a.b", Void.class, handler, handler, handler)
+        .tcc("a.b", Void.class, Database.accepting(handler), handler, handler)
         .refuseOn(DataIntegrityViolationException.class, "DUPLICATE");
   }
 

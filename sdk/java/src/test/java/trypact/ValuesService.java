@@ -29,9 +29,9 @@ public final class ValuesService {
 
   private static Client client;
 
-  private static void relay(Call<Values> call) {
+  private static Call.Accepted relay(Call<Values> call) {
     var echoed = client.transaction("relay").execute(Branch.tcc("python.echo", call.payload()));
-    call.result(echoed.result("echo", Values.class));
+    return call.result(echoed.result("echo", Values.class));
   }
 
   private static void store(Call<Values> call) throws Exception {
