@@ -30,32 +30,51 @@ class EncodedResult(NamedTuple):
     is_coordinator_time: bool = False
 
 
-def encode_value(result: Any, source: str, *, allow_reserved: bool) -> EncodedResult:
+def encode_value(result: Any, source: str, *, is_try: bool, is_saga: bool = False) -> EncodedResult:
     """Encode the result of a handler or a report.
 
     Args:
         result: any value that `trypact.payload` can encode, or a `Reserved`.
         source: the handler or report, for the error.
-        allow_reserved: whether the result may be a `Reserved`.
+        is_try: whether the operation is a Try.
+        is_saga: whether the branch is known to be a saga step, which reserves nothing.
 
-    Raises ParticipantError for a `Reserved` that is not allowed, and PayloadError.
+    Raises ParticipantError for a result that the operation does not allow, and PayloadError.
     """
     if isinstance(result, EncodedResult):
         return result
     if not isinstance(result, Reserved):
-        return EncodedResult(encode(result))
-    if not allow_reserved:
+        encoded = EncodedResult(encode(result))
+    elif is_try and not is_saga:
+        expires_at_us = now_us() + round(result.expires_in * 1_000_000)
+        encoded = EncodedResult(encode(result.result), expires_at_us)
+    else:
         raise ParticipantError(
             f"{source} returned Reserved; allowed: only for the Try of a tcc branch"
         )
-    return EncodedResult(encode(result.result), now_us() + round(result.expires_in * 1_000_000))
+    if is_try and _reads_as_refusal(encoded.result):
+        raise ParticipantError(
+            f"the result of {source} is false, which does not refuse a Try; to refuse, raise "
+            "trypact.Refuse(reason), or use `refuse` or `refused=` for a pending Try"
+        )
+    return encoded
+
+
+def _reads_as_refusal(result: bytes) -> bool:
+    """Whether a result is `false` or has `"ok": false`, with which other systems refuse."""
+    try:
+        value = JSON_SYNTAX.decode(result.decode()) if b"false" in result else None
+    except (ValueError, RecursionError):
+        return False
+    return (value.get("ok") if isinstance(value, dict) else value) is False
 
 
 def encode_checked(
     result: Any,
     source: str,
     *,
-    allow_reserved: bool,
+    is_try: bool,
+    is_saga: bool = False,
     coordinator_ahead_us: int | None = None,
     needs_json: bool = False,
 ) -> bytes:
@@ -68,7 +87,7 @@ def encode_checked(
     `require_json`.
     """
     require_finished(result, source)
-    data, expires_at_us, _ = encode_value(result, source, allow_reserved=allow_reserved)
+    data, expires_at_us, _ = encode_value(result, source, is_try=is_try, is_saga=is_saga)
     if len(data) > RESULT_BYTES_MAX:
         raise ResultTooLarge(
             f"the result of {source} has {len(data)} bytes; allowed: at most {RESULT_BYTES_MAX}"

@@ -225,7 +225,9 @@ class HttpTransport:
     def _on_done(self, pool: "_Pool", request: asyncio.Task[Answer]) -> None:
         pending, url = pool.calls.pop(request), pool.endpoint.address
         self._timers.cancel((pool, request))
-        answer = _CLOSED if request.cancelled() else request.result()
+        answer = (
+            _CLOSED if request.cancelled() else http_wire.checked(pending.call, request.result())
+        )
         if not pending.is_late:
             self._answer(pool, pending, answer)
             return

@@ -186,6 +186,14 @@ def answer_of(
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
 
 
+def checked(call: Call, answer: Answer) -> Answer:
+    """Return the answer to a call, or a failure if a Try has meant `{"ok": false}` to refuse."""
+    if call.operation is Operation.TRY and isinstance(answer, Ok) and answer.result == b"false":
+        why = '{"ok": false} does not refuse a Try; to refuse, answer {"refused": "REASON"}'
+        return Unknown(f"HTTP 200: {why}", Failure.HANDLER_FAILED)
+    return answer
+
+
 def is_json_type(content_type: str) -> bool:
     """Return whether a header `Content-Type` is that of JSON."""
     return content_type.partition(";")[0].strip().lower() == JSON

@@ -196,7 +196,7 @@ def report(
     reported: Operation = parse_enum(Operation, "operation", operation)
     if refused is None:
         result, expires_at_us, _ = encode_value(
-            ok, f"a report of {reported}", allow_reserved=reported is Operation.TRY
+            ok, f"a report of {reported}", is_try=reported is Operation.TRY
         )
         answer = transaction_pb2.Answer(
             ok=transaction_pb2.Answer.Ok(result=result, expires_at_us=expires_at_us)

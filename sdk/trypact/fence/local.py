@@ -295,7 +295,7 @@ class LocalFence:
         operation = Operation(operation)
         if refused is None:
             subject, is_try = f"the {operation} of branch {branch_id!r}", operation is Operation.TRY
-            answer: Ok | Refused = Ok(encode_checked(ok, subject, allow_reserved=is_try))
+            answer: Ok | Refused = Ok(encode_checked(ok, subject, is_try=is_try))
         elif ok is None:
             answer = Refused(shorten(refused))
         else:

@@ -375,12 +375,12 @@ def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | Pen
     if isinstance(result, HandlerAnswer):
         raise result
     subject = f"{call.action} {call.operation}"
-    reserves = call.kind is Kind.TCC and call.operation is Operation.TRY
     write = partial(
         encode_checked,
         result,
         subject,
-        allow_reserved=reserves,
+        is_try=call.operation is Operation.TRY,
+        is_saga=call.kind is Kind.SAGA,
         coordinator_ahead_us=incoming.coordinator_ahead_us,
         needs_json=incoming.needs_json and call.operation in WITH_RESULT,
     )

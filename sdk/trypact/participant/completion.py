@@ -206,9 +206,7 @@ def _encode(result: Any, operation: Operation) -> bytes:
     """Encode an effect's result for the fence."""
     if result is PENDING:
         raise ParticipantError("an effect returned PENDING; allowed: a result, or raising Refuse")
-    return encode_checked(
-        result, f"an effect of {operation}", allow_reserved=operation is Operation.TRY
-    )
+    return encode_checked(result, f"an effect of {operation}", is_try=operation is Operation.TRY)
 
 
 def _report_of(outcome: Ok | Refused) -> dict[str, Any]:

@@ -874,3 +874,15 @@ def test_inspect_fails_on_a_server_that_rejects_writes(url: str, session: Sessio
     with pytest.raises(FenceUnavailable, match=r"(?i)read.only"):
         SqlAlchemyFence(engine).inspect(InspectQuery("inventory"))
     engine.dispose()
+
+
+def test_routines_reject_false_as_the_result_of_a_try(session: Session) -> None:
+    with pytest.raises(DatabaseError, match="use trypact_refuse"):
+        session.answer(body("try"), lambda: ("ok", "false\n"))
+    assert session.status() is None
+
+    session.answer(body("try"), lambda: ("pending",))
+    with pytest.raises(DatabaseError, match="does not refuse"), session.transaction():
+        session.call("complete", "x", "b", "try", '{"ok": false}')
+    assert session.status() == "TRY_PENDING"
+    assert session.answer(body("deliver", "y"), lambda: ("ok", "false")) == '{"ok": false}'

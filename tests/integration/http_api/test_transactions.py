@@ -296,6 +296,13 @@ async def test_request_is_forwarded_to_the_driving_coordinator() -> None:
         assert other.coordinator.stats.batch_records.count == 0
 
 
+async def test_report_of_a_try_is_rejected_when_ok_is_false(http: httpx.AsyncClient) -> None:
+    response = await http.post("t/branches/b/report", json={"operation": "try", "ok": False})
+
+    assert problem(response) == (400, "INVALID_ARGUMENT")
+    assert "to refuse" in response.text
+
+
 async def test_report_is_rejected_unless_it_has_one_answer(http: httpx.AsyncClient) -> None:
     for fields in ({}, {"ok": 1, "refused": ""}, {"ok": 1, "failed": True}, {"expires_at": "soon"}):
         response = await http.post("t/branches/b/report", json={"operation": "try", **fields})

@@ -73,6 +73,19 @@ async def test_answers_decide_as_over_grpc(deployment: Deployment, service: Serv
     assert second.at - first.at >= 1_000_000
 
 
+async def test_ok_false_fails_only_a_try(deployment: Deployment, service: Service) -> None:
+    service.script = {
+        ("x", operation): [response(200, b'{"ok": false }') for _ in range(5)]
+        for operation in ("try", "cancel")
+    }
+
+    with pytest.raises(trypact.TransactionFailed, match=r'to refuse, answer {"refused"'):
+        await deployment.client.execute("pay", USE, xid="x")
+
+    assert (await deployment.client.wait("x")).cancelled
+    assert service.operations("x") == ["try"] * 5 + ["cancel"]
+
+
 async def test_call_carries_the_trace_of_its_initiator(harness: Harness, service: Service) -> None:
     parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     request = registry_pb2.AddParticipantRequest(participant="web", url=service.url, secret=SECRET)

@@ -96,7 +96,8 @@ SERVICE_ERRORS = {
             "A handler refuses with `raise Refuse(reason)` and postpones a call with RetryLater. "
             "Any other exception may be temporary, so the coordinator retries with increasing "
             "delays: a Try until its fifth exception, a Confirm or Cancel until it "
-            "succeeds. The local transaction of the handler was rolled back.",
+            "succeeds. The local transaction of the handler was rolled back. A Try whose result "
+            "is false fails in the same way, because a result does not refuse.",
             "wallet.charge cancel: the handler raised KeyError; see the participant's log",
         ),
     ),

@@ -265,6 +265,9 @@ BEGIN
   IF expires_at IS NOT NULL AND (operation <> 'try' OR kind <> 'tcc') THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
+  ELSEIF operation = 'try' AND result REGEXP '^[[:space:]]*false[[:space:]]*$' THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
   ELSEIF operation IN ('try', 'deliver') THEN
     CALL _trypact_encode(result, expires_at, encoded);
   END IF;

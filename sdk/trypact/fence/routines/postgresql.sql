@@ -221,6 +221,8 @@ DECLARE
 BEGIN
   IF expires_at IS NOT NULL AND (operation, kind) <> ('try', 'tcc') THEN
     RAISE 'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
+  ELSIF operation = 'try' AND result ~ '^[[:space:]]*false[[:space:]]*$' THEN
+    RAISE 'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
   ELSIF operation IN ('try', 'deliver') THEN
     encoded := _trypact_encode(result, expires_at);
   END IF;
