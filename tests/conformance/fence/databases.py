@@ -7,8 +7,8 @@ A handler of the suite is a plain function of a handle, and changes the stock wi
 import asyncio
 import json
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple, Protocol
 
 import psycopg
@@ -160,6 +160,10 @@ class SqlStock:
     def change(self, handle: Any, **by: int) -> None:
         handle.execute(text(update(**by)))
 
+    def begin(self) -> AbstractContextManager[Any]:
+        """Begin a transaction without the fence, with the handle that its handlers get."""
+        return self.observer.begin()
+
     def end(self, handle: Any) -> None:
         handle.commit()
 
@@ -280,8 +284,13 @@ class PsycopgStock(SqlStock):
         # The driver begins another transaction implicitly.
         handle.execute(sql.SQL("SELECT 1"))
 
-    def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
+    @contextmanager
+    def begin(self) -> Iterator[Any]:
         with self._connect() as connection, connection.transaction():
+            yield connection
+
+    def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
+        with self.begin() as connection:
             change(connection)
             self.fence.complete(connection, "x", "b", operation, **answer)
 

@@ -1,8 +1,8 @@
 """The suite's stock behind a DjangoFence, on any database that Django supports."""
 
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import count as counter
 from typing import Any
 
@@ -79,9 +79,13 @@ class DjangoStock(SqlStock):
         with handle.cursor() as cursor:
             cursor.execute("COMMIT")
 
-    def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
+    @contextmanager
+    def begin(self) -> Iterator[Any]:
         with transaction.atomic(using=self.alias):
-            connection = connections[self.alias]
+            yield connections[self.alias]
+
+    def complete(self, change: Callable[[Any], object], operation: str, **answer: Any) -> None:
+        with self.begin() as connection:
             change(connection)
             self.fence.complete(connection, "x", "b", operation, **answer)
 

@@ -379,6 +379,8 @@ BEGIN
 END $$
 
 -- Reads the stored result if this connection runs the operation's handler, and otherwise NULL.
+-- A read without a lock would start the transaction's snapshot, so that the handler would miss the
+-- rows that are committed while it waits for its own locks.
 DROP PROCEDURE IF EXISTS _trypact_running_result $$
 CREATE PROCEDURE _trypact_running_result(
   xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, pending TEXT CHARSET utf8mb4,
@@ -387,7 +389,7 @@ CREATE PROCEDURE _trypact_running_result(
 BEGIN
   SELECT MAX(f.result) INTO encoded FROM trypact_fence f
     WHERE f.xid = xid AND f.branch_id = branch_id AND f.status = pending
-      AND f.reason = CONCAT('running in ', CONNECTION_ID());
+      AND f.reason = CONCAT('running in ', CONNECTION_ID()) FOR UPDATE;
 END $$
 
 -- Does the same, but raises an error instead of reading NULL.
