@@ -3,7 +3,7 @@
 With `trypact dev` in another terminal:
 
     $ python joining.py
-    alone: seat 0
+    alone: FAILED_PRECONDITION
     in a transaction: seat 7
     seat 7 is taken
     confirmed, with branch Reserve/hold
@@ -42,7 +42,7 @@ class Hold:
 
 @trypact.joins(client, HOLD)
 async def reserve(request: Int32Value, context: Any) -> Int32Value:
-    """Handle calls without a transaction as before."""
+    """Handle calls without a transaction, but only with `joins(..., required=False)`."""
     return Int32Value(value=0)
 
 
@@ -64,7 +64,7 @@ async def main() -> None:
             call: Any = channel.unary_unary(
                 "/theatre.BoxOffice/Reserve", Int32Value.SerializeToString, Int32Value.FromString
             )
-            print(f"alone: seat {(await call(Int32Value(value=7))).value}")
+            print(f"alone: {(await call(Int32Value(value=7)).code()).name}")
             async with client.transaction("evening") as tx:
                 print(f"in a transaction: seat {(await call(Int32Value(value=7))).value}")
         (branch,) = tx.outcome.branches

@@ -43,7 +43,7 @@ def joins(
     action: Action[Any, Any],
     *,
     kind: Kind | str = Kind.TCC,
-    required: bool = False,
+    required: bool = True,
 ) -> Callable[[MethodT], MethodT]:
     """Make a method of a gRPC service a branch of its caller's transaction.
 
@@ -52,21 +52,22 @@ def joins(
             async def Reserve(self, request, context): ...
 
     A call that carries a transaction becomes a branch of the action: the request is its payload,
-    and the result of Try is the response. The method itself runs only for calls without a
-    transaction.
+    and the result of Try is the response. A call without a transaction is rejected, because its
+    caller may have lost the transaction, and no rollback would undo the method's writes.
 
     Args:
         client: registers the branch; a SyncClient for methods that are not coroutines.
         action: an Action whose request and result are the method's messages.
         kind: "tcc" or "saga".
-        required: reject calls without a transaction, with FAILED_PRECONDITION.
+        required: reject calls without a transaction, with FAILED_PRECONDITION. If False, the
+            method itself runs for these calls.
 
     The caller gets a TrypactError as a gRPC status whose details begin with its code:
     "BRANCH_REFUSED: ...". Raises TypeError for a client of the wrong type or an action that is a
     string, and InvalidRequest for another kind.
 
         >>> reserve = Action("inventory.reserve", request=dict, result=dict)
-        >>> @joins(client, reserve)
+        >>> @joins(client, reserve, required=False)
         ... async def Reserve(request, context):
         ...     return {"pieces": 0}  # for calls without a transaction
     """
@@ -113,7 +114,9 @@ def _without_transaction(required: bool) -> bool:
     if current_transaction() is None and required:
         raise NoTransaction(
             "this method needs a transaction; call it inside a transaction's block, over a channel "
-            "with trypact.interceptors.ClientInterceptor"
+            "with trypact.interceptors.ClientInterceptor; in another thread, make the call with "
+            "contextvars.copy_context().run; to serve calls without a transaction, use "
+            "joins(..., required=False)"
         )
     return current_transaction() is None
 

@@ -43,7 +43,7 @@ def serve(database: str, coordinator: str, listen: str) -> None:
 
 def joining_service(account: Account, client: trypact.Client) -> AddServices:
     """Return the function that adds the service to a participant's server."""
-    join = trypact.joins(client, TAKE, required=True)
+    join = trypact.joins(client, TAKE)
 
     @join
     async def joined(request: Move, context: Any) -> dict[str, Any]:

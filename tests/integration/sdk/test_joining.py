@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent import futures
@@ -166,21 +167,21 @@ async def test_joining_without_a_call_id_is_rejected(sell: Any) -> None:
         await sell(amount(1), metadata=(("trypact-xid", "17"),))
 
 
-async def test_joins_runs_the_method_for_calls_without_transaction(world: World, sell: Any) -> None:
-    assert (await sell(amount(30)))["amount"] == -1
+async def test_joins_rejects_calls_without_transaction(world: World, sell: Any) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match=r"NO_TRANSACTION.*required=False"):
+        await sell(amount(30))
     assert world.bank.account == (100, 0)
 
 
-async def test_joins_required_rejects_calls_without_transaction(
+async def test_joins_runs_the_method_when_no_transaction_is_required(
     client: trypact.Client,
 ) -> None:
-    @trypact.joins(client, FREEZE, required=True)
+    @trypact.joins(client, FREEZE, required=False)
     async def sell(request: Struct, context: Any) -> Struct:
         return request
 
     async with serving(Sell=sell) as address, calling(address, "Sell") as call:
-        with pytest.raises(grpc.aio.AioRpcError, match="NO_TRANSACTION"):
-            await call(amount(1))
+        assert await call(amount(1)) == amount(1)
 
 
 async def test_client_joined_adds_several_branches(world: World, client: trypact.Client) -> None:
@@ -371,7 +372,7 @@ async def test_sync_services_join_the_transaction(world: World) -> None:
     def work() -> None:
         with trypact.SyncClient(world.endpoint, request_timeout=5.0) as client:
 
-            @trypact.joins(client, FREEZE)
+            @trypact.joins(client, FREEZE, required=False)
             def sell(request: Struct, servicer: Any) -> Struct:
                 return amount(-1)
 
@@ -395,6 +396,26 @@ async def test_sync_services_join_the_transaction(world: World) -> None:
 
     await asyncio.to_thread(work)
     assert world.bank.account == (68, 0)
+
+
+async def test_call_from_a_thread_pool_is_rejected_unless_it_has_the_context(world: World) -> None:
+    def work() -> None:
+        with trypact.SyncClient(world.endpoint) as client:
+            sell = trypact.joins(client, FREEZE)(lambda request, servicer: request)
+            with (
+                serving_on_threads(Sell=sell) as address,
+                calling_synchronously(address, "Sell") as sells,
+                futures.ThreadPoolExecutor(1) as pool,
+                client.transaction("order"),
+            ):
+                with pytest.raises(grpc.RpcError, match=r"NO_TRANSACTION.*copy_context"):
+                    pool.submit(sells, amount(1)).result()
+                pool.submit(contextvars.copy_context().run, sells, amount(30)).result()
+            with pytest.raises(errors.NoTransaction):
+                client.joined([("host", "bank")])
+
+    await asyncio.to_thread(work)
+    assert world.bank.account == (70, 0)
 
 
 class BlockedCallbacks(grpc.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]

@@ -110,7 +110,9 @@ SERVICE_ERRORS = {
             "interceptor.",
             "The method requires a transaction, but the call has no `trypact-xid` metadata. Either "
             "the caller has not started a transaction, or its channel lacks the interceptor that "
-            "sends the metadata.",
+            "sends the metadata, or it calls from a thread that lacks the block's context; use "
+            "`pool.submit(contextvars.copy_context().run, stub.Method, request)`. A method with "
+            "`joins(..., required=False)` also serves calls without a transaction.",
             "this method needs a transaction; call it inside a transaction's block, over a channel "
             "with trypact.interceptors.ClientInterceptor",
             "NoTransaction",
