@@ -36,6 +36,8 @@ HOLD = Action("purse.hold", request=Hold)
 
 @purse.tcc(HOLD)
 async def hold(call: Call[Hold], connection: AsyncConnection) -> None:
+    if call.request.cents <= 0:
+        raise trypact.Refuse("invalid_amount")
     if not await move(connection, "free", "held", call.request.cents):
         raise trypact.Refuse("too_little")
 

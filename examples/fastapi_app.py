@@ -23,7 +23,7 @@ import trypact
 from fastapi import FastAPI, Request
 from fastapi.middleware.trustedhost import TrustedHostMiddleware
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from sqlalchemy import Connection
 from trypact import Action, Call, tcc
 from trypact.fence import SqlAlchemyFence, sqlite_engine
@@ -37,7 +37,7 @@ warehouse = trypact.Participant("warehouse", fence=fence)
 
 
 class Order(BaseModel):
-    quantity: int
+    quantity: int = Field(gt=0, strict=True)
 
 
 RESERVE = Action("warehouse.reserve", request=Order)

@@ -11,7 +11,6 @@ With `trypact dev` in another terminal:
 import asyncio
 import os
 import sys
-from typing import Any
 
 import django
 import trypact
@@ -42,7 +41,9 @@ class Stock(models.Model):
 
 
 class Reserve:
-    def try_(self, call: Call[Any], connection: object) -> None:
+    def try_(self, call: Call[int], connection: object) -> None:
+        if call.request <= 0:
+            raise trypact.Refuse("invalid_amount")
         stock = Stock.objects.select_for_update().get(sku="cup")
         if stock.free < call.request:
             raise trypact.Refuse("out_of_stock")
@@ -50,10 +51,10 @@ class Reserve:
         stock.held += call.request
         stock.save()
 
-    def confirm(self, call: Call[Any], connection: object) -> None:
+    def confirm(self, call: Call[int], connection: object) -> None:
         Stock.objects.filter(sku="cup").update(held=models.F("held") - call.request)
 
-    def cancel(self, call: Call[Any], connection: object) -> None:
+    def cancel(self, call: Call[int], connection: object) -> None:
         held, free = models.F("held") - call.request, models.F("free") + call.request
         Stock.objects.filter(sku="cup").update(held=held, free=free)
 

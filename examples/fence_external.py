@@ -46,6 +46,8 @@ class Charge:
 @cards.tcc("charge")
 class Card:
     def try_(self, call: Call[Charge], effect: Effect) -> str:
+        if call.request.cents <= 0:
+            raise trypact.Refuse("invalid_amount")
         if effect.state is EffectState.UNKNOWN and (payment := api.payments.get(effect.key)):
             print(f"Try, state {effect.state}: the card was charged before")
             return payment

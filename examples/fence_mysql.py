@@ -28,6 +28,8 @@ class Reserve:
 
 class Stock:
     def try_(self, call: Call[Reserve], connection: Connection) -> None:
+        if call.request.quantity <= 0:
+            raise trypact.Refuse("invalid_amount")
         if not move(connection, "free", "held", call.request.quantity):
             raise trypact.Refuse("out_of_stock")
 

@@ -31,6 +31,8 @@ class Stock:
     """Its handlers get a redis-py pipeline."""
 
     def try_(self, call: Call[Reserve], redis: Any) -> None:
+        if call.request.quantity <= 0:
+            raise trypact.Refuse("invalid_amount")
         # The handler runs again if a watched key changes.
         redis.watch("stock:free")
         if int(redis.get("stock:free") or 0) < call.request.quantity:

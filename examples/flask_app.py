@@ -39,6 +39,8 @@ app.config["TRUSTED_HOSTS"] = ["localhost", "127.0.0.1"]
 @train.tcc("hold")
 class Hold:
     def try_(self, call: Call[int], connection: Connection) -> int:
+        if call.request <= 0:
+            raise trypact.Refuse("invalid_amount")
         if call.request > 9:
             raise trypact.Refuse("sold_out")
         return 12

@@ -41,6 +41,8 @@ hotel = trypact.Participant("hotel", fence=fence)
 @hotel.tcc(HOLD)
 class Hold:
     def try_(self, call: Call[int], connection: Connection) -> Room:
+        if call.request <= 0:
+            raise trypact.Refuse("invalid_amount")
         return Room(number=12, price=90 * call.request)
 
     def confirm(self, call: Call[int], connection: Connection) -> None:
@@ -52,7 +54,9 @@ class Hold:
 
 @hotel.saga(CHARGE)
 class Charge:
-    def try_(self, call: Call[int], connection: Connection) -> None: ...
+    def try_(self, call: Call[int], connection: Connection) -> None:
+        if call.request <= 0:
+            raise trypact.Refuse("invalid_amount")
 
     def cancel(self, call: Call[int], connection: Connection) -> None:
         print("card refunded")

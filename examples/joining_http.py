@@ -35,7 +35,7 @@ client = trypact.Client(COORDINATOR)
 @theatre.tcc("hold")
 class Hold:
     def try_(self, call: Call[int], connection: Connection) -> int:
-        if call.request > 9:
+        if not 1 <= call.request <= 9:
             raise trypact.Refuse("there is no such seat")
         return call.request
 

@@ -26,6 +26,8 @@ arrived = threading.Event()
 
 @member.message("add_points")
 def add_points(call: Call[int], connection: Connection) -> None:
+    if call.request <= 0:
+        raise trypact.Refuse("invalid_amount")
     if call.attempt == 1:
         print("the member service is closed")
         raise RuntimeError("any exception means: retry later")

@@ -57,6 +57,8 @@ class Hold:
 
 @trip.message("add_miles")
 def add_miles(call: Call[int], connection: Connection) -> None:
+    if call.request <= 0:
+        raise trypact.Refuse("invalid_amount")
     print(call.request, "miles added")
 
 

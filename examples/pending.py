@@ -38,6 +38,8 @@ class Lend:
 @loans.tcc("lend")
 class Loans:
     def try_(self, call: Call[Lend], connection: Connection) -> Any:
+        if call.request.cents <= 0:
+            raise trypact.Refuse("invalid_amount")
         loan = (call.xid, call.branch_id, call.request.cents)
         loop.call_soon_threadsafe(reviews.put_nowait, loan)
         return trypact.PENDING

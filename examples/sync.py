@@ -27,6 +27,8 @@ cinema = trypact.Participant("cinema", fence=fence)
 @cinema.tcc("hold")
 class Hold:
     def try_(self, call: Call[int], connection: Connection) -> None:
+        if call.request <= 0:
+            raise trypact.Refuse("invalid_amount")
         if call.request > 9:
             raise trypact.Refuse("only 9 are left")
 

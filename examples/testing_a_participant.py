@@ -32,15 +32,20 @@ def make_warehouse() -> trypact.Participant:
 
 class Reserve:
     def try_(self, call: Call[dict[str, int]], connection: Connection) -> None:
+        if call.request["pieces"] <= 0:
+            raise trypact.Refuse("invalid_amount")
         if call.request["pieces"] > 10:
             raise trypact.Refuse("out_of_stock")
-        connection.execute(text("UPDATE shelf SET free = free - 1, held = held + 1"))
+        sql = "UPDATE shelf SET free = free - :pieces, held = held + :pieces"
+        connection.execute(text(sql), call.request)
 
     def confirm(self, call: Call[dict[str, int]], connection: Connection) -> None:
-        connection.execute(text("UPDATE shelf SET held = held - 1, sold = sold + 1"))
+        sql = "UPDATE shelf SET held = held - :pieces, sold = sold + :pieces"
+        connection.execute(text(sql), call.request)
 
     def cancel(self, call: Call[dict[str, int]], connection: Connection) -> None:
-        connection.execute(text("UPDATE shelf SET free = free + 1, held = held - 1"))
+        sql = "UPDATE shelf SET free = free + :pieces, held = held - :pieces"
+        connection.execute(text(sql), call.request)
 
 
 def shelf() -> tuple[int, int, int]:

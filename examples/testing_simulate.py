@@ -23,6 +23,8 @@ class Account:
 
     def try_(self, call: Call[dict[str, int]], connection: Connection) -> None:
         cents = call.request["cents"]
+        if cents <= 0:
+            raise trypact.Refuse("invalid_amount")
         if connection.execute(text("SELECT free FROM account")).scalar_one() < cents:
             raise trypact.Refuse("too_little_money")
         self.move(connection, "free", "held", cents)

@@ -59,6 +59,8 @@ class Stock:
 
 
 async def main(moved: int) -> None:
+    if moved <= 0:
+        sys.exit("the amount must be positive")
     east, west = Stock("east"), Stock("west")
     east.create()
     west.create()

@@ -690,9 +690,9 @@ class Refuse(HandlerAnswer):
         failed: the reason is a technical one, and a retry would not help. The initiator gets
             TransactionFailed. Raise any other exception if a retry may help.
 
-        >>> def try_(call, connection):
-        ...     if call.request["pieces"] > 10:
-        ...         raise Refuse("out_of_stock")
+        >>> def try_(call: trypact.Call[dict[str, int]], connection):
+        ...     if call.request["pieces"] <= 0:
+        ...         raise Refuse("invalid_amount")
     """
 
     def __init__(self, reason: str = "refused without a reason", *, failed: bool = False) -> None:

@@ -253,6 +253,7 @@ class PayRequest:
         checks.identity("order_id", self.order_id)
         checks.identity("pay_id", self.pay_id)
         checks.cents("amount_cents", self.amount_cents)
+        checks.cents("price_cents", self.price_cents, least=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +269,8 @@ class OrderPrice:
 
     def __post_init__(self) -> None:
         checks.identity("prices.order_id", self.order_id)
+        for name in ("price", "promotion_amount", "cost", "ship_expense", "pay_amount"):
+            checks.cents(f"prices.{name}_cents", getattr(self, f"{name}_cents"), least=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -351,6 +354,7 @@ class RefundRequest:
         checks.distinct("items.order_id", [item.order_id for item in self.items])
         for name in ("coins", "money_cents", "pay_amount_cents"):
             checks.cents(name, getattr(self, name), least=0)
+        checks.whole("taken_back", self.taken_back, 0, self.quantity)
         if self.cents != self.coins + self.money_cents + self.pay_amount_cents:
             raise Invalid("items.cents", f"they add up to {self.cents}", "the sum of all parts")
 

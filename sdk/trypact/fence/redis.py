@@ -80,7 +80,9 @@ class RedisFence(LocalFence):
     keys they depend on. Then they call `multi`, and the following writes are queued and applied
     together with the fence row:
 
-        def reserve(call, redis):
+        def reserve(call: Call[Reserve], redis):
+            if call.request.count <= 0:
+                raise Refuse("INVALID_AMOUNT")
             key = f"stock:{call.request.sku}"
             redis.watch(key)
             left = int(redis.get(key) or 0)

@@ -1,7 +1,8 @@
 """Rules that every tcc action of the shop must obey."""
 
 import contextlib
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -218,4 +219,28 @@ def test_action_names_the_invalid_field_and_the_allowed_values(
     )
     missing = {key: value for key, value in action.request.items() if key != "order_id"}
     assert "order_id" in harness.refusal_of("try", action.verb, missing, xid="x2")
+    assert harness.rows() == before
+
+
+def _with_amount(request: Any, odd: object, name: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the name of each amount in a request, and a copy in which that amount is replaced."""
+    if isinstance(request, dict):
+        for key, value in request.items():
+            for field, changed in _with_amount(value, odd, key):
+                yield field, request | {key: changed}
+    elif isinstance(request, list) and request:
+        for field, changed in _with_amount(request[0], odd, name):
+            yield field, [changed, *request[1:]]
+    elif re.search(r"cents|amount|quantity|coins|pieces|taken_back", name):
+        yield name, odd
+
+
+@pytest.mark.soak_with("postgresql", "mariadb", "mysql")
+def test_action_refuses_negative_fractional_and_mistyped_amounts(
+    action: Action, harness: ParticipantHarness
+) -> None:
+    before = harness.rows()
+    cases = [case for odd in (-5, 0.4, "5", True) for case in _with_amount(action.request, odd)]
+    for number, (field, request) in enumerate(cases):
+        assert field in harness.refusal_of("try", action.verb, request, xid=f"odd-{number}")
     assert harness.rows() == before
