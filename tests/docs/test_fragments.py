@@ -12,6 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -695,6 +696,7 @@ async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: 
         ("docs/how-to/statements.md", "A counter: stock or balance"),
         ("docs/how-to/statements.md", "A claim: coupon or seat"),
         ("docs/how-to/statements.md", "A pending row: order"),
+        ("docs/how-to/statements.md", "Order lines"),
     ]
     engine = trypact.fence.postgresql_engine(postgres_url)
     fence = SqlAlchemyFence(engine)
@@ -710,7 +712,13 @@ async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: 
         table, action = sections(page)[heading]
         sql(table.text)
         await run(
-            action.text, {"shop": shop, "statement": trypact.statement, "dataclass": dataclass}
+            action.text,
+            {
+                "shop": shop,
+                "statement": trypact.statement,
+                "dataclass": dataclass,
+                "Decimal": Decimal,
+            },
         )
     sql("INSERT INTO stock VALUES ('tea', 3, 0); INSERT INTO coupon VALUES ('hi', NULL, 'free')")
 
@@ -726,7 +734,15 @@ async def test_statements_page_recipes_reserve_confirm_and_cancel(postgres_url: 
                 return error.reason
 
         outcomes = [await order(*each) for each in ((4, "hi"), (-1, "hi"), (2, "hi"), (1, "hi"))]
+        sql("INSERT INTO item VALUES ('tea', 4.10, 3, 0), ('cup', 0.70, 1, 0)")
+        tea, cup = {"sku": "tea", "n": 2, "price": "4.10"}, {"sku": "cup", "n": 1, "price": "0.70"}
+        odd: Any
+        for odd in ({"n": 2}, {"n": -5}, {"n": 0.4}, {"n": "1"}, {"price": "0.701"}):
+            with pytest.raises(trypact.TransactionCancelled, match=r"lines\[1\]"):
+                await env.execute("order", [trypact.tcc("shop.sell", {"lines": [tea, cup | odd]})])
+        await env.execute("order", [trypact.tcc("shop.sell", {"lines": [tea, cup]})])
 
+    assert sql("SELECT free, held FROM item ORDER BY sku") == [(0, 0), (1, 0)]
     assert outcomes == ["out_of_stock", "out_of_stock", {"id": 3}, "coupon_taken"]
     assert sql("SELECT free, held FROM stock") == [(1, 0)]
     assert sql("SELECT state FROM coupon") == [("used",)]

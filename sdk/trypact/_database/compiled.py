@@ -4,6 +4,7 @@ That costs less than half of `Connection.execute`, and works on the connections 
 Django too.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from datetime import date, time
 from decimal import Decimal
@@ -19,6 +20,8 @@ from trypact._database.queries import Result
 # A `schema_translate_map` of SQLAlchemy, as pairs.
 Schemas = tuple[tuple[str | None, str | None], ...]
 Parameters = Mapping[str, Any] | Sequence[Any]
+# The first of two parameters that are multiplied.
+_FACTOR = re.compile(r"(%\(\w+\)s|\$\d+)(?=\s*\*\s*(%\(|\$\d))")
 
 
 class Compiled:
@@ -41,6 +44,10 @@ class Compiled:
             schema_translate_map=dict(schemas) or None,
             render_schema_translate=bool(schemas),
         )
+        if dialect.name == "postgresql":
+            # psycopg sends small numbers as smallint, in which `:n * :cents` overflows at 32,768,
+            # and asyncpg sends no types. The factor makes it a product of integers, as of literals.
+            compiled.string = _FACTOR.sub(r"\1 * 1", compiled.string)
         self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
         self._processors = {
             name: process
@@ -81,7 +88,10 @@ class Compiled:
         if self._dialect.name == "sqlite":
             named = {name: _for_sqlite(value) for name, value in named.items()}
         if compiled.positional:
-            return text, [named[name] for name in order]
+            listed = [named[name] for name in order]
+            if self._dialect.driver == "asyncpg":
+                text = _with_casts(text, tuple(map(_cast, listed)))
+            return text, listed
         if escaped := compiled.escaped_bind_names:
             named = {escaped.get(name, name): value for name, value in named.items()}
         return text, named
@@ -130,6 +140,22 @@ def dialect_named(name: str, driver: str) -> Dialect:
     dbapi = module.dialect.import_dbapi() if driver == "psycopg" else None
     dialect: Dialect = module.dialect(paramstyle="pyformat", dbapi=dbapi)
     return dialect
+
+
+def _cast(value: Any) -> str:
+    if isinstance(value, int):
+        return "::bigint" if value.bit_length() > 31 else ""
+    return {Decimal: "::numeric", float: "::float8"}.get(type(value), "")
+
+
+@lru_cache(maxsize=1024)
+def _with_casts(text: str, casts: tuple[str, ...]) -> str:
+    """Give types to the numbers among the parameters of asyncpg, as psycopg does itself.
+
+    Otherwise PostgreSQL infers an integer from `$1 > 0`, and asyncpg truncates 1.50 to 1.
+    """
+    marks = {f"${number}": cast for number, cast in enumerate(casts, 1)}
+    return re.sub(r"--.*|'[^']*'|\$\d+\b(?!::)", lambda it: it[0] + marks.get(it[0], ""), text)
 
 
 def _for_sqlite(value: Any) -> Any:

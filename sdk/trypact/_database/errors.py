@@ -31,6 +31,11 @@ _LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
 _NETWORK_ERRORS = frozenset({"ConnectionError", "TimeoutError", "gaierror"})
 # A chain of causes can have a cycle.
 _CAUSES_MAX = 32
+# Unique, check and exclusion constraints.
+_VIOLATIONS = frozenset(
+    {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
+    | {f"SQLITE_CONSTRAINT_{name}" for name in ("UNIQUE", "PRIMARYKEY", "ROWID", "CHECK")}
+)
 
 
 class ErrorClass(Enum):
@@ -69,6 +74,11 @@ def classify(error: Exception, *, operational: bool) -> ErrorClass:
 def is_lock_wait(error: Exception) -> bool:
     """Whether an error has ended a wait for a lock: a timeout or a deadlock."""
     return error_code(error) in _LOCK_WAITS
+
+
+def is_violation(error: Exception) -> bool:
+    """Whether a statement has violated a unique, check or exclusion constraint."""
+    return error_code(error) in _VIOLATIONS
 
 
 def is_read_only(error: Exception) -> bool:

@@ -34,6 +34,11 @@ def without_quoted(statement: str) -> str:
     return _QUOTED.sub(lambda found: " " if found[0][0] in "-/" else "?", statement)
 
 
+def without_strings(statement: str) -> str:
+    """Do the same as `without_quoted`, but keep quoted names."""
+    return _QUOTED.sub(lambda it: it[0] if it[0][0] == '"' else without_quoted(it[0]), statement)
+
+
 def is_write(statement: str) -> bool:
     """Whether an SQL text contains a statement that changes rows."""
     return any(map(_WRITE.match, without_quoted(statement).split(";")))

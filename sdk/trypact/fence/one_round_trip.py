@@ -2,8 +2,8 @@
 
 The user's statement and the change of the fence row become two parts of one SQL statement. It
 expects the usual call: a first Try or Deliver, or the Confirm or Cancel of a branch in TRIED. For
-any other call it fails, which rolls back the whole group. Each call then runs individually, by the
-general rules of `trypact.fence.rules`.
+any other call, and if it changes several rows, it fails, which rolls back the whole group. Each
+call then runs individually, by the general rules of `trypact.fence.rules`.
 
 docs/how-to/size-a-deployment.md compares their speed with that of plain handlers.
 """
@@ -48,7 +48,8 @@ _UPDATE = (
 _STATEMENT = """WITH trypact_changed AS (
 {statement}
 {returning}), trypact_row AS ({fence} RETURNING 1)
-SELECT CAST(CASE WHEN EXISTS (SELECT FROM trypact_row){changed}
+SELECT CAST(CASE WHEN EXISTS (SELECT FROM trypact_row)
+    AND (SELECT count(*) FROM trypact_changed) IN ({changed})
     THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
     ELSE 'trypact runs this call again in a transaction of its own' END AS integer){columns}
 FROM set_config('lock_timeout', '{timeout_ms}', true){join}"""
@@ -137,7 +138,7 @@ class OneRoundTrip:
             returning="" if one.returns else "RETURNING 1",
             fence=(_INSERT if inserts else _UPDATE).format(table=self._table, done=done, **marks),
             # Only the refusal of a Try is stored.
-            changed="" if operation is Operation.TRY else f" AND {_CHANGED}",
+            changed="0, 1" if operation is Operation.TRY else "1",
             columns=", trypact_changed.*" if one.returns else "",
             timeout_ms=BATCH_LOCK_TIMEOUT_MS,
             join=" LEFT JOIN trypact_changed ON true" if one.returns else "",

@@ -211,7 +211,7 @@ class BoundHandler:
         running: surrounds the handler while it runs.
         batch: whether its calls may share a local transaction with those of other handlers.
         strict: whether unknown fields of payloads are rejected.
-        checks: of the request and the result, for the Try of an action with statements.
+        checks: of the request and the result, for a Try or Deliver in an action with statements.
         statement: the statement that the handler runs, if it is a statement handler.
     """
 
@@ -228,7 +228,7 @@ class BoundHandler:
     ) -> None:
         self._strict = strict
         self._request = request
-        self._handler = handler
+        self._handler: Handler = handler if statement is None else statement.run
         self._running = running
         self._checks = checks
         self.batch = batch
@@ -249,16 +249,16 @@ class BoundHandler:
         return self._observed(call), partial(self._run_one_async, call)
 
     def bind_statement(
-        self, incoming: IncomingCall, statement: "Statement"
+        self, incoming: IncomingCall, statement: "Statement", dialect: str
     ) -> tuple[Call[Any], StatementCall]:
         """Return a decoded call, and its form for the fence. Raises Refuse for an invalid one."""
-        call = self._decode(incoming, b"")
+        call = self._decode(incoming, b"", None)
         return call, StatementCall(
             self._observed(incoming),
             statement.sql,
-            statement.values(call),
+            statement.values(call, dialect)[0],
             statement.returns,
-            lambda result: self._encode(call, statement.result(call, result), incoming),
+            lambda result: self._encode(call, statement.result(result), incoming, None),
             shorten(statement.refusal(call)),
         )
 
@@ -268,13 +268,15 @@ class BoundHandler:
     async def _run_one_async(
         self, incoming: IncomingCall, connection: Any, try_result: bytes
     ) -> bytes | PendingType:
-        call = self._decode(incoming, try_result)
+        read = partial(self._decode, incoming, try_result)
+        call = read(None) if self._checks is None else await connection.run_sync(read)
         with self._running.context((call,), incoming.fenced.timeout_ms):
             if self.statement is None:
                 result = await self._handler(call, connection)
             else:
-                result = await connection.run_sync(partial(self.statement, call))
-            return self._encode(call, result, incoming)
+                result = await connection.run_sync(partial(self._handler, call))
+            write = partial(self._encode, call, result, incoming)
+            return write(None) if self._checks is None else await connection.run_sync(write)
 
     def _run_one(
         self, incoming: IncomingCall, connection: Any, try_result: bytes
@@ -284,9 +286,9 @@ class BoundHandler:
             if isinstance(result, Exception):
                 raise result
             return result
-        call = self._decode(incoming, try_result)
+        call = self._decode(incoming, try_result, connection)
         with self._running.context((call,), incoming.fenced.timeout_ms):
-            return self._encode(call, self._handler(call, connection), incoming)
+            return self._encode(call, self._handler(call, connection), incoming, connection)
 
     def _run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
         return self._run_many([(one.request, one.try_result) for one in calls], connection)
@@ -295,12 +297,14 @@ class BoundHandler:
         self, calls: Sequence[tuple[IncomingCall, bytes]], connection: Any
     ) -> list[HandlerResult]:
         """Run the batch handler for the calls with a valid payload; refuse the others."""
-        decoded = [self._decode_or_refuse(*one) for one in calls]
+        decoded = [self._decode_or_refuse(*one, connection) for one in calls]
         valid = [one for one in decoded if isinstance(one, Call)]
         timeout_ms = max(incoming.fenced.timeout_ms for incoming, _ in calls)
         results = iter(self._call_batch_handler(valid, connection, timeout_ms))
         return [
-            one if isinstance(one, Refuse) else self._encode_item(one, next(results), incoming)
+            one
+            if isinstance(one, Refuse)
+            else self._encode_item(one, next(results), incoming, connection)
             for one, (incoming, _) in zip(decoded, calls, strict=True)
         ]
 
@@ -322,13 +326,15 @@ class BoundHandler:
             )
         return results
 
-    def _decode_or_refuse(self, incoming: IncomingCall, try_result: bytes) -> Call[Any] | Refuse:
+    def _decode_or_refuse(
+        self, incoming: IncomingCall, try_result: bytes, connection: Any
+    ) -> Call[Any] | Refuse:
         try:
-            return self._decode(incoming, try_result)
+            return self._decode(incoming, try_result, connection)
         except Refuse as refusal:
             return refusal
 
-    def _decode(self, incoming: IncomingCall, try_result: bytes) -> Call[Any]:
+    def _decode(self, incoming: IncomingCall, try_result: bytes, connection: Any) -> Call[Any]:
         """Return the handler's argument. Raises Refuse for an invalid payload."""
         call = incoming.fenced
         read = partial(decode, incoming.payload, self._request, strict=self._strict)
@@ -337,9 +343,7 @@ class BoundHandler:
         except PayloadError as error:
             # A retry would have the same payload, so this is a refusal.
             raise Refuse(f"invalid payload: {error}", failed=True) from error
-        if self._checks is not None:
-            self._checks.check_request(request)
-        return Call(
+        decoded = Call(
             xid=call.xid,
             branch_id=call.branch_id,
             action=call.action,
@@ -353,18 +357,25 @@ class BoundHandler:
             initiator=incoming.initiator,
             encoded_try_result=try_result and decode_result(try_result).result,
         )
+        if self._checks is not None:
+            self._checks.check(decoded, connection)
+        return decoded
 
-    def _encode_item(self, call: Call[Any], result: Any, incoming: IncomingCall) -> HandlerResult:
+    def _encode_item(
+        self, call: Call[Any], result: Any, incoming: IncomingCall, connection: Any
+    ) -> HandlerResult:
         """Return one item of a batch handler's result for the fence."""
         if isinstance(result, Refuse | RetryLater):
             answer: HandlerResult = result
             return answer
-        return self._encode(call, result, incoming)
+        return self._encode(call, result, incoming, connection)
 
-    def _encode(self, call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:
+    def _encode(
+        self, call: Call[Any], result: Any, incoming: IncomingCall, connection: Any
+    ) -> bytes | PendingType:
         encoded = _encode(call, result, incoming)
         if self._checks is not None and isinstance(encoded, bytes):
-            self._checks.check_result(call, encoded)
+            self._checks.check_result(call, encoded, connection)
         return encoded
 
 

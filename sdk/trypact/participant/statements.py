@@ -1,22 +1,31 @@
 """Statement handlers: operations that consist of one INSERT, UPDATE or DELETE."""
 
 import dataclasses
+import math
 import re
-from collections.abc import Callable, Mapping
-from datetime import date, datetime
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from functools import cache, lru_cache
+from types import GenericAlias, NoneType, UnionType
+from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
+from trypact._database.errors import driver_message, is_violation
 from trypact._database.queries import Result
-from trypact._local_transactions.sql_text import without_quoted
+from trypact._local_transactions.sql_text import without_quoted, without_strings
 from trypact._optional_imports import requires_extra
 from trypact._result_encoding import decode_result
 from trypact.call import Call
 from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
+from trypact.participant._statement_columns import Columns, decimal_places
 from trypact.payload import decode, encode
+
+if TYPE_CHECKING:
+    from trypact._local_transactions.guard import SqlConnection
 
 # Parameters that come from the call, whatever the request contains.
 _OF_CALL = ("xid", "branch_id")
@@ -26,45 +35,72 @@ _AFTER_TRY = (Operation.CONFIRM, Operation.CANCEL)
 
 _ALLOWED = "allowed: one INSERT, UPDATE or DELETE, as SQL text or a statement of SQLAlchemy Core"
 _VERB = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
-_TABLE = re.compile(r"\b(?:INTO|UPDATE|FROM)\s+(?:ONLY\s+)?([^\s(]+)", re.IGNORECASE)
+_TABLE = re.compile(
+    r"(?is)\s*(?:INSERT|UPDATE|DELETE.*?\bFROM)\s+(?:(?:OR\s+\w+|\w+_PRIORITY|INTO|ONLY)\s+)*"
+    r'((?:"[^"]*"|`[^`]*`|[^\s(,])+)'
+)
+_IGNORE = re.compile(r"\s*(INSERT|UPDATE)\s+(\w+_PRIORITY\s+)?IGNORE\b", re.IGNORECASE)
+_SEVERAL_ROWS = re.compile(r"\bFROM\b|\bUNION\b|\)\s*,\s*\(", re.IGNORECASE)
+_OPERAND = re.compile(r"[-+*][\s(]*:(\w+)|:(\w+)(?=\s*[-+*])")
 _RETURNING = re.compile(r"(?<![:.])\bRETURNING\b", re.IGNORECASE)
 _ON_DUPLICATE_KEY = re.compile(r"\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 _WHERE = re.compile(r"\bWHERE\b", re.IGNORECASE)
-# "column = :parameter", in both orders, and in the notation of compiled statements.
-_PARAMETER = r"(?::|%\()(?P<name>\w+)"
+# "column = :parameter", in both orders.
+_PARAMETER = r":(?P<name>\w+)"
 _EQUALITIES = (
-    re.compile(rf"(?P<column>\w+)\"?\s*=\s*{_PARAMETER}"),
+    re.compile(rf"(?P<column>\w+)\s*=\s*{_PARAMETER}"),
     re.compile(rf"{_PARAMETER}\S*\s*=\s*(?:\w+\.)?(?P<column>\w+)"),
 )
 _MISSING: Any = object()
+_COLLECTIONS = (list, tuple, set, frozenset, Sequence)
+# Checks deferred constraints now. The rollback of the block keeps them deferred for other handlers.
+_CHECK_DEFERRED = (
+    "DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; RAISE SQLSTATE 'TP000';"
+    " EXCEPTION WHEN SQLSTATE 'TP000' THEN END $$"
+)
+_SAVEPOINT = "SAVEPOINT trypact_statement"
+
+Rows = int | tuple[int, int | None]
 
 
-def statement(sql: Any, *, refuse: str | None = None) -> "Statement":
-    """Return a handler that runs one INSERT, UPDATE or DELETE.
+def statement(
+    sql: Any, *, refuse: str | None = None, each: str | None = None, rows: Rows | None = None
+) -> "Statement":
+    """Return a handler that runs one INSERT, UPDATE or DELETE, which must change exactly one row.
 
     On PostgreSQL, the statement and the fence's row need one round trip together, and concurrent
     calls share a commit. With a RETURNING clause, a second round trip stores the results.
 
-    The parameters are the fields of the request, which is a dict or an object. `:xid` and
+    The parameters are the fields of the request, which must have a type. `:xid` and
     `:branch_id` identify the branch. In a Confirm or Cancel, `:try_price` is the field `price` of
     the Try's result. The row that RETURNING gives is the branch's result, as a JSON object.
 
     Args:
         sql: a string of SQL with parameters such as `:sku`, or a statement of SQLAlchemy Core with
             `bindparam("sku")`.
-        refuse: the reason with which the call is refused if the statement changes no row. A refused
-            Try cancels the transaction. If a Confirm, Cancel or message is refused, the branch is
-            stuck and an operator sees the reason.
+        refuse: the reason with which the call is refused if the statement changes too few rows, or
+            if a Try violates a unique or check constraint. A refused Try cancels the transaction.
+            If a Confirm, Cancel or message is refused, the branch is stuck and an operator sees the
+            reason.
+        each: a list in the request, such as "lines". The statement runs for all its elements or for
+            none, and their fields are parameters too. An empty list is refused.
+        rows: the number of rows that the statement must change, if it is not one; or the minimum
+            and the maximum, such as `(0, 1)` or `(1, None)`.
 
     Raises ValueError for anything but one INSERT, UPDATE or DELETE, for a parameter that already
-    has a value, and for `refuse` with MySQL's ON DUPLICATE KEY UPDATE.
+    has a value, for RETURNING with `each` or other `rows`, for MySQL's IGNORE, and for `refuse`
+    with MySQL's ON DUPLICATE KEY UPDATE.
 
+    >>> from dataclasses import dataclass
+    >>> @dataclass
+    ... class Booking:
+    ...     seat: int
     >>> rows = fence.SqlAlchemyFence(engine)
     >>> rows.create_tables()
     >>> with engine.begin() as connection:
     ...     _ = connection.exec_driver_sql("CREATE TABLE seat AS SELECT 7 AS number, NULL AS xid")
     >>> hall = Participant("hall", fence=rows)
-    >>> @hall.saga("book")
+    >>> @hall.saga("book", request=Booking)
     ... class Book:
     ...     try_ = statement(
     ...         "UPDATE seat SET xid = :xid WHERE number = :seat AND xid IS NULL", refuse="taken"
@@ -79,74 +115,152 @@ def statement(sql: Any, *, refuse: str | None = None) -> "Statement":
     confirmed
     taken
     """
-    return Statement(sql, refuse)
+    return Statement(sql, refuse, each, rows)
 
 
 class Statement:
     """The handler that `statement` returns. A plain handler can also call it."""
 
-    def __init__(self, sql: Any, refuse: str | None) -> None:
+    def __init__(self, sql: Any, refuse: str | None, each: str | None, rows: Rows | None) -> None:
         if refuse is not None and not (isinstance(refuse, str) and refuse):
             raise ValueError(f"refuse: {refuse!r}; allowed: a reason, such as 'out_of_stock'")
         self.sql = _executable(sql)
         self._refuse = refuse
+        self.each = each
+        self.declares_rows = rows is not None
+        self._rows_min, self._rows_max = _row_limits(rows)
+        self.is_one_row = each is None and self._rows_min == self._rows_max == 1
         # Without column keys, an INSERT without `values()` has a parameter for each column.
         compiled = self.sql.compile()
-        self.parameters = tuple(
-            dict.fromkeys(name for each, name in compiled.bind_names.items() if each.required)
-        )
-        self._parsers = {
-            name: parse
-            for each, name in compiled.bind_names.items()
-            if each.required and (parse := _parser(each.type))
-        }
+        types = {name: one.type for one, name in compiled.bind_names.items() if one.required}
+        self.parameters = tuple(types)
+        self._parsers = {name: parse for name in types if (parse := _parser(types[name]))}
         text = without_quoted(compiled.string)
         verb = _VERB.match(text)
         if verb is None or ";" in text:
             why = "has several statements" if verb else "begins with another word"
             raise ValueError(f"sql: {compiled.string[:60]!r} {why}; {_ALLOWED}")
-        if refuse and _ON_DUPLICATE_KEY.search(text):
+        inserted, *upsert = _ON_DUPLICATE_KEY.split(text)
+        if refuse and upsert:
             raise ValueError(
                 "sql: ON DUPLICATE KEY UPDATE counts an existing row as changed, so it never "
-                "refuses; allowed: INSERT IGNORE, or a statement without `refuse`"
+                "refuses; allowed: a plain INSERT, or a statement without `refuse`"
+            )
+        if _IGNORE.match(text):
+            raise ValueError(
+                "sql: IGNORE alters the values that do not fit their columns; allowed: the "
+                "statement without it, whose Try is refused for a duplicate key"
             )
         _reject_defaults(self.sql)
         self.verb = verb[1].upper()
         self.returns = _RETURNING.search(text) is not None
-        table = _TABLE.search(compiled.string)
-        self._table = table[1].rpartition(".")[2].strip('"').lower() if table else ""
-        self._row_key = _row_key(compiled.string, self.parameters)
+        if self.returns and not self.is_one_row:
+            raise ValueError("sql: the result is one row; allowed: RETURNING without each or rows")
+        self._upserts_one_row = bool(upsert) and not _SEVERAL_ROWS.search(inserted)
+        self._operands = {left or right for left, right in _OPERAND.findall(text)}
+        text = without_strings(compiled.string)
+        self._table_sql = table[1] if (table := _TABLE.match(text)) else ""
+        self._table = self._table_sql.rpartition(".")[2].strip('"').lower()
+        self._text = re.sub(r"%\((\w+)\)s", r":\1", re.sub('["`]', "", text))
+        self._row_key = _row_key(self._text, self.parameters)
+        self._has_read_key = False
 
     def __call__(self, call: Call[Any], connection: Any, /) -> dict[str, Any] | None:
         """Run the statement in the connection's transaction, and return its result.
 
-        Raises Refuse if it changes no row, and if the request lacks a parameter.
+        Raises Refuse as the handler would, after undoing the statement's changes. Raises TypeError
+        for a request without a type.
         """
-        from trypact._local_transactions.join import transaction_of
+        request: Any = type(call.request)
+        _require_typed(call.action, call.operation, self, request)
+        transaction = _transaction_of(connection)
+        if call.operation not in _AFTER_TRY:
+            TryChecks({call.operation: self}, transaction.dialect.name).check(call, connection)
+        # The caller may catch the refusal, and commit.
+        transaction.send(_SAVEPOINT)
+        try:
+            result = self.run(call, connection, is_handler=False)
+        except Refuse:
+            transaction.send(f"ROLLBACK TO {_SAVEPOINT}")
+            raise
+        transaction.send(f"RELEASE {_SAVEPOINT}")
+        return result
 
-        result = transaction_of(connection).execute(self.sql, self.values(call))
-        if not result.changed:
-            raise Refuse(self.refusal(call))
-        return self.result(call, result)
+    def run(
+        self, call: Call[Any], connection: Any, *, is_handler: bool = True
+    ) -> dict[str, Any] | None:
+        """Run the statement for a checked call. After a Refuse, the caller has to roll back."""
+        transaction, is_try = _transaction_of(connection), call.operation is Operation.TRY
+        if self.each and not self._has_read_key:
+            self._read_key(transaction)
+        dialect = transaction.dialect.name
+        runs = sorted(
+            enumerate(self.values(call, dialect)), key=lambda run: self.lock_order(run[1])
+        )
+        try:
+            for index, values in runs:
+                element = self.element(index, values)
+                result = transaction.execute(self.sql, values)
+                self._require_rows(call, result.changed, element)
+            if is_try and is_handler and dialect == "postgresql":
+                element = ""
+                transaction.send(_CHECK_DEFERRED)
+        except Exception as error:
+            if is_try and is_violation(error):
+                raise Refuse((self._refuse or driver_message(error)) + element) from None
+            raise
+        return self.result(result)
 
-    def values(self, call: Call[Any]) -> dict[str, Any]:
-        """Return the parameters for a call. Raises Refuse if one is missing."""
-        values = {}
-        for name in self.parameters:
-            if name in _OF_CALL:
-                values[name] = getattr(call, name)
-            elif name.startswith(_TRY_PREFIX) and call.operation in _AFTER_TRY:
-                field = name.removeprefix(_TRY_PREFIX)
-                values[name] = _field(call.try_result(), field, "result of the Try")
-            else:
-                values[name] = _field(call.request, name, "payload")
-        for name, parse in self._parsers.items():
-            if isinstance(values[name], str):
-                try:
-                    values[name] = parse(values[name])
-                except PayloadError as error:
-                    raise Refuse(f"invalid payload: {name} {error}", failed=True) from None
-        return _plain(values) if not self.sql.is_dml else values
+    def _require_rows(self, call: Call[Any], changed: int, element: str) -> None:
+        if self._upserts_one_row:
+            # MySQL counts an updated row twice.
+            changed = min(changed, 1)
+        if changed < self._rows_min:
+            raise Refuse(self.refusal(call, changed) + element)
+        if changed > self._rows_max:
+            raise Refuse(
+                f"{self._changed(call, changed)}{element}; allowed: {self._rows_max}, or the "
+                "number that the statement declares with rows=",
+                failed=True,
+            )
+
+    def values(self, call: Call[Any], dialect: str) -> list[dict[str, Any]]:
+        """Return the parameters of each execution for a call. Raises Refuse for invalid ones."""
+        elements = _field(call.request, self.each, "payload") if self.each else [None]
+        if not elements:
+            raise Refuse(f"invalid payload: {self.each} is empty", failed=True)
+        # The checks of a Try also read the parameters of its Confirm and Cancel.
+        with_result = call.operation in _AFTER_TRY
+        names = [n for n in self.parameters if with_result or not n.startswith(_TRY_PREFIX)]
+        return [{name: self._value(call, one, name, dialect) for name in names} for one in elements]
+
+    def _value(self, call: Call[Any], element: Any, name: str, dialect: str) -> Any:
+        if name in _OF_CALL:
+            value = getattr(call, name)
+        elif name.startswith(_TRY_PREFIX):
+            value = _field(call.try_result(), name.removeprefix(_TRY_PREFIX), "result of the Try")
+        elif name == self.each:
+            value = element
+        else:
+            kind: Any = type(element)
+            value = _field(element if name in _field_types(kind) else call.request, name, "payload")
+        if isinstance(value, Enum) and not self.sql.is_dml:
+            # SQL text declares no types.
+            value = value.value
+        if isinstance(value, str) and name in self._parsers:
+            try:
+                value = self._parsers[name](value)
+            except PayloadError as error:
+                raise Refuse(f"invalid payload: {name} {error}", failed=True) from None
+        elif isinstance(value, str) and name in self._operands:
+            # A decimal of a Try's result or of protobuf. MySQL would compute with it as a float.
+            # PostgreSQL infers the type of digits, which may also be the key in `jsonb - :key`.
+            with suppress(ArithmeticError):
+                value = value if dialect == "postgresql" and value.isdigit() else Decimal(value)
+        if isinstance(value, datetime) and value.tzinfo:
+            # The drivers of MySQL, and SQLAlchemy's type for SQLite, drop the offset.
+            return value.astimezone(UTC)
+        return value
 
     def request_fields(self, operation: Operation) -> list[str]:
         """Return the parameters that come from the request."""
@@ -162,65 +276,109 @@ class Statement:
         names = self.parameters if operation in _AFTER_TRY else ()
         return [name.removeprefix(_TRY_PREFIX) for name in names if name.startswith(_TRY_PREFIX)]
 
-    def refusal(self, call: Call[Any]) -> str:
-        """Return the reason for a call whose statement changes no row."""
-        return self._refuse or f"the {self.verb} of {call.action} {call.operation} changed no row"
+    def refusal(self, call: Call[Any], changed: int = 0) -> str:
+        """Return the reason for a call whose statement changes too few rows."""
+        return self._refuse or self._changed(call, changed)
 
-    def result(self, call: Call[Any], result: Result) -> dict[str, Any] | None:
-        """Return the row of RETURNING. Raises ParticipantError for several rows."""
+    def _changed(self, call: Call[Any], changed: int) -> str:
+        rows = f"{changed or 'no'} {'rows' if changed > 1 else 'row'}"
+        return f"the {self.verb} of {call.action} {call.operation} changed {rows}"
+
+    def element(self, index: int, values: Mapping[str, Any]) -> str:
+        """Return the end of a reason, which names an element of `each` and its row."""
+        if not self.each:
+            return ""
+        key = ", ".join(f"{name}={values[name]}" for name in self._row_key if name in values)
+        return f": {self.each}[{index}]" + (key and f" ({key})")
+
+    def result(self, result: Result) -> dict[str, Any] | None:
+        """Return the row of RETURNING."""
         if not result.columns:
             return None
-        if len(result.rows) > 1:
-            raise ParticipantError(
-                f"the {self.verb} of {call.action} {call.operation} returned {len(result.rows)} "
-                "rows; allowed: one row, or a statement without RETURNING"
-            )
         return dict(zip((column[0] for column in result.columns), result.rows[0], strict=True))
+
+    def columns(self, connection: "SqlConnection") -> Columns:
+        """Read the columns of the statement's table."""
+        from trypact._database.compiled import table_name
+
+        table = self._table_sql
+        if self.sql.is_dml and hasattr(self.sql.table, "fullname"):
+            table = table_name(self.sql.table, connection.dialect, connection.schemas)
+        return Columns(connection, table, self._text)
+
+    def _read_key(self, connection: "SqlConnection") -> None:
+        """Order by the table's unique keys only, because other fields differ between requests."""
+        columns = self.columns(connection)
+        names = _equalities(_WHERE.split(self._text, maxsplit=1)[-1], self.parameters)
+        if self.verb == "INSERT":
+            names |= {column: term[0] for column, term in columns.terms}
+        key = [names[column] for column in sorted(columns.unique & names.keys())]
+        self._row_key = tuple(name for name in key if name not in _OF_CALL) or self._row_key
+        self._has_read_key = True
 
     def lock_order(self, values: Mapping[str, Any]) -> tuple[str, ...]:
         """Return a sort key that is the same for all calls that change the same row.
 
-        If all instances run their calls in this order, their groups cannot deadlock. The key is a
+        If all instances lock rows in this order, they cannot deadlock. Without `each`, the key is a
         guess from the text; where it is wrong, the lock timeout of a group ends the wait.
         """
-        return self._table, *(str(values[name]) for name in self._row_key)
+        return self._table, *(str(values[name]).casefold() for name in self._row_key)
 
 
 class TryChecks:
-    """Fails a Try whose Confirm or Cancel would lack a parameter, and could never succeed."""
+    """Fails a Try or a message if a statement of its action would lack a value, or alter one.
 
-    def __init__(self, statements: Mapping[Operation, Statement]) -> None:
+    Confirm and Cancel are not checked, because they have to finish whatever a Try has accepted.
+    """
+
+    def __init__(self, statements: Mapping[Operation, Statement], dialect: str) -> None:
         items = statements.items()
-        self._of_request = {name: 0 for key, one in items for name in one.request_fields(key)}
         self._of_result = {name: 0 for key, one in items for name in one.try_fields(key)}
+        self._dialect = dialect
+        self._columns: dict[Statement, Columns | None] = dict.fromkeys(statements.values())
 
-    def check_request(self, request: Any) -> None:
-        """Raise Refuse for a request without one of the fields."""
-        for name in self._of_request:
-            _field(request, name, "payload")
+    def check(self, call: Call[Any], connection: Any) -> None:
+        """Raise Refuse for an invalid request; without a connection, also for a doubtful one."""
+        for one in self._columns:
+            for index, values in enumerate(one.values(call, self._dialect)):
+                if problem := self._problem(one, values, connection):
+                    raise Refuse(f"invalid payload{one.element(index, {})}: {problem}", failed=True)
 
-    def check_result(self, call: Call[Any], encoded: bytes) -> None:
-        """Raise ParticipantError for a result without one of the fields."""
+    def _problem(self, one: Statement, values: Mapping[str, Any], connection: Any) -> str:
+        for name, value in values.items():
+            if isinstance(value, Decimal | int) and not _is_in_range(value, self._dialect):
+                return f"{name} is not a number that the database can hold exactly"
+        if not any(map(decimal_places, values.values())):
+            return ""
+        columns = self._columns[one]
+        problem = columns.problem(values) if columns else "the columns are unknown"
+        if problem and connection is not None:
+            # Read before each refusal, because a migration may have widened the column.
+            columns = self._columns[one] = one.columns(_transaction_of(connection))
+            return columns.problem(values)
+        return problem
+
+    def check_result(self, call: Call[Any], encoded: bytes, connection: Any) -> None:
+        """Raise ParticipantError for a result without one of the fields, and check their values."""
         if not self._of_result:
             return
-        result = decode(decode_result(encoded).result, Any)
+        later = dataclasses.replace(
+            call, operation=Operation.CANCEL, encoded_try_result=decode_result(encoded).result
+        )
+        result = later.try_result()
         for name in self._of_result:
             if not isinstance(result, dict) or name not in result:
                 raise ParticipantError(
                     f"the result of {call.action} try has no field {name}, which its Confirm or "
                     f"Cancel needs as :{_TRY_PREFIX}{name}"
                 )
+        self.check(later, connection)
 
 
 def require_runnable(
     action: str, statements: Mapping[Operation, Statement], request: Any, dialect: str
 ) -> None:
     """Raise TypeError for statements that would fail at each call."""
-    known = (
-        {field.name for field in dataclasses.fields(request)}.union(dir(request))
-        if dataclasses.is_dataclass(request)
-        else None
-    )
     for operation, one in statements.items():
         for name in one.request_fields(operation):
             if name.startswith(_TRY_PREFIX):
@@ -228,11 +386,7 @@ def require_runnable(
                     f"{action}: its {operation} has the parameter :{name}; allowed: the prefix "
                     f"{_TRY_PREFIX} only in a Confirm or Cancel"
                 )
-            if known is not None and name not in known:
-                raise TypeError(
-                    f"{action}: its {operation} has the parameter :{name}; allowed: a field of "
-                    f"{request.__name__}, :xid, :branch_id, and :{_TRY_PREFIX}... after the Try"
-                )
+        _require_typed(action, operation, one, request)
         if one.returns and one.verb == "UPDATE" and dialect in ("mysql", "mariadb"):
             raise TypeError(
                 f"{action}: its {operation} is an UPDATE with RETURNING, which MySQL and MariaDB "
@@ -244,6 +398,92 @@ def require_runnable(
                 f"{action}: its {operation} has a parameter :{_TRY_PREFIX}..., but the Try has no "
                 "result; allowed: a Try with RETURNING"
             )
+
+
+@lru_cache(maxsize=1024)
+def _require_typed(action: str, operation: Operation, one: Statement, request: Any) -> None:
+    """Raise TypeError unless the request's type checks each parameter that it provides."""
+    subject, fields = f"{action}: its {operation}", _field_types(request)
+    if one.each is not None:
+        lists = _options(fields.get(one.each))
+        if not all(get_origin(each) in _COLLECTIONS for each in lists):
+            raise TypeError(
+                f"{subject} has each={one.each!r}; allowed: a field of a typed request, such as "
+                f"`{one.each}: list[Line]`"
+            )
+        element = get_args(lists[0])[0]
+        fields = {**fields, one.each: element, **_field_types(element)}
+    for name in one.request_fields(operation):
+        types = [get_origin(each) or each for each in _options(fields.get(name, Any))]
+        if Any in types or object in types:
+            raise TypeError(
+                f"{subject} has the parameter :{name}, whose type is unknown; allowed: request= "
+                f"with a dataclass or a model that has a field such as `{name}: int`"
+            )
+        if not one.declares_rows and any(each in _COLLECTIONS for each in types):
+            raise TypeError(
+                f"{subject} has the list :{name}, and would succeed for a part of it; allowed: "
+                f"each={name!r}, or rows=1 if the list is the value of one row"
+            )
+
+
+def _options(type_: Any) -> list[Any]:
+    """Return the alternatives of a union except None, or the type itself."""
+    is_union = get_origin(type_) in (Union, UnionType)
+    return [each for each in get_args(type_) if each is not NoneType] if is_union else [type_]
+
+
+@cache
+def _field_types(type_: Any) -> dict[str, Any]:
+    """Return the types of the fields of a dataclass, a model or a union of them; else nothing."""
+    fields: dict[str, Any] = {}
+    for model in (get_origin(each) or each for each in _options(type_)):
+        if dataclasses.is_dataclass(model) or hasattr(model, "__struct_fields__"):
+            declared = get_type_hints(model)
+        elif hasattr(model, "model_fields"):
+            declared = {name: field.annotation for name, field in model.model_fields.items()}
+        elif hasattr(model, "DESCRIPTOR"):
+            declared = {field.name: _protobuf_type(field) for field in model.DESCRIPTOR.fields}
+        else:
+            return {}
+        # A property computes its value from the checked fields.
+        fields |= dict.fromkeys(dir(model), property) | declared
+    return fields
+
+
+def _protobuf_type(field: Any) -> Any:
+    from google.protobuf.message_factory import GetMessageClass
+
+    single = GetMessageClass(field.message_type) if field.message_type else str | float
+    return GenericAlias(list, single) if field.is_repeated else single
+
+
+def _is_in_range(number: Decimal | int, dialect: str) -> bool:
+    """Whether a number is finite; on SQLite, whether an integer or a float has all its digits."""
+    if isinstance(number, Decimal) and not number.is_finite():
+        return False
+    if dialect != "sqlite":
+        return True
+    if decimal_places(number):
+        return Decimal(f"{float(number):.15g}") == number
+    return -(2**63) <= number < 2**63
+
+
+def _row_limits(rows: Rows | None) -> tuple[int, float]:
+    match rows:
+        case None:
+            return 1, 1
+        case int() if rows > 0:
+            return rows, rows
+        case (int(least), int() | None as most) if least >= 0 and (most is None or most >= least):
+            return least, math.inf if most is None else most
+    raise ValueError(f"rows: {rows!r}; allowed: a positive number, or limits such as (1, None)")
+
+
+def _transaction_of(connection: Any) -> "SqlConnection":
+    from trypact._local_transactions.join import transaction_of
+
+    return transaction_of(connection)
 
 
 def _executable(sql: Any) -> Any:
@@ -293,30 +533,25 @@ def _row_key(text: str, parameters: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(named)
     assigned = set(re.findall(_PARAMETER, before))
     selecting = [name for name in named if name not in assigned]
-    columns = {
-        found["column"].lower(): found["name"]
-        for pattern in _EQUALITIES
-        for found in pattern.finditer(where[0])
-        if found["name"] in selecting
-    }
+    columns = _equalities(where[0], selecting)
     return tuple(columns[column] for column in sorted(columns)) or tuple(selecting)
 
 
+def _equalities(condition: str, parameters: Sequence[str]) -> dict[str, str]:
+    """Return the columns that a condition compares with one of the parameters, and its name."""
+    return {
+        found["column"].lower(): found["name"]
+        for pattern in _EQUALITIES
+        for found in pattern.finditer(condition)
+        if found["name"] in parameters
+    }
+
+
 def _field(source: Any, name: str, what: str) -> Any:
-    if isinstance(source, dict):
-        value = source.get(name, _MISSING)
-    elif isinstance(source, str | bytes | int | float | list):
-        value = _MISSING
-    else:
-        value = getattr(source, name, _MISSING)
+    is_dict = isinstance(source, dict)
+    value = source.get(name, _MISSING) if is_dict else getattr(source, name, _MISSING)
     if value is _MISSING:
         raise Refuse(f"invalid {what}: {name} is missing", failed=True)
+    if hasattr(value, "ToDatetime"):  # a Timestamp of protobuf
+        return value.ToDatetime(UTC) if source.HasField(name) else None
     return value
-
-
-def _plain(values: dict[str, Any]) -> dict[str, Any]:
-    """Replace enums with their values, because SQL text declares no types."""
-    for name, value in values.items():
-        if isinstance(value, Enum):
-            values[name] = value.value
-    return values

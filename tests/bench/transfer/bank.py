@@ -7,7 +7,7 @@ With a port, it is called over HTTP.
 
 import logging
 import sys
-from typing import Any
+from dataclasses import dataclass
 
 import trypact
 import uvicorn
@@ -16,6 +16,12 @@ from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from trypact.fence import AsyncSqlAlchemyFence, SqlAlchemyFence, postgresql_engine
 
 from tests.bench.transfer.accounts import SQL
+
+
+@dataclass
+class Amount:
+    id: int
+    n: int
 
 
 def statement_move(sql: dict[str, str]) -> type:
@@ -29,30 +35,30 @@ def statement_move(sql: dict[str, str]) -> type:
 
 def plain_move(sql: dict[str, str]) -> type:
     class Move:
-        def try_(self, call: trypact.Call[Any], connection: Connection) -> None:
-            if connection.execute(text(sql["try"]), call.request).rowcount == 0:
+        def try_(self, call: trypact.Call[Amount], connection: Connection) -> None:
+            if connection.execute(text(sql["try"]), vars(call.request)).rowcount == 0:
                 raise trypact.Refuse("no_money")
 
-        def confirm(self, call: trypact.Call[Any], connection: Connection) -> None:
-            connection.execute(text(sql["confirm"]), call.request)
+        def confirm(self, call: trypact.Call[Amount], connection: Connection) -> None:
+            connection.execute(text(sql["confirm"]), vars(call.request))
 
-        def cancel(self, call: trypact.Call[Any], connection: Connection) -> None:
-            connection.execute(text(sql["cancel"]), call.request)
+        def cancel(self, call: trypact.Call[Amount], connection: Connection) -> None:
+            connection.execute(text(sql["cancel"]), vars(call.request))
 
     return Move
 
 
 def async_move(sql: dict[str, str]) -> type:
     class Move:
-        async def try_(self, call: trypact.Call[Any], connection: AsyncConnection) -> None:
-            if (await connection.execute(text(sql["try"]), call.request)).rowcount == 0:
+        async def try_(self, call: trypact.Call[Amount], connection: AsyncConnection) -> None:
+            if (await connection.execute(text(sql["try"]), vars(call.request))).rowcount == 0:
                 raise trypact.Refuse("no_money")
 
-        async def confirm(self, call: trypact.Call[Any], connection: AsyncConnection) -> None:
-            await connection.execute(text(sql["confirm"]), call.request)
+        async def confirm(self, call: trypact.Call[Amount], connection: AsyncConnection) -> None:
+            await connection.execute(text(sql["confirm"]), vars(call.request))
 
-        async def cancel(self, call: trypact.Call[Any], connection: AsyncConnection) -> None:
-            await connection.execute(text(sql["cancel"]), call.request)
+        async def cancel(self, call: trypact.Call[Amount], connection: AsyncConnection) -> None:
+            await connection.execute(text(sql["cancel"]), vars(call.request))
 
     return Move
 
@@ -69,7 +75,7 @@ def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: s
         participant = trypact.Participant(name, fence=AsyncSqlAlchemyFence(engine))
     else:
         participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
-    participant.tcc("move", batch=handler == "batch")(MOVES[handler](SQL[bank]))
+    participant.tcc("move", request=Amount, batch=handler == "batch")(MOVES[handler](SQL[bank]))
     if port:
         uvicorn.run(participant.asgi(), port=int(port), lifespan="off", access_log=False)
     else:

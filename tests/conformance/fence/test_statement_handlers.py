@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -16,7 +16,7 @@ from trypact import Call, Participant, Refuse, statement
 from trypact.call import FenceRequest, IncomingCall, Ok, Refused
 from trypact.clock import now_us
 from trypact.enums import Decision, Kind, Operation
-from trypact.errors import ParticipantError, TryTooLate
+from trypact.errors import TryTooLate
 from trypact.fence import SqlAlchemyFence
 from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.payload import encode
@@ -26,8 +26,13 @@ from tests.conformance.fence.conftest import LOCKING, MYSQL_FAMILY, open_store
 from tests.conformance.fence.databases import SqlAlchemyStock, execute, update
 from tests.conformance.fence.test_guard import POSTGRES
 
-# Their UPDATE has no RETURNING.
 TWO = {"sku": "a", "n": 2}
+
+
+@dataclass
+class Pieces:
+    sku: str
+    n: int
 
 
 class Reserve:
@@ -52,7 +57,7 @@ class Inventory:
         self.store = store
         self.fence = getattr(store, "asynchronous", store.fence)
         self.participant = Participant("inventory", fence=self.fence)
-        self.participant.tcc("reserve")(Reserve)
+        self.participant.tcc("reserve", request=Pieces)(Reserve)
 
     def together(self, *calls: IncomingCall) -> list[Any]:
         """Return the results of one group."""
@@ -190,8 +195,8 @@ def test_statement_failure_affects_only_its_call(
 
     assert first == last == Ok()
     assert [record for record in caplog.records if record.name == "psycopg"] == []
-    assert "constraint" in str(constraint).lower()
-    assert incomplete == Refused("invalid payload: n is missing", failed=True)
+    assert constraint == Refused("out_of_stock")
+    assert incomplete == Refused("invalid payload: n: is missing", failed=True)
     assert isinstance(late, TryTooLate)
     assert inventory.store.stock() == (6, 4, 0)
 
@@ -253,13 +258,14 @@ def test_statement_compares_decimals_as_numbers(inventory: Inventory) -> None:
 @on([store for store in LOCKING if store not in MYSQL_FAMILY])
 def test_statement_that_returns_several_rows_is_rolled_back(inventory: Inventory) -> None:
     sell = statement("UPDATE stock SET sold = sold + 1 WHERE sku >= :sku RETURNING sku, sold")
-    inventory.participant.message("sell")(sell)
+    inventory.participant.message("sell", request=Pieces)(sell)
 
-    one, both = inventory.answers(*(call("deliver", sku, {"sku": sku}, "sell") for sku in "ba"))
+    one, both = inventory.answers(
+        *(call("deliver", sku, TWO | {"sku": sku}, "sell") for sku in "ba")
+    )
 
     assert one == Ok(b'{"sku":"b","sold":1}')
-    assert isinstance(both, ParticipantError)
-    assert "returned 2 rows" in str(both)
+    assert "changed 2 rows" in both.reason
     assert inventory.sql("SELECT sum(sold) FROM stock") == [(1,)]
 
 
@@ -343,9 +349,9 @@ def test_statements_of_a_group_lock_rows_in_one_order(inventory: Inventory) -> N
         " AS 'BEGIN INSERT INTO log (sku) VALUES (NEW.sku); RETURN NEW; END';"
         " CREATE TRIGGER log BEFORE UPDATE ON stock FOR EACH ROW EXECUTE FUNCTION log()"
     )
-    inventory.participant.message("sell")(
-        statement("UPDATE stock SET sold = sold + 1 WHERE sold < :limit AND :item = stock.sku")
-    )
+    inventory.participant.message(
+        "sell", request=make_dataclass("Sale", [("item", str), ("limit", int)])
+    )(statement("UPDATE stock SET sold = sold + 1 WHERE sold < :limit AND :item = stock.sku"))
     tries = [call("try", f"t{sku}", {"sku": sku, "n": n}) for sku, n in (("b", 1), ("a", 2))]
     sales = [call("deliver", f"d{sku}", {"item": sku, "limit": 9}, "sell") for sku in "ba"]
 
@@ -403,7 +409,7 @@ def test_statements_keep_the_settings_of_a_checkout_listener(inventory: Inventor
 def test_statements_and_fence_follow_schema_translate_map(postgres_engine: Any) -> None:
     engine = postgres_engine()
     inventory = Inventory(SqlAlchemyStock(engine))
-    inventory.sql("CREATE SCHEMA acme; CREATE TABLE acme.stock AS TABLE stock")
+    inventory.sql("CREATE SCHEMA acme; CREATE TABLE acme.stock AS TABLE stock LIMIT 1")
     inventory.sql("CREATE TABLE acme.trypact_fence (LIKE trypact_fence INCLUDING ALL)")
     fence = SqlAlchemyFence(engine.execution_options(schema_translate_map={None: "acme"}))
     inventory.participant = Participant("inventory", fence=fence)

@@ -118,8 +118,12 @@ async def test_two_instances_apply_each_call_once_to_the_same_rows(
     sql(engine, "INSERT INTO account VALUES (0, 0), (1, 0), (2, 0), (3, 0), (4, 0)")
     move = statement("UPDATE account SET moves = moves + 1 WHERE id = :id")
 
+    @dataclass
+    class Account:
+        id: int
+
     @trypact.batch_handler
-    def move_all(calls: Sequence[Call[Any]], connection: sa.Connection) -> None:
+    def move_all(calls: Sequence[Call[Account]], connection: sa.Connection) -> None:
         for call in calls:
             move(call, connection)
 
@@ -130,7 +134,7 @@ async def test_two_instances_apply_each_call_once_to_the_same_rows(
         moves = type(
             "Move", (), dict.fromkeys(("try_", "confirm", "cancel"), staticmethod(handler))
         )
-        bank.tcc("move", batch=form == "batch=True")(moves)
+        bank.tcc("move", request=Account, batch=form == "batch=True")(moves)
 
     await execute_all(world, instances, [[tcc("ledger.move", {"id": n**3 % 5})] for n in range(40)])
 

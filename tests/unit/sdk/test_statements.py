@@ -1,13 +1,16 @@
 """The definition of statement handlers. `tests/conformance/fence` runs them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import pydantic
 import pytest
 import sqlalchemy as sa
+from google.protobuf.descriptor_pb2 import EnumDescriptorProto
 from trypact import Participant, statement
-from trypact.call import FenceRequest, IncomingCall, Refused
+from trypact.call import FenceRequest, IncomingCall, Ok
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError
 from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
@@ -63,13 +66,15 @@ def test_statement_accepts_comments_strings_and_core(sql: Any) -> None:
 
 
 def test_participant_rejects_parameter_that_typed_request_lacks(shop: Participant) -> None:
-    with pytest.raises(TypeError, match="has the parameter :sku; allowed: a field of Take"):
+    with pytest.raises(TypeError, match="has the parameter :sku, whose type is unknown"):
         shop.message("take", request=Take)(statement("DELETE FROM stock WHERE sku = :sku"))
 
 
 def test_participant_rejects_parameter_from_try_without_result(shop: Participant) -> None:
     with pytest.raises(TypeError, match="allowed: a Try with RETURNING"):
-        shop.saga("take")(TAKE).cancel(statement("DELETE FROM stock WHERE id = :try_id"))
+        shop.saga("take", request=Take)(TAKE).cancel(
+            statement("DELETE FROM stock WHERE id = :try_id")
+        )
 
 
 def test_participant_rejects_parameter_from_try_in_the_try(shop: Participant) -> None:
@@ -82,13 +87,74 @@ def test_participant_rejects_statement_for_fence_without_sql(shop: Participant) 
         Participant("post", fence=ExternalFence(shop.fence)).message("take")(TAKE)
 
 
-def test_try_fails_when_request_lacks_parameter_of_cancel(shop: Participant) -> None:
-    shop.saga("take")(TAKE).cancel(statement("UPDATE stock SET free = :before"))
-    call = FenceRequest("x", "b", "shop.take", Kind.SAGA, Operation.TRY)
+MODELS = {
+    "dataclass": lambda **fields: make_dataclass("Model", fields.items()),
+    "msgspec": lambda **fields: msgspec.defstruct("Model", list(fields.items())),
+    "pydantic": lambda **fields: pydantic.create_model("Model", **fields),
+}
 
-    answer = shop.answer(IncomingCall(call, b'{"n": 1}', 1, Decision.UNDECIDED, ""))
 
-    assert answer == Refused("invalid payload: before is missing", failed=True)
+def deliver(shop: Participant, payload: bytes) -> Any:
+    call = FenceRequest("x", "b", "shop.take", Kind.MESSAGE, Operation.DELIVER)
+    return shop.answer(IncomingCall(call, payload, 1, Decision.UNDECIDED, ""))
+
+
+@pytest.mark.parametrize("request_type", [None, dict, dict[str, Any], bytes, Take | dict])
+def test_participant_rejects_untyped_request(shop: Participant, request_type: Any) -> None:
+    with pytest.raises(TypeError, match=":n, whose type is unknown; allowed: request="):
+        shop.message("take", request=request_type)(TAKE)
+
+
+def test_statement_in_plain_handler_rejects_untyped_request(shop: Participant) -> None:
+    shop.message("take")(lambda call, connection: TAKE(call, connection))
+
+    with pytest.raises(TypeError, match=":n, whose type is unknown"):
+        deliver(shop, b'{"n": 1}')
+
+
+@pytest.mark.parametrize("codec", MODELS)
+@pytest.mark.parametrize(
+    ("fields", "each", "message"),
+    [
+        ({"n": Any}, None, "type is unknown"),
+        ({"n": list[int] | None}, None, "would succeed for a part of it"),
+        ({"lines": list[dict[str, Any]]}, "lines", "type is unknown"),
+        ({"n": int}, "lines", "has each='lines'"),
+        ({"n": str}, "n", "has each='n'"),
+    ],
+)
+def test_participant_rejects_field_that_does_not_fit_its_statement(
+    shop: Participant, codec: str, fields: Any, each: str | None, message: str
+) -> None:
+    with pytest.raises(TypeError, match=message):
+        shop.message("take", request=MODELS[codec](**fields))(statement(TAKE.sql, each=each))
+
+
+@pytest.mark.parametrize("codec", [*MODELS, "protobuf"])
+def test_statement_runs_for_each_element_of_a_model(shop: Participant, codec: str) -> None:
+    model: Any = MODELS.get(codec)
+    request = model(value=list[model(number=int)]) if model else EnumDescriptorProto  # type: ignore[misc]
+    shop.message("take", request=request)(statement("INSERT INTO t VALUES (:number)", each="value"))
+    with shop.fence.database.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE t (number INT)")
+
+    assert deliver(shop, b'{"value": [{"number": 2}, {"number": 1}]}') == Ok()
+    with shop.fence.database.engine.begin() as connection:
+        assert connection.exec_driver_sql("SELECT * FROM t").all() == [(1,), (2,)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "options", "message"),
+    [
+        ("INSERT IGNORE INTO seat VALUES (:n)", {}, "IGNORE alters"),
+        ("update ignore seat SET n = :n", {}, "IGNORE alters"),
+        ("DELETE FROM seat RETURNING n", {"each": "lines"}, "the result is one row"),
+        *(("DELETE FROM seat", {"rows": rows}, "rows: ") for rows in (0, "any", (2, 1), (-1, 1))),
+    ],
+)
+def test_statement_rejects_invalid_declaration(sql: str, options: Any, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        statement(sql, **options)
 
 
 def test_try_fails_when_its_result_lacks_parameter_of_cancel(shop: Participant) -> None:
@@ -108,5 +174,5 @@ def test_statement_rejects_parameter_with_a_value() -> None:
 
 
 def test_statement_rejects_upsert_of_mysql_that_could_never_refuse() -> None:
-    with pytest.raises(ValueError, match="allowed: INSERT IGNORE"):
+    with pytest.raises(ValueError, match="allowed: a plain INSERT"):
         statement("INSERT INTO seat VALUES (:n) ON DUPLICATE KEY UPDATE n = n", refuse="taken")

@@ -3,4 +3,4 @@ CREATE TABLE IF NOT EXISTS account (
   balance BIGINT NOT NULL,
   frozen BIGINT NOT NULL
 );
-INSERT IGNORE INTO account VALUES ('ada', 1000000, 0);
+INSERT INTO account VALUES ('ada', 1000000, 0) ON DUPLICATE KEY UPDATE name = name;

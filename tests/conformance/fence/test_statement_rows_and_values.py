@@ -1,0 +1,371 @@
+"""Statements change the declared rows with exact values, or are refused, on every SQL fence."""
+
+from dataclasses import dataclass, make_dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import pytest
+import sqlalchemy as sa
+from trypact import Call, Refuse, statement
+from trypact.call import Ok, Refused
+
+from tests.conformance.fence import test_statement_handlers
+from tests.conformance.fence.conftest import LOCKING, MYSQL_FAMILY, SQLITE
+from tests.conformance.fence.databases import SqlAlchemyStock
+from tests.conformance.fence.test_guard import POSTGRES
+from tests.conformance.fence.test_statement_handlers import Inventory, Pieces, call, on
+
+inventory = test_statement_handlers.inventory
+DRIVERS = [store for store in LOCKING if store not in (*SQLITE[1:], "psycopg pool")]
+SERVERS = ("sqlite", "postgresql", "mariadb", "mysql")
+NOTHING = statement("UPDATE stock SET sold = sold WHERE sku = 'a'")
+
+
+@dataclass
+class Line:
+    sku: str
+    n: int
+    price: Decimal
+
+
+@dataclass
+class Order:
+    lines: list[Line]
+
+
+@dataclass
+class Money:
+    price: Decimal
+
+
+def order(*lines: tuple[str, Any, str]) -> dict[str, Any]:
+    return {"lines": [{"sku": sku, "n": n, "price": price} for sku, n, price in lines]}
+
+
+def declare(
+    inventory: Inventory,
+    verb: str,
+    request: Any,
+    try_: Any = NOTHING,
+    confirm: Any = NOTHING,
+    cancel: Any = NOTHING,
+    **options: Any,
+) -> Any:
+    """Declare a tcc action, and return a function that answers one of its calls."""
+    action = inventory.participant.tcc(verb, request=request, **options)(try_)
+    action.confirm(confirm), action.cancel(cancel)
+    return lambda operation, xid, payload: inventory.answers(call(operation, xid, payload, verb))[0]
+
+
+def numbers(inventory: Inventory, query: str) -> list[Decimal]:
+    return [Decimal(str(value)) for row in inventory.sql(query) for value in row]
+
+
+def decimals(text: str) -> list[Decimal]:
+    return list(map(Decimal, text.split()))
+
+
+def declare_sale(inventory: Inventory, **options: Any) -> Any:
+    inventory.sql(
+        "CREATE TABLE item (sku VARCHAR(8) PRIMARY KEY, free INT, due NUMERIC(12, 2),"
+        " paid NUMERIC(12, 2))"
+    )
+    inventory.sql("INSERT INTO item VALUES ('tea', 9, 0, 0), ('cup', 9, 0, 0), ('pot', 9, 0, 0)")
+    exact = "ROUND({}, 2)" if inventory.fence.dialect == "sqlite" else "{}"
+    more, less, paid = (exact.format(f"{to} :n * :price") for to in ("due +", "due -", "paid +"))
+    changes = (
+        f"free = free - :n, due = {more} WHERE :price > 0 AND :n > 0 AND free >= :n AND",
+        f"due = {less}, paid = {paid} WHERE",
+        f"free = free + :n, due = {less} WHERE",
+    )
+    handlers = (
+        statement(f"UPDATE item SET {change} sku = :sku", each="lines", refuse="no")
+        for change in changes
+    )
+    return declare(inventory, "sell", Order, *handlers, **options)
+
+
+ITEMS = "SELECT free, due, paid FROM item ORDER BY sku"
+TEA, CUP, POT = ("tea", 3, "0.10"), ("cup", 2, "19.99"), ("pot", 1, "1234567.07")
+
+
+@on(DRIVERS)
+def test_order_of_three_lines_is_confirmed_and_cancelled_exactly(inventory: Inventory) -> None:
+    sell, three = declare_sale(inventory), order(TEA, CUP, POT)
+
+    assert [sell("try", xid, three) for xid in "xyy"] == [Ok()] * 3
+    assert numbers(inventory, ITEMS) == decimals("5 79.96 0  7 2469134.14 0  3 0.60 0")
+    assert sell("confirm", "x", three) == sell("cancel", "y", three) == Ok()
+    assert numbers(inventory, ITEMS) == decimals("7 0 39.98  8 0 1234567.07  6 0 0.30")
+
+
+@on(DRIVERS)
+def test_order_changes_nothing_when_a_line_is_refused(inventory: Inventory) -> None:
+    sell = declare_sale(inventory)
+    refused = {
+        "no: lines[0] (sku=tea)": order(("tea", 10, "1"), CUP),
+        "no: lines[1] (sku=tea)": order(CUP, ("tea", -5, "1")),
+        "no: lines[3] (sku=tea)": order(TEA, TEA, TEA, TEA),
+        "invalid payload: lines is empty": order(),
+        "invalid payload: lines[1].n": order(CUP, ("tea", 0.4, "1")),
+        "invalid payload: lines[1]: n * price would be rounded": order(CUP, ("tea", 1, "1.005")),
+    }
+
+    for number, (reason, payload) in enumerate(refused.items()):
+        assert sell("try", str(number), payload).reason.startswith(reason)
+        assert sell("cancel", str(number), payload) == Ok()
+    assert numbers(inventory, ITEMS) == [9, 0, 0] * 3
+
+    assert sell("try", "x", order(TEA, CUP)) == Ok()
+    inventory.sql("DELETE FROM item WHERE sku = 'tea'")
+    for operation in ("confirm", "cancel"):
+        assert sell(operation, "x", order(TEA, CUP)) == Refused("no: lines[0] (sku=tea)")
+    assert numbers(inventory, ITEMS) == decimals("7 39.98 0  9 0 0")
+
+
+@on(("sqlite", "postgresql"))
+def test_refused_order_leaves_the_others_of_its_batch(inventory: Inventory) -> None:
+    declare_sale(inventory, batch=True)
+    orders = {"x": order(CUP), "y": order(CUP, ("tea", 10, "1")), "z": order(TEA)}
+
+    answers = inventory.together(*(call("try", *each, "sell") for each in orders.items()))
+
+    assert answers == [Ok(), Refused("no: lines[1] (sku=tea)"), Ok()]
+    assert numbers(inventory, ITEMS) == decimals("7 39.98 0  9 0 0  6 0.30 0")
+
+
+@on((*SERVERS, "psycopg", "django postgresql"))
+def test_statement_undoes_its_lines_when_a_handler_catches_its_refusal(
+    inventory: Inventory,
+) -> None:
+    take = statement("UPDATE stock SET sellable = sellable - :n WHERE sku = :sku", each="lines")
+
+    def try_(call: Call[Order], connection: Any) -> None:
+        with pytest.raises(Refuse, match=r"lines\[1\]"):
+            take(call, connection)
+
+    answer = declare(inventory, "take", Order, try_)
+
+    assert answer("try", "x", order(("a", 1, "1"), ("b", 11, "1"))) == Ok()
+    assert inventory.store.stock() == (10, 0, 0)
+
+
+@on(SERVERS)
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE stock SET sold = 1 WHERE frozen = :n AND sku = :sku",
+        "INSERT INTO stock (frozen, sellable, sold, sku) VALUES (:n, 0, 0, :sku)",
+    ],
+)
+def test_lines_run_in_the_order_of_the_unique_key(inventory: Inventory, sql: str) -> None:
+    answer = declare(inventory, "take", Order, statement(sql, each="lines", refuse="no"))
+
+    # Both lines would be refused, so the reason shows which has run first.
+    for xid, (a, b) in {"x": (1, 2), "y": (2, 1)}.items():
+        lines = order(("b", b, "1"), ("a", a, "1"))
+        assert answer("try", xid, lines) == Refused("no: lines[1] (sku=a)")
+
+
+@on(DRIVERS)
+def test_statement_is_refused_when_it_changes_two_rows(inventory: Inventory) -> None:
+    both = statement("/* a and b */ UPDATE stock SET sold = sold + 1")
+    declare(inventory, "first", None, both)
+    assert declare(inventory, "later", None, NOTHING, both, both)("try", "later", None) == Ok()
+    inventory.participant.message("tell")(both)
+    verbs = {"try": "first", "confirm": "later", "cancel": "later", "deliver": "tell"}
+
+    for operation, verb in verbs.items():
+        refused, other = inventory.answers(call(operation, verb, verb=verb), call("try", operation))
+        assert (refused.failed, other) == (True, Ok())
+        assert "changed 2 rows; allowed: 1" in refused.reason
+    assert inventory.store.stock() == (2, 8, 0)
+
+
+@on(SERVERS)
+def test_statement_accepts_the_declared_rows(inventory: Inventory) -> None:
+    sql = "UPDATE stock SET sold = sold + 1 WHERE sku >= :sku"
+    accepted: dict[Any, str] = {2: "a", (0, 1): "bc", (1, None): "ab"}
+
+    for rows, skus in accepted.items():
+        answer = declare(inventory, skus, Pieces, statement(sql, rows=rows))
+        for sku in "abc":
+            result = answer("try", f"{skus}-{sku}", {"sku": sku, "n": 1})
+            assert isinstance(result, Ok if sku in skus else Refused)
+    assert numbers(inventory, "SELECT sold FROM stock ORDER BY sku") == [2, 4]
+
+
+@on(MYSQL_FAMILY)
+def test_upsert_of_mysql_counts_each_row_once(inventory: Inventory) -> None:
+    sql = "INSERT INTO stock VALUES (:sku, 0, 0, :n){} ON DUPLICATE KEY UPDATE sold = sold + :n"
+    one = declare(inventory, "one", Pieces, statement(sql.format("")))
+    two = declare(inventory, "two", Pieces, statement(sql.format(", ('e', 0, 0, 0)")))
+
+    assert [one("try", str(n), {"sku": "c", "n": n}) for n in (1, 2, 0)] == [Ok()] * 3
+    assert "changed 2 rows" in two("try", "x", {"sku": "d", "n": 1}).reason
+    assert inventory.sql("SELECT sold FROM stock WHERE sku > 'b'") == [(3,)]
+
+
+@on(DRIVERS)
+def test_try_is_refused_when_it_violates_a_constraint(inventory: Inventory) -> None:
+    deferred = " DEFERRABLE INITIALLY DEFERRED" * (inventory.fence.dialect == "postgresql")
+    inventory.sql(
+        f"CREATE TABLE seat (sku VARCHAR(8) PRIMARY KEY, n INT UNIQUE{deferred}, CHECK (n > 0))"
+    )
+    insert = statement("INSERT INTO seat VALUES (:sku, :n)", refuse="taken")
+    book = declare(inventory, "book", Pieces, insert, insert)
+    seats = [Pieces("a", 1), Pieces("a", 2), Pieces("b", 1), Pieces("c", 0), Pieces("d", 4)]
+
+    answers = inventory.answers(*(call("try", str(i), one, "book") for i, one in enumerate(seats)))
+
+    assert answers == [Ok(), *[Refused("taken")] * 3, Ok()]
+    assert isinstance(book("confirm", "0", seats[0]), Exception)
+    assert inventory.sql("SELECT sku FROM seat ORDER BY sku") == [("a",), ("d",)]
+
+
+# ---------------------------------------------------------------- values
+
+
+@on(DRIVERS)
+def test_statement_writes_each_type_exactly(inventory: Inventory) -> None:
+    is_postgres = inventory.fence.dialect == "postgresql"
+    instant, uuid = ("TIMESTAMPTZ", "UUID") if is_postgres else ("DATETIME(6)", "CHAR(36)")
+    inventory.sql(
+        f"CREATE TABLE seen (price NUMERIC(30, 9), id BIGINT, at {instant}, due DATE, uuid {uuid},"
+        " tip INT)"
+    )
+    values: dict[str, Any] = {
+        "price": Decimal("1E-7"),
+        "id": 2**63 - 1,
+        "at": datetime.fromisoformat("2030-01-31T01:02:03.000004+08:00"),
+        "due": date(2030, 1, 31),
+        "uuid": UUID(int=2**127 + 1),
+        "tip": None,
+    }
+    request = make_dataclass("Values", [(name, type(one)) for name, one in values.items()])
+    insert = statement("INSERT INTO seen VALUES (:price, :id, :at, :due, :uuid, :tip)")
+
+    assert declare(inventory, "see", request, insert)("try", "x", values) == Ok()
+
+    ((price, id_, at, due, key, tip),) = inventory.sql("SELECT * FROM seen")
+    at = datetime.fromisoformat(str(at))
+    at, due = at.replace(tzinfo=at.tzinfo or UTC), date.fromisoformat(str(due))
+    assert [Decimal(str(price)), id_, at, due, UUID(str(key)), tip] == list(values.values())
+
+
+@on([store for store in DRIVERS if "sqlite" not in store])
+def test_statement_computes_with_all_digits_of_request_and_result(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE account (free NUMERIC(30, 9))")
+    inventory.sql("INSERT INTO account VALUES (12345678901234567890.1)")
+    add = statement("UPDATE account SET free = free + :price + :try_price WHERE :price > 0")
+
+    async def echo(call: Call[Money], connection: Any) -> Money:
+        return call.request
+
+    try_ = echo if inventory.participant.is_async else lambda call, _: call.request
+    answer = declare(inventory, "add", Money, try_, add)
+
+    for price in ("1.50", "1E-7", "1E+3", "2"):
+        assert isinstance(answer("try", price, {"price": price}), Ok)
+        assert answer("confirm", price, {"price": price}) == Ok()
+    assert numbers(inventory, "SELECT * FROM account") == decimals("12345678901234569897.1000002")
+
+
+@on(POSTGRES)
+def test_statement_multiplies_small_integers(inventory: Inventory) -> None:
+    square = statement("UPDATE stock SET sold = :n * :n WHERE sku = :sku")
+
+    assert declare(inventory, "square", Pieces, square)("try", "x", Pieces("a", 200)) == Ok()
+    assert inventory.store.stock() == (10, 0, 40_000)
+
+
+@pytest.mark.parametrize("server", ["mariadb", "mysql"])
+def test_check_of_columns_starts_no_snapshot(server: str, request: pytest.FixtureRequest) -> None:
+    url = sa.make_url(request.getfixturevalue(f"{server}_url")).set(drivername="mysql+pymysql")
+    engine = sa.create_engine(url, isolation_level="REPEATABLE READ", poolclass=sa.NullPool)
+    inventory = Inventory(SqlAlchemyStock(engine))
+    inventory.sql("CREATE TABLE account (id INT PRIMARY KEY, free NUMERIC(12, 2))")
+
+    def try_(call: Call[Money], connection: sa.Connection) -> Any:
+        inventory.sql("INSERT INTO account VALUES (1, 0)")
+        return connection.scalar(sa.text("SELECT count(*) FROM account"))
+
+    add = declare(inventory, "add", Money, try_, statement("UPDATE account SET free = :price"))
+
+    assert add("try", "x", {"price": "0.10"}) == Ok(b"1")
+
+
+ACCOUNT = sa.Table("account", sa.MetaData(), sa.Column("free", sa.Numeric(12, 2)))
+
+
+@on(SERVERS)
+def test_try_fails_when_its_confirm_would_round(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE account (n INT, free NUMERIC(12, 2), at TIMESTAMP(3) NULL)")
+    request = make_dataclass("Values", [("price", Decimal), ("at", datetime)])
+    payload = {"price": "1.005", "at": "2030-01-31T00:00:00.0001Z"}
+    rounding = [
+        "UPDATE account SET n = :price",
+        "UPDATE account SET at = :at",
+        "UPDATE account SET free = :try_price",
+        "-- from the order\nupdate account AS a set n = 1, free = COALESCE(a.free, 0) - (:price)",
+        "UPDATE account SET free = ROUND(free - :price, 2) WHERE n = 1",
+        "INSERT INTO account VALUES (length('a, b'), :price, NULL)",
+        "INSERT INTO account (free, n) SELECT -:price, 1 WHERE :price > 0",
+        ACCOUNT.update().values(free=ACCOUNT.c.free + sa.bindparam("price")),
+        ACCOUNT.insert().values(free=sa.bindparam("price")),
+    ]
+    intended = [
+        "UPDATE account SET free = ROUND(:price, 2)",
+        "UPDATE account SET n = (:price + 1) * (1000)",
+        "UPDATE account SET n = n + 1 WHERE free = :price",
+    ]
+
+    for number, sql in enumerate([*rounding, *intended]):
+        verb = f"pay{number}"
+        pay = declare(inventory, verb, request, lambda call, _: call.request, statement(sql))
+        answer = pay("try", verb, payload)
+        if number < len(rounding):
+            assert "would be rounded in the column" in str(answer), sql
+        else:
+            assert isinstance(answer, Ok), sql
+
+
+@on(POSTGRES)
+def test_group_has_only_the_decimals_that_fit_their_column(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE account AS SELECT CAST(0 AS NUMERIC(12, 2)) AS free")
+    add = declare(inventory, "add", Money, statement("UPDATE account SET free = free + :price"))
+
+    assert add("try", "first", {"price": "0.10"}) == Ok()
+    assert inventory.together(call("try", "grouped", {"price": "0.200"}, "add")) == [Ok()]
+    assert add("try", "rounded", {"price": "1.005"}).failed
+    inventory.sql("ALTER TABLE account ALTER free TYPE NUMERIC(12, 3)")
+    assert add("try", "widened", {"price": "1.005"}) == Ok()
+    assert numbers(inventory, "SELECT * FROM account") == decimals("1.305")
+
+
+@on(SERVERS[:1])
+@pytest.mark.parametrize(
+    ("price", "reason"),
+    [("0.1", "with floats"), ("12345678901234567.89", "hold exactly"), (2**63, "hold exactly")],
+)
+def test_try_fails_when_sqlite_would_lose_digits(
+    inventory: Inventory, price: Any, reason: str
+) -> None:
+    inventory.sql("CREATE TABLE account (free NUMERIC)")
+    add = declare(inventory, "add", Money, statement("UPDATE account SET free = free + :price"))
+
+    assert reason in add("try", "x", {"price": price}).reason
+
+
+@on(SERVERS)
+def test_cancel_runs_when_an_earlier_release_has_accepted_its_try(inventory: Inventory) -> None:
+    payload = {"price": 1.005}
+    assert declare(inventory, "add", None)("try", "x", payload) == Ok()
+    cancel = statement("UPDATE stock SET sold = :price", rows=(1, None))
+    upgraded = declare(Inventory(inventory.store), "add", Money, cancel=cancel)
+
+    assert upgraded("try", "y", payload).failed
+    assert upgraded("cancel", "x", payload) == Ok()
+    assert inventory.sql("SELECT count(*) FROM stock WHERE sold > 0") == [(2,)]
