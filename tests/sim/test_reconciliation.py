@@ -41,7 +41,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Instance, Query
-from trypact_coordinator.runtime.reconciliation.repair import Outcome
+from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
@@ -372,6 +372,21 @@ async def test_advice_warns_of_a_lost_skip_when_an_operator_had_paused(site: Sit
     await site.coordinator.run_operator_command("x", PauseCommand("ada", "to pay by hand"))
 
     assert "What to do: check the data of b" in explain(await site.lose({}), T0)
+
+
+@on_virtual_time
+async def test_replay_goes_only_to_an_instance_with_its_action(site: Site) -> None:
+    await site.execute("x")
+    registry, repairer = site.coordinator.registry, site.coordinator.reconciler.repairer
+    other = Instance("a", "2", "nowhere", (("other", (Kind.SAGA,)),), 0)
+    await registry.register(other)
+    for _ in range(2):
+        assert (await repairer.replay("x", "a", Operation.TRY, AUDIT)).outcome is Outcome.REPAIRED
+
+    await registry.register(replace(other, instance="1", endpoint="a"))
+
+    repaired = await repairer.replay("x", "a", Operation.TRY, AUDIT)
+    assert repaired == Repaired(Outcome.FAILED, "no live instance serves a.do (saga)")
 
 
 @on_virtual_time

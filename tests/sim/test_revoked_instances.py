@@ -366,6 +366,18 @@ def test_messages_wait_for_a_subscriber_whose_token_has_expired() -> None:
     run(scenario)
 
 
+def test_subscription_of_a_dead_instance_stays_ended_when_all_tokens_expire() -> None:
+    async def scenario(scene: Scene) -> None:
+        token = await scene.token("bank", lifetime_ms=40_000)
+        await scene.start(BANK, token)
+        (await scene.start(THIEF, token)).crash()
+        await asyncio.sleep(90)
+
+        assert scene.last.registry.overview()[0].topics == BANK.topics
+
+    run(scenario)
+
+
 def test_subscription_ends_with_the_scope_of_its_last_token() -> None:
     async def scenario(scene: Scene) -> None:
         for name in ("bank", "old"):

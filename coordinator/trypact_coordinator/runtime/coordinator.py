@@ -194,7 +194,7 @@ class Coordinator:
             self._on_fatal,
         )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
-        self.registry = self._create_registry(settings)
+        self.registry = self._create_registry(policy, settings)
         self._registry_time = 0
         self._url_probe = UrlProbe(
             transport, self.registry.on_url_reachable, self._retry_on_reconnect.on_reconnect
@@ -228,7 +228,7 @@ class Coordinator:
         """A random text that only the coordinators of the journal have; "" before the start."""
         return self.term.incarnation if self.term else ""
 
-    def _create_registry(self, settings: RuntimeSettings) -> Registry:
+    def _create_registry(self, policy: Policy, settings: RuntimeSettings) -> Registry:
         return Registry(
             self._journal.objects,
             self._journal.find,
@@ -238,6 +238,7 @@ class Coordinator:
             self._registry_exchange.request,
             self.tokens,
             self._on_instances_removed,
+            policy.call_timeout_ms,
         )
 
     def _create_dispatcher(self, settings: RuntimeSettings) -> Dispatcher:

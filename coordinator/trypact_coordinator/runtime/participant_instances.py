@@ -10,8 +10,9 @@ from trypact.protocol import limits
 from trypact.protocol.signatures import SECRET_PREFIX
 
 from trypact_coordinator.core.scopes import NO_RIGHTS, PARTICIPANT, Rights, rights_of
-from trypact_coordinator.core.transaction import Kind
+from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.ports import (
+    Clock,
     Credential,
     Endpoint,
     Heartbeat,
@@ -25,16 +26,28 @@ _NEVER = 1 << 63
 class ParticipantInstances:
     """The instances of one participant, and the actions and topics that it serves.
 
-    These are those of the latest registration that is neither revoked nor deregistered, so that a
-    rollback of a release also removes the actions it added.
+    The participant serves the union of what its live instances serve, because releases run side by
+    side during a deploy. `_current` extends this rule to outages.
+
+    Args:
+        heartbeat_timeout_us: the time without a heartbeat after which an instance has lapsed.
+        default_timeout_ms: of the calls of an action without a timeout of its own.
+        tokens: decide which instances are revoked.
+        clock: the journal's time.
     """
 
-    def __init__(self, heartbeat_timeout_us: int, tokens: Tokens) -> None:
+    def __init__(
+        self, heartbeat_timeout_us: int, default_timeout_ms: int, tokens: Tokens, clock: Clock
+    ) -> None:
+        self._default_timeout_ms = default_timeout_ms
         self._tokens = tokens
+        self._clock = clock
         # The names of the instances whose credential has lost its right.
         self.revoked: set[str] = set()
         # In the order of their registration.
         self.instances: dict[str, Instance] = {}
+        # The names of the instances whose actions, topics and timeouts count.
+        self.current: list[str] = []
         self.kinds_of: dict[str, tuple[Kind, ...]] = {}
         # Topic -> the verb of the action that receives its messages.
         self.topics: dict[str, str] = {}
@@ -52,10 +65,11 @@ class ParticipantInstances:
         # (address, registrations) of endpoints that refused a connection, until a heartbeat.
         self._unreachable: set[tuple[str, int]] = set()
         self._heartbeat_timeout_us = heartbeat_timeout_us
-        # A cache of the endpoints of the live instances, valid until `_live_until`.
-        self._live: list[Endpoint] = []
+        # A cache of `live` by action and kind, valid until `_live_until`.
+        self._live: dict[tuple[str, Kind] | None, list[Endpoint]] = {}
         self._live_until = 0
-        self._next_index = 0
+        # Each action has its own turns, because it may have other instances than the next action.
+        self._turns: Counter[str] = Counter()
 
     def is_live(self, instance: Instance, now: int) -> bool:
         """Return whether an instance gets the calls of new transactions."""
@@ -109,13 +123,16 @@ class ParticipantInstances:
         """Whether every instance is deregistered."""
         return all(instance.draining for instance in self.instances.values())
 
-    def live(self, now: int) -> list[Endpoint]:
-        """Return the endpoints of the live instances."""
+    def live(self, now: int, branch: BranchSpec | None = None) -> list[Endpoint]:
+        """Return the endpoints of the live instances, or of those that serve a branch."""
         if now >= self._live_until:
+            self._live = {}
+        key = (branch.action, branch.kind) if branch else None
+        if key not in self._live:
             live = [i for i in self.instances.values() if self.is_live(i, now)]
-            self._live = self._endpoints(live, now)
+            self._live[key] = self._endpoints(live, now, branch)
             self._live_until = min((self._changes_at(i, now) for i in live), default=0)
-        return self._live
+        return self._live[key]
 
     def _changes_at(self, instance: Instance, now: int) -> int:
         """Return when a live instance lapses, or loses its earlier signing secrets."""
@@ -142,14 +159,14 @@ class ParticipantInstances:
             if (instance := self.instances.get(name)) and self.is_live(instance, now)
         ]
 
-    def next_endpoint(self, now: int) -> Endpoint | None:
-        """Return the endpoint for the next call, round-robin.
+    def next_endpoint(self, now: int, branch: BranchSpec | None = None) -> Endpoint | None:
+        """Return the next endpoint that serves a branch, round-robin; without a branch, any.
 
         A deregistered or unreachable instance is used only if there is no other. A lapsed instance
         is never used, because another process may have its address by now.
         """
-        endpoints = self.live(now) or self._endpoints(
-            [each for each in self.instances.values() if self._may_be_called(each, now)], now
+        endpoints = self.live(now, branch) or self._endpoints(
+            [i for i in self.instances.values() if self._may_be_called(i, now)], now, branch
         )
         if self._unreachable:
             reachable = [
@@ -158,15 +175,18 @@ class ParticipantInstances:
             endpoints = reachable or endpoints
         if not endpoints:
             return None
-        self._next_index += 1
-        return endpoints[self._next_index % len(endpoints)]
+        action = branch.action if branch else ""
+        self._turns[action] += 1
+        return endpoints[self._turns[action] % len(endpoints)]
 
     def on_unreachable(self, endpoint: Endpoint) -> None:
         """Avoid an endpoint until the next heartbeat of its instance."""
         known = {(i.endpoint, self.registrations[name]) for name, i in self.instances.items()}
         self._unreachable = {*self._unreachable, (endpoint.address, endpoint.registrations)} & known
 
-    def _endpoints(self, instances: Sequence[Instance], now: int) -> list[Endpoint]:
+    def _endpoints(
+        self, instances: Sequence[Instance], now: int, branch: BranchSpec | None
+    ) -> list[Endpoint]:
         # Instances behind a load balancer share an address, and any of them may receive a call.
         keys: dict[str, set[str]] = {}
         for each in instances:
@@ -174,6 +194,7 @@ class ParticipantInstances:
         return [
             Endpoint(i.endpoint, tuple(sorted(keys[i.endpoint])), self.registrations[i.instance])
             for i in instances
+            if branch is None or _serves(i, branch)
         ]
 
     def remove(self, instance: str) -> None:
@@ -192,12 +213,13 @@ class ParticipantInstances:
             self.registrations[instance.instance] += 1
         self.instances[instance.instance] = instance
         self._live_until = 0
-        if registers or old is None or replace(old, renewed_at=instance.renewed_at) != instance:
-            self.update()
         self._unreachable.discard((instance.endpoint, self.registrations[instance.instance]))
+        is_renewal = old is not None and replace(old, renewed_at=instance.renewed_at) == instance
+        if registers or not is_renewal or self._current() != self.current:
+            self.update()
 
     def update(self) -> None:
-        """Update what depends on all instances and on their tokens."""
+        """Update what depends on all instances, on their tokens and on the time."""
         self.revoked = {
             name
             for name, each in self.instances.items()
@@ -205,24 +227,55 @@ class ParticipantInstances:
         }
         self._live_until = 0
         self.has_url = any(each.is_http for each in self.instances.values())
-        # Only new transactions are checked against these. Open branches are routed by participant,
-        # even if a newer release has removed their action.
-        instances = self.valid() or list(self.instances.values())
-        if not instances:
-            return
-        latest = ([i for i in instances if not i.draining] or instances)[-1]
-        # If all instances are revoked, the latest may be a thief's, so all of them count.
-        deciding = [latest] if self.valid() else instances[::-1]
-        self.kinds_of = {verb: kinds for each in deciding for verb, kinds in each.actions}
-        # A topic needs one instance with the right to subscribe to it.
-        claimed = [topic for each in deciding for topic in each.topics]
-        unproven = set(claimed)
-        for each in (latest, *instances):
-            if same := unproven and unproven.intersection(each.topics):
-                rights = self._rights(each)
-                unproven -= {(topic, verb) for topic, verb in same if rights.may_subscribe(topic)}
-        self.topics = {topic: verb for topic, verb in claimed if (topic, verb) not in unproven}
-        self.call_timeouts_ms = dict(latest.call_timeouts_ms)
+        self.current = self._current()
+        kinds_of: dict[str, tuple[Kind, ...]] = {}
+        timeouts: dict[str, set[int]] = {}
+        self.topics = {}
+        for name in self.current:
+            each = self.instances[name]
+            rights, own_timeouts = self._rights(each), dict(each.call_timeouts_ms)
+            for verb, kinds in each.actions:
+                kinds_of[verb] = tuple(dict.fromkeys(kinds_of.get(verb, ()) + kinds))
+                timeouts.setdefault(verb, set()).add(own_timeouts.get(verb, 0))
+            # A participant receives a message once, even if a release has renamed its handler.
+            self.topics |= {topic: by for topic, by in each.topics if rights.may_subscribe(topic)}
+        self.kinds_of = kinds_of
+        # The longest, because a call has its timeout before its instance is chosen.
+        self.call_timeouts_ms = {
+            verb: max(timeout_ms or self._default_timeout_ms for timeout_ms in all_ms)
+            for verb, all_ms in timeouts.items()
+            if any(all_ms)
+        }
+
+    def _current(self) -> list[str]:
+        """Return the names of the instances that define the participant, the preferred one last.
+
+        An instance counts until another instance has evidently outlived it. Instances that fail
+        together lapse or deregister in any order, and if only the last of them counted, the
+        subscriptions of the others would miss all messages of the outage.
+        """
+        now, valid = self._clock.now(), self.valid()
+        working = {
+            each.instance
+            for each in valid
+            if self.is_live(each, now)
+            and (each.endpoint, self.registrations[each.instance]) not in self._unreachable
+        }
+        valid.sort(key=lambda each: (each.instance in working, each.registered_at))
+        # If all instances are revoked, the latest may be a thief's, so the earliest is preferred.
+        instances = valid or list(reversed(self.instances.values()))
+        last_seen_at = min(max((each.renewed_at for each in instances), default=now), now)
+        if any(each.is_http for each in valid):
+            last_seen_at = now
+        return [
+            each.instance
+            for each in instances
+            if not self.has_lapsed(each, last_seen_at) and not (each.draining and working)
+        ]
+
+
+def _serves(instance: Instance, branch: BranchSpec) -> bool:
+    return branch.kind in dict(instance.actions).get(branch.action.partition(".")[2], ())
 
 
 def _may_register(rights: Rights, instance: Instance) -> bool:

@@ -38,7 +38,7 @@ from trypact_coordinator.core.errors import (
     UnknownAction,
     UnknownParticipant,
 )
-from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.policy import MILLISECOND, Policy
 from trypact_coordinator.core.topics import fan_out
 from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
 from trypact_coordinator.core.validation import (
@@ -63,7 +63,7 @@ from trypact_coordinator.ports import (
     Page,
     Query,
 )
-from trypact_coordinator.runtime.dispatch.dispatcher import Route
+from trypact_coordinator.runtime.dispatch.dispatcher import Route, not_served
 from trypact_coordinator.runtime.instance_names import with_suffix
 from trypact_coordinator.runtime.participant_instances import (
     ParticipantInstances,
@@ -79,6 +79,7 @@ log = structlog.get_logger(__name__)
 # The number of open transactions that are searched for removed actions.
 _SEARCHED_MAX = 1_000
 _NO_CREDENTIAL = Credential()
+_DEFAULT_TIMEOUT_MS = Policy().call_timeout_ms
 # The time in which calls are still signed with a secret that a registration has replaced.
 SECRET_OVERLAP_MS = 24 * 3600 * 1000
 
@@ -118,6 +119,7 @@ class Registry:
             requests for the instance.
         tokens: decide which instances are revoked.
         on_removed: called with a participant's name when instances are revoked or removed.
+        default_timeout_ms: of the calls of an action without a timeout of its own.
     """
 
     def __init__(
@@ -130,7 +132,9 @@ class Registry:
         request_exchange: Callable[[], None] = lambda: None,
         tokens: Tokens | None = None,
         on_removed: Callable[[str], None] = lambda participant: None,
+        default_timeout_ms: int = _DEFAULT_TIMEOUT_MS,
     ) -> None:
+        self._default_timeout_ms = default_timeout_ms
         self._tokens = tokens or Tokens(objects, clock)
         self._on_removed = on_removed
         self._request_exchange = request_exchange
@@ -456,8 +460,8 @@ class Registry:
             return ""
         warning = (
             f"{instance.instance} does not serve actions of open branches: "
-            f"{_listed(f'{count} of {name}' for name, count in needed.items())}. They cannot be "
-            "settled until an instance serves them again. Remove an action only when `trypact tx "
+            f"{_listed(f'{count} of {name}' for name, count in needed.items())}. They can only be "
+            "settled while another instance serves them. Remove an action only when `trypact tx "
             f"list --open --participant {instance.participant}` shows no transaction that uses it"
         )
         log.warning("open branches need a removed action", why=warning)
@@ -476,8 +480,7 @@ class Registry:
             return ""
         warning = (
             f"other instances of {instance.participant!r} are live and serve other actions: "
-            f"{_listed(others)}; "
-            f"new transactions may use those of {instance.instance}: {_listed(known.kinds_of)}. "
+            f"{_listed(others)}; each call goes to an instance that serves its action. "
             "All instances of a participant must belong to one service; their actions may differ "
             "only during a rollout"
         )
@@ -535,11 +538,11 @@ class Registry:
         Instances that had expired before this outage stay expired.
         """
         now = self._clock.now()
-        for participant in self._participants.values():
+        for participant in list(self._participants.values()):
             for row in list(participant.instances.values()):
                 if participant.is_live(row, now - outage_us):
                     renewed_at = min(row.renewed_at + outage_us, now)
-                    participant.put(replace(row, renewed_at=renewed_at), registers=False)
+                    self._put(replace(row, renewed_at=renewed_at), registers=False)
 
     def holder_of_name(self, instance: Instance) -> Instance | None:
         """Return the live registration of another process with the name of an instance."""
@@ -555,7 +558,7 @@ class Registry:
         process_id: str = "",
         credential: Credential = _NO_CREDENTIAL,
     ) -> None:
-        """Drain an instance: until it lapses, it gets calls only if no other instance is live.
+        """Drain an instance: until it lapses, it gets only calls that no live instance serves.
 
         Does nothing if the name belongs to another process or credential.
         """
@@ -570,7 +573,10 @@ class Registry:
                 self._put(row, registers=False)
 
     def apply_tokens(self) -> None:
-        """Revoke the instances whose credential has lost its right; this needs no journal."""
+        """Revoke the instances whose credential has lost its right; this needs no journal.
+
+        Also updates what each participant serves, which changes when its instances fail.
+        """
         for name, participant in list(self._participants.items()):
             self._take(name)
             participant.update()
@@ -603,6 +609,9 @@ class Registry:
                 for stored in (await self._refresh(name)).values():
                     row = self._participants[name].instances[stored.instance]
                     new = replace(stored, has_lapsed=known.has_lapsed(row, now))
+                    if row.instance in known.current and not known.live(now):
+                        # After a restart, this time shows which instances were the last live ones.
+                        new = replace(new, renewed_at=row.renewed_at)
                     if new != stored and await self._objects.compare_and_set(stored, new):
                         self._merge(new, None)
 
@@ -714,7 +723,7 @@ class Registry:
                     f"branch {spec.id!r}: {spec.action} serves no {spec.kind.name.lower()} "
                     f"branches; it serves: {_listed(kind.name.lower() for kind in kinds)}"
                 )
-            if not participant.live(now) and not spec.is_delivery:
+            if not participant.live(now, spec) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
             if participant.has_url:
                 check_http_payload(spec)
@@ -727,6 +736,8 @@ class Registry:
             why = f"no instance of {spec.participant!r} has registered with a valid token"
         elif participant.is_deregistered:
             why = f"every instance of {spec.participant!r} is deregistered"
+        elif participant.live(self._clock.now()):
+            why = not_served(spec)
         else:
             timeout_ms = self._heartbeat_timeout_us // MILLISECOND
             why = f"no instance of {spec.participant!r} has sent a heartbeat for {timeout_ms} ms"
@@ -853,7 +864,7 @@ class Registry:
     def _put(self, instance: Instance, *, registers: bool) -> None:
         name = instance.participant
         participant = self._take(name) or ParticipantInstances(
-            self._heartbeat_timeout_us, self._tokens
+            self._heartbeat_timeout_us, self._default_timeout_ms, self._tokens, self._clock
         )
         old = participant.instances.get(instance.instance)
         participant.put(instance, registers=registers)

@@ -77,7 +77,8 @@ class Action(_message.Message):
     """The action's name without its participant: "reserve"."""
     call_timeout_ms: _builtins.int
     """The timeout of its calls, 100 ms to 1 h; 0 for the coordinator's default. Registering again
-    with another timeout also applies to open transactions.
+    with another timeout also applies to open transactions. If live instances differ, the longest
+    timeout applies.
     """
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_transaction_pb2.BranchKind.ValueType]:
@@ -86,7 +87,7 @@ class Action(_message.Message):
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The topics it subscribes to; requires the kind MESSAGE and a scope `subscriber:` for each.
-        Registering again without a topic ends the subscription for new transactions.
+        A subscription ends for new transactions when only instances without it are live.
         """
 
     def __init__(

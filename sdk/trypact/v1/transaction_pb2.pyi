@@ -207,7 +207,9 @@ class _FailureEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure.Value
     FAILURE_DATABASE_UNAVAILABLE: _Failure.ValueType  # 3
     """The participant's database does not respond, or the result of its commit is unknown."""
     FAILURE_NO_HANDLER: _Failure.ValueType  # 4
-    """The participant has no handler for the call. Also the gRPC status UNIMPLEMENTED."""
+    """The participant has no handler for the call, or none of its live instances has registered the
+    action. Also the gRPC status UNIMPLEMENTED.
+    """
     FAILURE_TRY_TOO_LATE: _Failure.ValueType  # 5
     """The Try arrived after its `not_after_us`, and was not run."""
     FAILURE_UNREACHABLE: _Failure.ValueType  # 6
@@ -256,7 +258,9 @@ its transaction, so use another code for outages, deadlocks and lock timeouts.
 FAILURE_DATABASE_UNAVAILABLE: Failure.ValueType  # 3
 """The participant's database does not respond, or the result of its commit is unknown."""
 FAILURE_NO_HANDLER: Failure.ValueType  # 4
-"""The participant has no handler for the call. Also the gRPC status UNIMPLEMENTED."""
+"""The participant has no handler for the call, or none of its live instances has registered the
+action. Also the gRPC status UNIMPLEMENTED.
+"""
 FAILURE_TRY_TOO_LATE: Failure.ValueType  # 5
 """The Try arrived after its `not_after_us`, and was not run."""
 FAILURE_UNREACHABLE: Failure.ValueType  # 6

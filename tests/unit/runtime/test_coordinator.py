@@ -195,7 +195,7 @@ async def test_calls_have_the_timeout_of_their_action(shop: Shop) -> None:
     await shop.answer(Ok(), calls=2)
     await turns_until(lambda: len(shop.transport.sent) == 4)
     assert timeouts() == [5_000, 30_000, 5_000, 30_000]
-    # The next calls of an open transaction have the timeout of the latest registration.
+    # The next calls of an open transaction have the timeout that is registered now.
     await shop.coordinator.registry.register(bank)
     await shop.answer(Ok())
     await shop.answer(Unknown("no answer"))
@@ -261,6 +261,7 @@ async def test_registration_warns_when_open_branches_need_a_removed_action(shop:
     assert needed.startswith(
         "1 does not serve actions of open branches: 1 of inventory.reserve (tcc)."
     )
+    await register(old)
     await shop.answer(Ok(), calls=2)
     assert (await run).state is State.CONFIRMED
 

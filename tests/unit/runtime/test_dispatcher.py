@@ -34,7 +34,7 @@ class Route:
     def live(self, now: int) -> list[Endpoint]:
         return [Endpoint(address) for address in self.endpoints[: self.live_count]]
 
-    def next_endpoint(self, now: int) -> Endpoint | None:
+    def next_endpoint(self, now: int, branch: object = None) -> Endpoint | None:
         if not self.endpoints:
             return None
         self.endpoints.append(self.endpoints.pop(0))

@@ -15,7 +15,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
-from trypact_coordinator.ports import Endpoint, Instance
+from trypact_coordinator.ports import HTTP_INSTANCE, Endpoint, Instance
 from trypact_coordinator.runtime.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -253,8 +253,8 @@ async def test_registry_warns_when_live_instances_serve_other_actions(
         warning = await fixture.registry.register(serving("three", "reserve", "book"))
 
     assert warning.startswith(
-        "other instances of 'inventory' are live and serve other actions: one, two; new "
-        "transactions may use those of three: book, reserve."
+        "other instances of 'inventory' are live and serve other actions: one, two; each call "
+        "goes to an instance that serves its action."
     )
     assert [(line["event"], line["why"]) for line in logs] == [("instances differ", warning)]
 
@@ -269,39 +269,52 @@ async def test_registry_does_not_warn_about_equal_or_dead_instances(
     assert await fixture.registry.register(serving("five", "reserve")) == ""
 
 
-async def test_heartbeat_does_not_change_served_actions(fixture: RegistryFixture) -> None:
-    await fixture.registry.register(serving("three", "book"))
-    for sibling in ("one", "two"):
-        fixture.clock.us += SECOND
-        assert await fixture.registry.renew("inventory", sibling)
-
-    assert verbs_of(fixture.registry) == ["book"]
-
-
-async def test_deregistration_restores_actions_of_previous_registration(
+async def test_participant_serves_the_actions_of_all_live_instances(
     fixture: RegistryFixture,
 ) -> None:
     await fixture.registry.register(serving("three", "book"))
-    await fixture.deregister("three")
+    assert verbs_of(fixture.registry) == ["reserve", "book"]
 
+    await fixture.deregister("three")
     assert verbs_of(fixture.registry) == ["reserve"]
 
 
-async def test_latest_registration_defines_actions_after_restart() -> None:
-    clock, journal = HandClock(), MemoryJournal()
-    await journal.open("test")
-    registry = Registry(
-        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
-    )
-    for verb in ("z", "a", "m"):
-        clock.us += SECOND
-        await registry.register(serving(verb, verb))
+async def test_registry_rejects_action_when_only_a_lapsed_instance_serves_it(
+    fixture: RegistryFixture,
+) -> None:
+    fixture.clock.us += 14 * SECOND
+    await fixture.registry.register(serving("three", "book"))
+    fixture.registry.check([branch()])
+    fixture.clock.us += SECOND
+    assert fixture.rejection() == "branch 'b': no live instance serves inventory.reserve (tcc)"
 
-    again = Registry(
-        journal.objects, journal.find, clock, RuntimeSettings(), lambda participant: None
-    )
-    await again.load()
-    assert verbs_of(again) == ["m"]
+    await fixture.registry.renew("inventory", "three")
+    assert verbs_of(fixture.registry) == ["book"]
+    await fixture.registry.renew("inventory", "one")
+    fixture.registry.check([branch()])
+
+
+async def test_url_outlives_the_processes_of_its_participant(fixture: RegistryFixture) -> None:
+    url = replace(serving(HTTP_INSTANCE, "book"), endpoint="https://inventory/trypact")
+    await fixture.registry.register_url(url)
+    assert verbs_of(fixture.registry) == ["reserve", "book"]
+
+    fixture.clock.us += 15 * SECOND
+    fixture.registry.apply_tokens()
+    assert verbs_of(fixture.registry) == ["book"]
+
+
+@pytest.mark.parametrize(("own_ms", "common_ms"), [(100, 5_000), (9_000, 9_000)])
+async def test_action_has_the_longest_timeout_of_its_live_instances(
+    fixture: RegistryFixture, own_ms: int, common_ms: int
+) -> None:
+    timeouts = (("reserve", own_ms),)
+    await fixture.registry.register(replace(serving("three", "reserve"), call_timeouts_ms=timeouts))
+    await fixture.registry.register(serving("four", "book"))
+    assert fixture.registry.action_timeouts_ms == {"inventory.reserve": common_ms}
+
+    await fixture.deregister("one", "two")
+    assert fixture.registry.action_timeouts_ms == {"inventory.reserve": own_ms}
 
 
 # ---------------------------------------------------------------- topics

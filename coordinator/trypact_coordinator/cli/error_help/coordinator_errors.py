@@ -231,8 +231,8 @@ COORDINATOR_ERRORS = {
     "PARTICIPANT_UNAVAILABLE": ErrorHelp(
         "transient",
         "Start the participant, or wait until `trypact participant list` shows a live instance.",
-        "The participant is registered, but all its instances are deregistered, revoked or have "
-        "sent no heartbeat within the heartbeat timeout. "
+        "The participant is registered, but all its instances with this action are deregistered, "
+        "revoked or have sent no heartbeat within the heartbeat timeout. "
         "The transaction was not started, because it could "
         "only wait for its deadline. Transactions that started earlier continue. Only tcc and "
         "saga branches need a live instance; messages and notices do not.",

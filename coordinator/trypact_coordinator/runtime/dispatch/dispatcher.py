@@ -23,7 +23,13 @@ from trypact_coordinator.core.enum_members import TRY
 from trypact_coordinator.core.events import Answer, Answered, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import Decision, Failure, Operation, participant_of
+from trypact_coordinator.core.transaction import (
+    BranchSpec,
+    Decision,
+    Failure,
+    Operation,
+    participant_of,
+)
 from trypact_coordinator.ports import Clock, Endpoint, LateAnswer, Transport
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitBreaker, CircuitState
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
@@ -42,8 +48,8 @@ from trypact_coordinator.runtime.stats import (
 class Route(Protocol):
     """The endpoints of one participant."""
 
-    def next_endpoint(self, now: int) -> Endpoint | None:
-        """Return the endpoint for the next call; None if no instance may be called."""
+    def next_endpoint(self, now: int, branch: BranchSpec | None = None) -> Endpoint | None:
+        """Return the next endpoint that serves a branch; None if no such instance may be called."""
         ...
 
     def live(self, now: int) -> Sequence[Endpoint]:
@@ -395,9 +401,13 @@ class Dispatcher:
             left_ms = left_us // MILLISECOND or 1
             if left_ms < call.timeout_ms:
                 call = replace(call, timeout_ms=left_ms)
-        instance = self._next_instance(queue, is_retry, now)
+        instance = self._next_instance(queue, call.branch, is_retry, now)
         if instance is None:
-            self._defer_call(participant, call, _NO_INSTANCE)
+            answer = without_endpoint(participant.route, call.branch, now)
+            if answer.failure is Failure.NO_HANDLER:
+                # No response would close the circuit, which counts for the whole participant.
+                breaker.succeeded()
+            self._defer_call(participant, call, answer)
             return True
         if not instance.has_capacity(is_retry):
             return False
@@ -409,7 +419,9 @@ class Dispatcher:
         self._transport.send(call, instance.endpoint, partial(self._on_sent_answer, instance, now))
         return True
 
-    def _next_instance(self, queue: ActionQueue, is_retry: bool, now: int) -> InstanceCalls | None:
+    def _next_instance(
+        self, queue: ActionQueue, branch: BranchSpec, is_retry: bool, now: int
+    ) -> InstanceCalls | None:
         """Return the next instance with capacity, an avoided one last. Else any, or None."""
         participant = queue.participant
         if participant.route is None:
@@ -417,7 +429,7 @@ class Dispatcher:
             if participant.route is None:
                 return None
         participant.instances = min(len(participant.route.live(now)), self._instances_max) or 1
-        first = endpoint = participant.route.next_endpoint(now)
+        first = endpoint = participant.route.next_endpoint(now, branch)
         avoided = None
         while endpoint is not None:
             instance = queue.instances.get(endpoint) or self._add_instance(queue, endpoint)
@@ -426,7 +438,7 @@ class Dispatcher:
                     return instance
                 if avoided is None or instance.worked_at > avoided.worked_at:
                     avoided = instance
-            endpoint = participant.route.next_endpoint(now)
+            endpoint = participant.route.next_endpoint(now, branch)
             if endpoint == first:
                 return avoided or instance
         return None
@@ -500,6 +512,18 @@ class Dispatcher:
         self._stats.on_call(call.transaction_name, call.branch.action, SERIES_ERRORS, None)
         answered = Answered(call.branch.id, call.operation, call.attempt, answer)
         self._defer(partial(self._on_answer, call.xid, answered))
+
+
+def without_endpoint(route: Route | None, branch: BranchSpec, now: int) -> Retry:
+    """Return the answer to a call for which a route has no endpoint."""
+    if route is None or not route.live(now):
+        return _NO_INSTANCE
+    return Retry(0, not_served(branch), Failure.NO_HANDLER)
+
+
+def not_served(branch: BranchSpec) -> str:
+    """Describe a branch whose participant has only live instances with other actions or kinds."""
+    return f"no live instance serves {branch.action} ({branch.kind.name.lower()})"
 
 
 def _is_new(call: Call) -> bool:

@@ -18,8 +18,8 @@ from trypact_coordinator.core.transaction import (
     Role,
     Transaction,
 )
-from trypact_coordinator.ports import Clock, Endpoint, FencePage, FenceQuery, LateAnswer, Transport
-from trypact_coordinator.runtime.dispatch.dispatcher import Routes
+from trypact_coordinator.ports import Clock, FencePage, FenceQuery, LateAnswer, Transport
+from trypact_coordinator.runtime.dispatch.dispatcher import Routes, without_endpoint
 
 # The clocks of a participant's instances may differ by this much.
 _CLOCK_MARGIN_US = 300 * SECOND
@@ -115,7 +115,8 @@ class Fences:
         """Send a query to an instance of its participant, and after an error to a second one."""
         page: FencePage | Unknown = _NO_INSTANCE
         timeout_ms = timeout_ms or self._policy.call_timeout_ms
-        endpoints = [self._endpoint(query.participant) for _ in range(_INSTANCES_TRIED_MAX)]
+        route, now = self._routes.route(query.participant), self._clock.now()
+        endpoints = [route.next_endpoint(now) for _ in range(_INSTANCES_TRIED_MAX) if route]
         for endpoint in dict.fromkeys(filter(None, endpoints)):
             page = await self._transport.inspect(query, endpoint, timeout_ms)
             if isinstance(page, FencePage):
@@ -124,9 +125,10 @@ class Fences:
 
     async def call(self, tx: Transaction, branch: Branch, operation: Operation) -> Answer:
         """Send an operation that the branch has received before; return the answer."""
-        endpoint = self._endpoint(branch.spec.participant)
+        route, now = self._routes.route(branch.spec.participant), self._clock.now()
+        endpoint = route.next_endpoint(now, branch.spec) if route else None
         if endpoint is None:
-            return _NO_INSTANCE
+            return without_endpoint(route, branch.spec, now)
         timeout_us, spec = self._policy.call_timeout_us(branch.spec.action), tx.spec
         is_try = operation is Operation.TRY
         precedes_decision = is_try and branch.role is not Role.RETRIABLE
@@ -137,7 +139,7 @@ class Fences:
             attempt=branch.attempt + 1,
             decision=Decision.UNDECIDED if precedes_decision else tx.decision,
             timeout_ms=timeout_us // MILLISECOND,
-            not_after=self._clock.now() + timeout_us if is_try else 0,
+            not_after=now + timeout_us if is_try else 0,
             trace_parent=spec.trace_parent,
             metadata=spec.metadata,
             initiator=spec.initiator,
@@ -150,7 +152,3 @@ class Fences:
 
         self._transport.send(call, endpoint, on_answer)
         return await answered
-
-    def _endpoint(self, participant: str) -> Endpoint | None:
-        route = self._routes.route(participant)
-        return route.next_endpoint(self._clock.now()) if route else None
