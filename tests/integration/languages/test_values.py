@@ -9,7 +9,7 @@ import tomllib
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -31,8 +31,6 @@ from tests.integration.languages.services import (
     SECRET,
     TOOL_SECONDS_MAX,
     Service,
-    connect,
-    execute,
     install_fence,
     run_tool,
 )
@@ -127,13 +125,29 @@ def fronts(processes: None) -> Iterator[Fronts]:
     coordinator.kill()
 
 
-def create_table(url: str) -> None:
-    # MySQL has no types for instants with an offset, or for UUIDs.
-    is_postgres = url.startswith("postgresql")
-    amount, instant, uuid = (
-        ("NUMERIC", "TIMESTAMPTZ", "UUID") if is_postgres else ("DECIMAL(40, 18)", "TEXT", "TEXT")
-    )
-    execute(
+def engine_of(url: str) -> sa.Engine:
+    if url.startswith("postgresql"):
+        return postgresql_engine(url)
+    if url.startswith("sqlite"):
+        return sqlite_engine(url)
+    return sa.create_engine(sa.make_url(url).set(drivername="mysql+pymysql"))
+
+
+def run_sql(url: str, sql: str) -> list[Any]:
+    engine = engine_of(url)
+    with engine.begin() as connection:
+        result = connection.exec_driver_sql(sql)
+        rows = list(result) if result.returns_rows else []
+    engine.dispose()
+    return rows
+
+
+def create_table(url: str, instant: str = "TEXT") -> None:
+    """Create the table `seen`. `instant` is the type for the databases without TIMESTAMPTZ."""
+    amount, uuid = "DECIMAL(40, 18)", "TEXT"
+    if url.startswith("postgresql"):
+        amount, instant, uuid = "NUMERIC", "TIMESTAMPTZ", "UUID"
+    run_sql(
         url,
         f"CREATE TABLE seen (xid TEXT, amount {amount}, id BIGINT, rate DOUBLE PRECISION, "
         f"instant {instant}, due DATE, uuid {uuid}, tip BIGINT)",
@@ -143,6 +157,8 @@ def create_table(url: str) -> None:
 def typed(fields: dict[str, Any], with_scale: bool) -> dict[str, Any]:
     """Return the values of JSON or of a row, without the use of a codec under test."""
     values = {name: READERS[name](str(one)) for name, one in fields.items() if one is not None}
+    # A DATETIME column has the instant in UTC.
+    values["instant"] = values["instant"].replace(tzinfo=values["instant"].tzinfo or UTC)
     return values | ({"scale": values["amount"].as_tuple().exponent} if with_scale else {})
 
 
@@ -196,10 +212,8 @@ async def check_values(
             for number, case in enumerate(cases)
             for send in (over_grpc, over_http)
         ]
-    with connect(url) as run:
-        rows = {
-            row[0]: dict(zip(VALUES, row[1:], strict=True)) for row in run("SELECT * FROM seen")
-        }
+    seen = run_sql(url, "SELECT * FROM seen")
+    rows = {row[0]: dict(zip(VALUES, row[1:], strict=True)) for row in seen}
     for case, xid, answer in answers:
         if case.is_exact:
             sent = json.loads(case.payload, parse_float=str)
@@ -229,20 +243,21 @@ async def test_python_codec_keeps_or_refuses_each_value(
 
 
 @pytest.mark.parametrize("codec", ["dataclass", "msgspec", "pydantic"])
-@pytest.mark.parametrize("server", ["postgres"])
+@pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb", "sqlite"])
+@pytest.mark.soak_with("msgspec", "pydantic", "mysql")
 async def test_statement_keeps_or_refuses_each_value(
-    server: str, codec: str, fronts: Fronts, request: pytest.FixtureRequest
+    server: str, codec: str, fronts: Fronts, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    url = request.getfixturevalue(f"{server}_url")
-    engine = (
-        postgresql_engine(url)
-        if server == "postgres"
-        else sa.create_engine(sa.make_url(url).set(drivername="mysql+pymysql"))
-    )
-    create_table(url)
+    if server == "sqlite":
+        url = f"sqlite:///{tmp_path}/python.db"
+        # SQLite stores a decimal as a float, so the long fractions must be refused.
+        cases = [c._replace(is_exact=False) if "123456789" in c.text else c for c in CASES]
+    else:
+        url, cases = request.getfixturevalue(f"{server}_url"), CASES
+    create_table(url, "DATETIME(6)")
     insert = trypact.statement(INSERT)
-    async with serving(fronts, engine, "store", CODECS[codec][0], confirm=insert):
-        await check_values(fronts, "python.store", url, CASES)
+    async with serving(fronts, engine_of(url), "store", CODECS[codec][0], confirm=insert):
+        await check_values(fronts, "python.store", url, cases)
 
 
 def go_command(folder: Path) -> list[str | Path]:
