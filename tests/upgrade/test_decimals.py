@@ -1,5 +1,6 @@
 """Requests and open transactions with decimals outlive an upgrade from the last release."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ import trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
 from tests.repo_rules.repository import ROOT
-from tests.servers.process import free_address, start_coordinator
+from tests.servers.process import SECONDS_MAX, free_address, start_coordinator
 from tests.upgrade.last_release import environment_of
 
 pytestmark = pytest.mark.processes
@@ -64,13 +65,13 @@ class Bank:
             engine.dispose()
 
     async def send(self, method: str, path: str, body: str) -> int:
-        url, headers = (
-            f"http://{self.http}/v1/transactions/{path}",
-            {"content-type": "application/json"},
-        )
-        async with aiohttp.request(method, url, data=body, headers=headers) as response:
-            status = response.status
-        return await self.send(method, path, body) if status == 202 else status
+        url = f"http://{self.http}/v1/transactions/{path}"
+        headers, status = {"content-type": "application/json"}, 202
+        async with asyncio.timeout(SECONDS_MAX):
+            while status == 202:
+                async with aiohttp.request(method, url, data=body, headers=headers) as response:
+                    status = response.status
+        return status
 
     async def execute(self, xid: str, amount: str) -> int:
         return await self.send("PUT", xid, f'{{"name": "pay", "branches": [{branch(amount)}]}}')

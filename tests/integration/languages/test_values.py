@@ -4,6 +4,7 @@ A Try returns its decoded payload, and the Confirm inserts the Try's result. The
 another language first sends the payload through its client to a participant in Python, and back.
 """
 
+import asyncio
 import json
 import tomllib
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -34,7 +35,7 @@ from tests.integration.languages.services import (
     install_fence,
     run_tool,
 )
-from tests.servers.process import BIN, free_address, start_coordinator
+from tests.servers.process import BIN, SECONDS_MAX, free_address, start_coordinator
 from tests.servers.programs import require
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
@@ -204,6 +205,7 @@ async def check_values(
 
     column_has_scale = keeps_scale and url.startswith("postgresql")
     async with (
+        asyncio.timeout(4 * SECONDS_MAX),
         trypact.Client(fronts.grpc) as client,
         aiohttp.ClientSession(fronts.http, headers={"content-type": "application/json"}) as http,
     ):
@@ -244,7 +246,7 @@ async def test_python_codec_keeps_or_refuses_each_value(
 
 @pytest.mark.parametrize("codec", ["dataclass", "msgspec", "pydantic"])
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb", "sqlite"])
-@pytest.mark.soak_with("msgspec", "pydantic", "mysql")
+@pytest.mark.soak_with("msgspec", "pydantic")
 async def test_statement_keeps_or_refuses_each_value(
     server: str, codec: str, fronts: Fronts, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -278,7 +280,7 @@ def typescript_command(folder: Path) -> list[str | Path]:
     ("command", "server"),
     [
         pytest.param(go_command, "postgres", marks=pytest.mark.go),
-        pytest.param(java_command, "mysql", marks=pytest.mark.maven),
+        pytest.param(java_command, "mariadb", marks=pytest.mark.maven),
         pytest.param(typescript_command, "postgres", marks=pytest.mark.node),
         pytest.param(typescript_command, "mariadb", marks=pytest.mark.node),
     ],
