@@ -145,7 +145,7 @@ def dialect_named(name: str, driver: str) -> Dialect:
 def _cast(value: Any) -> str:
     if isinstance(value, int):
         return "::bigint" if value.bit_length() > 31 else ""
-    return {Decimal: "::numeric", float: "::float8"}.get(type(value), "")
+    return "::numeric" if isinstance(value, Decimal) else ""
 
 
 @lru_cache(maxsize=1024)

@@ -8,7 +8,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from datetime import datetime
-from decimal import Decimal
+from decimal import MAX_PREC, Context, Decimal
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -21,9 +21,14 @@ _POSTGRES_COLUMNS = """SELECT attname,
 FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
 WHERE attrelid = to_regclass($name${table}$name$) AND attnum > 0 ORDER BY attnum"""
 _INSERTED = re.compile(r"(?is)\s*INSERT\b[^(]*?(?:\(([^()]*)\)\s*)?\b(VALUES|SELECT)\b(.*)")
-_CLAUSE = r"\b(?:FROM|WHERE|RETURNING|ON|ORDER|LIMIT|AS)\b"
+_CLAUSE = r"(?<![:.])\b(?:FROM|WHERE|RETURNING|ON|ORDER\s+BY|LIMIT)\b"
+_ARITHMETIC = re.compile(r"(?s)\w.*[-+*]")
+_ROUND = re.compile(r"(?is)\s*ROUND\s*\(.*?(?:,\s*(\d+)\s*)?\)\s*")
 _NUMERIC = re.compile(r"(?:numeric|decimal) ?\(\d+(?:, ?(\d+))?\)|[a-z]*int(?:eger)?\b")
 _INSTANT = re.compile(r"(?:timestamp|datetime)(?:\((\d)\))?")
+# The decimal places of a number without a declared scale, as in PostgreSQL.
+_UNLIMITED = 16_383
+_EXACT = Context(prec=MAX_PREC, traps=[])
 
 
 class Columns:
@@ -33,55 +38,84 @@ class Columns:
         connection: reads the catalog.
         table: the name of the table, as SQL.
         text: the statement, without strings, comments and the quotes of names.
+        casts: parameters with the SQL types to which SQLAlchemy casts them.
     """
 
-    def __init__(self, connection: "SqlConnection", table: str, text: str) -> None:
+    def __init__(
+        self, connection: "SqlConnection", table: str, text: str, casts: list[tuple[str, str]]
+    ) -> None:
         self._dialect = connection.dialect.name
+        self._casts = casts
         found = _read_catalog(connection, table)
         self._types = {name.lower(): type_.lower() for name, type_, _ in found}
         self.unique = {name.lower() for name, _, is_unique in found if is_unique}
         assigned = list(_assignments(text, list(self._types)))
         # Each column with the parameters whose product it receives.
         self.terms = [(column, term) for column, value in assigned for term in _terms(value)]
-        self._computed = {
-            column
+        self._computed = {column for column, value in assigned if _ARITHMETIC.search(value)}
+        self._rounded_to = {
+            column: int(call[1] or _UNLIMITED)
             for column, value in assigned
-            if re.search(r"\w.*[-+*]", value, re.DOTALL) and not re.match(r"(?i)\s*ROUND\b", value)
+            if (call := _ROUND.fullmatch(value))
         }
 
     def problem(self, values: Mapping[str, Any]) -> str:
         """Return why a column would not receive its exact value; "" if all columns would."""
         for column, names in self.terms:
-            factors = [values.get(name) for name in names]
-            subject, needed = " * ".join(names), sum(map(decimal_places, factors))
-            if needed > self._places(column):
-                return f"{subject} would be rounded in the column {column} {self._types[column]}"
-            is_decimal = Decimal in map(type, factors) or self._places(column) < math.inf
-            if needed and is_decimal and self._dialect == "sqlite" and column in self._computed:
+            factors, type_ = [values.get(name) for name in names], self._types.get(column, "")
+            subject, needed, places = (
+                " * ".join(names),
+                decimal_places(*factors),
+                self._places(type_),
+            )
+            if needed > places:
+                return f"{subject} would be rounded in the column {column} {type_}"
+            if needed > self._rounded_to.get(column, math.inf):
+                return f"{subject} would be rounded by ROUND(..., {self._rounded_to[column]})"
+            if self._dialect == "sqlite" and column in self._computed - self._rounded_to.keys():
+                has_scale = places < _UNLIMITED
+                if any(map(decimal_places, factors)) and (
+                    has_scale or Decimal in map(type, factors)
+                ):
+                    return (
+                        f"{subject} is a decimal, and SQLite computes with floats; allowed: whole "
+                        f"cents, or {column} = ROUND(..., {places if has_scale else 2})"
+                    )
+        for name, type_ in self._casts:
+            if decimal_places(values.get(name)) > self._places(type_.lower()):
                 return (
-                    f"{subject} is a decimal, and SQLite computes with floats; allowed: whole "
-                    f"cents, or {column} = ROUND(..., 2)"
+                    f"{name} would be rounded, because SQLAlchemy casts it to {type_}; allowed: "
+                    f"bindparam({name!r}, type_=Numeric)"
                 )
         return ""
 
-    def _places(self, column: str) -> float:
-        type_ = self._types.get(column, "")
+    def _places(self, type_: str) -> float:
         if found := _NUMERIC.match(type_):
             return int(found[1] or 0)
         if found := _INSTANT.match(type_):
             return int(found[1] or (0 if self._dialect in ("mysql", "mariadb") else 6))
-        return math.inf
+        return _UNLIMITED if type_.startswith(("numeric", "double", "float", "real")) else math.inf
 
 
-def decimal_places(value: Any) -> int:
-    """Return the decimal places of a number or of an instant's seconds, without trailing zeros."""
-    if isinstance(value, datetime):
-        value = Decimal(f"0.{value.microsecond:06}")
-    # Decimals are strings in a Try's result, and in protobuf.
-    is_decimal_text = isinstance(value, str) and re.fullmatch(r"-?\d+\.\d+", value)
-    if not (is_decimal_text or isinstance(value, Decimal | float)):
+def decimal_places(*factors: Any) -> float:
+    """Return the decimal places of a product, or of an instant's seconds, without trailing zeros.
+
+    NaN and the infinities have infinitely many, so that no numeric column accepts them.
+    """
+    if all(type(factor) is int for factor in factors):
         return 0
-    return len(f"{Decimal(str(value)):f}".partition(".")[2].rstrip("0"))
+    product = Decimal(1)
+    for factor in factors:
+        number = f"0.{factor.microsecond:06}" if isinstance(factor, datetime) else factor
+        # Decimals are strings in a Try's result, and in protobuf.
+        if not isinstance(number, Decimal | float | int | str):
+            return 0
+        try:
+            product = _EXACT.multiply(product, Decimal(str(number)))
+        except ArithmeticError:
+            return 0
+    exponent = product.normalize(_EXACT).as_tuple().exponent
+    return max(-exponent, 0) if isinstance(exponent, int) else math.inf
 
 
 def _read_catalog(connection: "SqlConnection", table: str) -> list[tuple[str, str, bool]]:
@@ -104,13 +138,18 @@ def _assignments(text: str, columns: list[str]) -> Iterator[tuple[str, str]]:
         names = re.findall(r"\w+", found[1].lower()) if found[1] else columns
         rows = _split(found[3], _CLAUSE)[:1]
         if found[2].upper() == "VALUES":
-            rows = [row.strip()[1:-1] for row in _split(rows[0], ",")]
+            rows = [row.strip()[1:-1] for row in _items(rows[0])]
         for row in rows:
-            yield from zip(names, _split(row, ","), strict=False)
-    for clause in _split(text, r"\b(?:SET|KEY\s+UPDATE)\b")[1:]:
+            yield from zip(names, _items(row), strict=False)
+    for clause in _split(text, r"(?<![:.])\b(?:SET|KEY\s+UPDATE)\b")[1:]:
         for assignment in _split(_split(clause, _CLAUSE)[0], ","):
             column, _, value = assignment.partition("=")
             yield column.rpartition(".")[2].strip().lower(), value
+
+
+def _items(text: str) -> list[str]:
+    """Return the expressions of a list, without their aliases."""
+    return [_split(item, r"\sAS\s")[0] for item in _split(text, ",")]
 
 
 def _terms(expression: str) -> Iterator[list[str]]:

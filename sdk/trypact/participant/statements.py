@@ -135,6 +135,8 @@ class Statement:
         types = {name: one.type for one, name in compiled.bind_names.items() if one.required}
         self.parameters = tuple(types)
         self._parsers = {name: parse for name in types if (parse := _parser(types[name]))}
+        # The parameters that a TypeDecorator converts, for example from a decimal to cents.
+        self.converted = {name for name in types if hasattr(types[name], "process_bind_param")}
         text = without_quoted(compiled.string)
         verb = _VERB.match(text)
         if verb is None or ";" in text:
@@ -169,12 +171,12 @@ class Statement:
         """Run the statement in the connection's transaction, and return its result.
 
         Raises Refuse as the handler would, after undoing the statement's changes. Raises TypeError
-        for a request without a type.
+        for a Try or a message without a typed request.
         """
-        request: Any = type(call.request)
-        _require_typed(call.action, call.operation, self, request)
         transaction = _transaction_of(connection)
         if call.operation not in _AFTER_TRY:
+            request: Any = type(call.request)
+            _require_typed(call.action, call.operation, self, request)
             TryChecks({call.operation: self}, transaction.dialect.name).check(call, connection)
         # The caller may catch the refusal, and commit.
         transaction.send(_SAVEPOINT)
@@ -257,10 +259,15 @@ class Statement:
             # PostgreSQL infers the type of digits, which may also be the key in `jsonb - :key`.
             with suppress(ArithmeticError):
                 value = value if dialect == "postgresql" and value.isdigit() else Decimal(value)
-        if isinstance(value, datetime) and value.tzinfo:
-            # The drivers of MySQL, and SQLAlchemy's type for SQLite, drop the offset.
-            return value.astimezone(UTC)
+        elif isinstance(value, float) and dialect != "sqlite" and name not in self.converted:
+            # With a float, the server would also convert the column's value to a float.
+            is_untyped = dialect == "postgresql" and not self.sql.is_dml
+            value = Decimal(repr(value)) if is_untyped or name in self._operands else value
         return value
+
+    def drops_offsets(self, dialect: str) -> bool:
+        """Whether the driver, or SQLAlchemy's type for SQLite, writes an instant as local time."""
+        return dialect in ("mysql", "mariadb") or (dialect == "sqlite" and self.sql.is_dml)
 
     def request_fields(self, operation: Operation) -> list[str]:
         """Return the parameters that come from the request."""
@@ -304,7 +311,15 @@ class Statement:
         table = self._table_sql
         if self.sql.is_dml and hasattr(self.sql.table, "fullname"):
             table = table_name(self.sql.table, connection.dialect, connection.schemas)
-        return Columns(connection, table, self._text)
+        # SQLAlchemy infers the type of each occurrence from the column beside it.
+        dialect = connection.dialect
+        casts = [
+            (each.key, each.type.compile(dialect))
+            for each in _bind_parameters(self.sql)
+            if dialect.bind_typing.name == "RENDER_CASTS"
+            and each.type.dialect_impl(dialect).render_bind_cast
+        ]
+        return Columns(connection, table, self._text, casts)
 
     def _read_key(self, connection: "SqlConnection") -> None:
         """Order by the table's unique keys only, because other fields differ between requests."""
@@ -341,11 +356,20 @@ class TryChecks:
         """Raise Refuse for an invalid request; without a connection, also for a doubtful one."""
         for one in self._columns:
             for index, values in enumerate(one.values(call, self._dialect)):
-                if problem := self._problem(one, values, connection):
+                if problem := self._problem(one, call, values, connection):
                     raise Refuse(f"invalid payload{one.element(index, {})}: {problem}", failed=True)
 
-    def _problem(self, one: Statement, values: Mapping[str, Any], connection: Any) -> str:
+    def _problem(
+        self, one: Statement, call: Call[Any], values: dict[str, Any], connection: Any
+    ) -> str:
+        values = {name: value for name, value in values.items() if name not in one.converted}
         for name, value in values.items():
+            if isinstance(value, datetime):
+                if value.utcoffset() and one.drops_offsets(self._dialect):
+                    return f"{name} would lose its offset in this database; allowed: a time in UTC"
+                if call.operation is Operation.DELIVER:
+                    # A refused message is stuck, which a fraction of a second does not justify.
+                    values[name] = None
             if isinstance(value, Decimal | int) and not _is_in_range(value, self._dialect):
                 return f"{name} is not a number that the database can hold exactly"
         if not any(map(decimal_places, values.values())):
@@ -500,13 +524,17 @@ def _executable(sql: Any) -> Any:
     raise ValueError(f"sql: is a {type(sql).__name__}; {_ALLOWED}")
 
 
-def _reject_defaults(sql: Any) -> None:
-    """Raise ValueError for a named parameter with a value: a constant or a default, by intent."""
+def _bind_parameters(sql: Any) -> list[Any]:
     from sqlalchemy import BindParameter
     from sqlalchemy.sql.visitors import iterate
 
-    for each in iterate(sql):
-        if isinstance(each, BindParameter) and not (each.required or each.unique):
+    return [each for each in iterate(sql) if isinstance(each, BindParameter)]
+
+
+def _reject_defaults(sql: Any) -> None:
+    """Raise ValueError for a named parameter with a value: a constant or a default, by intent."""
+    for each in _bind_parameters(sql):
+        if not (each.required or each.unique):
             raise ValueError(
                 f"sql: the parameter :{each.key} has a value, which a request could not change; "
                 "allowed: a parameter without one, or a literal"
@@ -552,6 +580,8 @@ def _field(source: Any, name: str, what: str) -> Any:
     value = source.get(name, _MISSING) if is_dict else getattr(source, name, _MISSING)
     if value is _MISSING:
         raise Refuse(f"invalid {what}: {name} is missing", failed=True)
-    if hasattr(value, "ToDatetime"):  # a Timestamp of protobuf
-        return value.ToDatetime(UTC) if source.HasField(name) else None
-    return value
+    if hasattr(source, "HasField"):  # a message of protobuf
+        field = source.DESCRIPTOR.fields_by_name[name]
+        if field.has_presence and not (source.HasField(name) or field.has_default_value):
+            return None
+    return value.ToDatetime(UTC) if hasattr(value, "ToDatetime") else value

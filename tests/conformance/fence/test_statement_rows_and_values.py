@@ -239,7 +239,7 @@ def test_statement_writes_each_type_exactly(inventory: Inventory) -> None:
     values: dict[str, Any] = {
         "price": Decimal("1E-7"),
         "id": 2**63 - 1,
-        "at": datetime.fromisoformat("2030-01-31T01:02:03.000004+08:00"),
+        "at": datetime.fromisoformat("2030-01-31T01:02:03.000004Z"),
         "due": date(2030, 1, 31),
         "uuid": UUID(int=2**127 + 1),
         "tip": None,
@@ -303,8 +303,8 @@ ACCOUNT = sa.Table("account", sa.MetaData(), sa.Column("free", sa.Numeric(12, 2)
 @on(SERVERS)
 def test_try_fails_when_its_confirm_would_round(inventory: Inventory) -> None:
     inventory.sql("CREATE TABLE account (n INT, free NUMERIC(12, 2), at TIMESTAMP(3) NULL)")
-    request = make_dataclass("Values", [("price", Decimal), ("at", datetime)])
-    payload = {"price": "1.005", "at": "2030-01-31T00:00:00.0001Z"}
+    request = make_dataclass("Values", [("price", Decimal), ("at", datetime), ("limit", int)])
+    payload = {"price": "1.005", "at": "2030-01-31T00:00:00.0001Z", "limit": 2}
     rounding = [
         "UPDATE account SET n = :price",
         "UPDATE account SET at = :at",
@@ -313,11 +313,14 @@ def test_try_fails_when_its_confirm_would_round(inventory: Inventory) -> None:
         "UPDATE account SET free = ROUND(free - :price, 2) WHERE n = 1",
         "INSERT INTO account VALUES (length('a, b'), :price, NULL)",
         "INSERT INTO account (free, n) SELECT -:price, 1 WHERE :price > 0",
+        "INSERT INTO account (n, free) SELECT 2 AS n, :price AS free",
+        "UPDATE account SET n = :limit, free = :price",
         ACCOUNT.update().values(free=ACCOUNT.c.free + sa.bindparam("price")),
         ACCOUNT.insert().values(free=sa.bindparam("price")),
     ]
     intended = [
         "UPDATE account SET free = ROUND(:price, 2)",
+        "UPDATE account SET free = ROUND(:limit * :price, 2)",
         "UPDATE account SET n = (:price + 1) * (1000)",
         "UPDATE account SET n = n + 1 WHERE free = :price",
     ]
@@ -369,3 +372,75 @@ def test_cancel_runs_when_an_earlier_release_has_accepted_its_try(inventory: Inv
     assert upgraded("try", "y", payload).failed
     assert upgraded("cancel", "x", payload) == Ok()
     assert inventory.sql("SELECT count(*) FROM stock WHERE sold > 0") == [(2,)]
+
+
+@on(SERVERS)
+def test_try_fails_when_round_or_a_string_would_alter_an_amount(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE account (free NUMERIC(12, 4), note VARCHAR(20))")
+    text = make_dataclass("Text", [("price", str)])
+    add = statement("UPDATE account SET free = ROUND(free + :price, 2)")
+    store = declare(inventory, "store", text, statement("INSERT INTO account VALUES (:price, '')"))
+    note = declare(inventory, "note", text, statement("INSERT INTO account VALUES (0, :price)"))
+
+    assert "by ROUND" in declare(inventory, "add", Money, add)("try", "x", {"price": 0.004}).reason
+    for price in ("NaN", "-Infinity", "1E-8", "1e-999999999"):
+        assert store("try", f"store{price}", {"price": price}).failed
+        assert note("try", f"note{price}", {"price": price}) == Ok()
+
+
+@on([store for store in DRIVERS if "sqlite" not in store])
+def test_float_leaves_the_other_digits_of_its_column(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE account (free NUMERIC(30, 9))")
+    inventory.sql("INSERT INTO account VALUES (12345678901.123456789)")
+    add = statement("UPDATE account SET free = free + :price WHERE :price > 0")
+    request = make_dataclass("Float", [("price", float)])
+
+    assert declare(inventory, "add", request, add)("try", "x", {"price": 0.1}) == Ok()
+    assert numbers(inventory, "SELECT * FROM account") == decimals("12345678901.223456789")
+
+
+class Cents(sa.TypeDecorator[Decimal]):
+    impl, cache_ok = sa.Integer, True
+
+    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> int:
+        return int(value * 100)
+
+
+@on(POSTGRES)
+def test_try_fails_when_sqlalchemy_casts_a_fraction_to_an_integer(inventory: Inventory) -> None:
+    stock = sa.table("stock", sa.column("sellable", sa.Integer), sa.column("sold", sa.Integer))
+
+    def sell(verb: str, type_: Any) -> Any:
+        sql = stock.update().values(sold=stock.c.sellable * sa.bindparam("price", type_=type_))
+        return declare(inventory, verb, Money, statement(sql, rows=2))("try", verb, {"price": 7.4})
+
+    assert "type_=Numeric" in sell("inferred", None).reason
+    assert (sell("declared", sa.Numeric), inventory.store.stock()) == (Ok(), (10, 0, 74))
+    assert (sell("converted", Cents), inventory.store.stock()) == (Ok(), (10, 0, 7400))
+
+
+@on(SERVERS[2:])
+def test_mysql_refuses_an_offset_but_finishes_accepted_branches(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE slot (at DATETIME)")
+    inventory.sql("INSERT INTO slot VALUES ('2030-01-31 09:00'), ('2030-01-31 10:00')")
+    request, local = make_dataclass("Slot", [("at", datetime)]), {"at": "2030-01-31T10:00:00+01:00"}
+    assert declare(inventory, "book", None)("try", "x", local) == Ok()
+    upgraded = Inventory(inventory.store)
+    book = declare(upgraded, "book", request, cancel=statement("DELETE FROM slot WHERE at = :at"))
+    upgraded.participant.message("log", request=request)(statement("INSERT INTO slot VALUES (:at)"))
+
+    assert "would lose its offset" in book("try", "y", local).reason
+    assert book("cancel", "x", local) == Ok()
+    assert upgraded.answers(call("deliver", "z", {"at": "2030-01-31T12:00:00.1Z"}, "log")) == [Ok()]
+    assert numbers(inventory, "SELECT hour(at) FROM slot ORDER BY at") == [9, 12]
+
+
+@on(SERVERS[:1])
+def test_plain_confirm_can_run_a_statement_without_a_typed_request(inventory: Inventory) -> None:
+    sell = statement("UPDATE stock SET sold = :n WHERE sku = 'a'")
+    answer = declare(
+        inventory, "sell", None, confirm=lambda call, connection: sell(call, connection) or None
+    )
+
+    assert [answer(operation, "x", {"n": 2}) for operation in ("try", "confirm")] == [Ok()] * 2
+    assert inventory.store.stock() == (10, 0, 2)

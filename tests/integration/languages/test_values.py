@@ -244,21 +244,25 @@ async def test_python_codec_keeps_or_refuses_each_value(
         await check_values(fronts, "python.store", postgres_url, cases, keeps_scale=keeps_scale)
 
 
-@pytest.mark.parametrize("codec", ["dataclass", "msgspec", "pydantic"])
+@pytest.mark.parametrize("codec", ["dataclass", "msgspec", "pydantic", "protobuf"])
 @pytest.mark.parametrize("server", ["postgres", "mysql", "mariadb", "sqlite"])
-@pytest.mark.soak_with("msgspec", "pydantic")
+@pytest.mark.soak_with("msgspec", "pydantic", "protobuf")
 async def test_statement_keeps_or_refuses_each_value(
     server: str, codec: str, fronts: Fronts, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
+    model, cases = CODECS[codec]
     if server == "sqlite":
         url = f"sqlite:///{tmp_path}/python.db"
         # SQLite stores a decimal as a float, so the long fractions must be refused.
-        cases = [c._replace(is_exact=False) if "123456789" in c.text else c for c in CASES]
+        cases = [c._replace(is_exact=False) if "123456789" in c.text else c for c in cases]
     else:
-        url, cases = request.getfixturevalue(f"{server}_url"), CASES
+        url = request.getfixturevalue(f"{server}_url")
+    if server in ("mysql", "mariadb") and codec != "protobuf":
+        # Their drivers would drop the offset, which a Timestamp of protobuf does not have.
+        cases = [c._replace(is_exact=False) if "+08:00" in c.text else c for c in cases]
     create_table(url, "DATETIME(6)")
     insert = trypact.statement(INSERT)
-    async with serving(fronts, engine_of(url), "store", CODECS[codec][0], confirm=insert):
+    async with serving(fronts, engine_of(url), "store", model, confirm=insert):
         await check_values(fronts, "python.store", url, cases)
 
 
