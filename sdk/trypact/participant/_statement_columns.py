@@ -62,31 +62,38 @@ class Columns:
     def problem(self, values: Mapping[str, Any]) -> str:
         """Return why a column would not receive its exact value; "" if all columns would."""
         for column, names in self.terms:
-            factors, type_ = [values.get(name) for name in names], self._types.get(column, "")
-            subject, needed, places = (
-                " * ".join(names),
-                decimal_places(*factors),
-                self._places(type_),
-            )
-            if needed > places:
-                return f"{subject} would be rounded in the column {column} {type_}"
-            if needed > self._rounded_to.get(column, math.inf):
-                return f"{subject} would be rounded by ROUND(..., {self._rounded_to[column]})"
-            if self._dialect == "sqlite" and column in self._computed - self._rounded_to.keys():
-                has_scale = places < _UNLIMITED
-                if any(map(decimal_places, factors)) and (
-                    has_scale or Decimal in map(type, factors)
-                ):
-                    return (
-                        f"{subject} is a decimal, and SQLite computes with floats; allowed: whole "
-                        f"cents, or {column} = ROUND(..., {places if has_scale else 2})"
-                    )
+            if problem := self._column_problem(column, [values.get(name) for name in names]):
+                return f"{' * '.join(names)} {problem}"
         for name, type_ in self._casts:
             if decimal_places(values.get(name)) > self._places(type_.lower()):
                 return (
                     f"{name} would be rounded, because SQLAlchemy casts it to {type_}; allowed: "
                     f"bindparam({name!r}, type_=Numeric)"
                 )
+        return ""
+
+    def _column_problem(self, column: str, factors: list[Any]) -> str:
+        type_ = self._types.get(column, "")
+        needed, places = decimal_places(*factors), self._places(type_)
+        if needed > places:
+            unit = " of a second" if isinstance(factors[0], datetime) else ""
+            return (
+                f"would be rounded in the column {column} {type_}; allowed: {places} decimal "
+                f"places{unit}, or a column with more"
+            )
+        if column in self._rounded_to:
+            digits = self._rounded_to[column]
+            return f"would be rounded by ROUND(..., {digits})" if needed > digits else ""
+        # Even a whole amount leaves an error: 100.10 - 100 is 0.09999999999999432.
+        has_scale = 0 < places < _UNLIMITED
+        has_fractions = any(
+            isinstance(f, Decimal) and (places or decimal_places(f)) for f in factors
+        )
+        if self._dialect == "sqlite" and column in self._computed and (has_scale or has_fractions):
+            return (
+                "changes a decimal, and SQLite computes with floats; allowed: cents in an integer "
+                f"column, or {column} = ROUND(..., {places if has_scale else 2})"
+            )
         return ""
 
     def _places(self, type_: str) -> float:

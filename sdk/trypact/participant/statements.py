@@ -162,7 +162,7 @@ class Statement:
         self._operands = {left or right for left, right in _OPERAND.findall(text)}
         text = without_strings(compiled.string)
         self._table_sql = table[1] if (table := _TABLE.match(text)) else ""
-        self._table = self._table_sql.rpartition(".")[2].strip('"').lower()
+        self.table = self._table_sql.rpartition(".")[2].strip('"').lower()
         self._text = re.sub(r"%\((\w+)\)s", r":\1", re.sub('["`]', "", text))
         self._row_key = _row_key(self._text, self.parameters)
         self._has_read_key = False
@@ -337,7 +337,7 @@ class Statement:
         If all instances lock rows in this order, they cannot deadlock. Without `each`, the key is a
         guess from the text; where it is wrong, the lock timeout of a group ends the wait.
         """
-        return self._table, *(str(values[name]).casefold() for name in self._row_key)
+        return self.table, *(str(values[name]).casefold() for name in self._row_key)
 
 
 class TryChecks:
@@ -372,7 +372,7 @@ class TryChecks:
                     values[name] = None
             if isinstance(value, Decimal | int) and not _is_in_range(value, self._dialect):
                 return f"{name} is not a number that the database can hold exactly"
-        if not any(map(decimal_places, values.values())):
+        if self._dialect != "sqlite" and not any(map(decimal_places, values.values())):
             return ""
         columns = self._columns[one]
         problem = columns.problem(values) if columns else "the columns are unknown"
@@ -417,6 +417,12 @@ def require_runnable(
                 "do not have; allowed: a statement without it, or a plain handler"
             )
         tried = statements.get(Operation.TRY)
+        is_undeclared = not (one.each or one.declares_rows)
+        if tried is not None and tried.each and tried.table == one.table and is_undeclared:
+            raise TypeError(
+                f"{action}: its Try changes a row for each of {tried.each}, but its {operation} "
+                f"expects one row; allowed: each={tried.each!r}, or rows=(1, None)"
+            )
         if one.try_fields(operation) and tried is not None and not tried.returns:
             raise TypeError(
                 f"{action}: its {operation} has a parameter :{_TRY_PREFIX}..., but the Try has no "
@@ -442,7 +448,8 @@ def _require_typed(action: str, operation: Operation, one: Statement, request: A
         if Any in types or object in types:
             raise TypeError(
                 f"{subject} has the parameter :{name}, whose type is unknown; allowed: request= "
-                f"with a dataclass or a model that has a field such as `{name}: int`"
+                f"with a dataclass or a model that has a field such as `{name}: int`, or each= for "
+                "a field of a list's elements"
             )
         if not one.declares_rows and any(each in _COLLECTIONS for each in types):
             raise TypeError(

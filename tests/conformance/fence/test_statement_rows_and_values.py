@@ -20,7 +20,7 @@ from tests.conformance.fence.test_statement_handlers import Inventory, Pieces, c
 inventory = test_statement_handlers.inventory
 DRIVERS = [store for store in LOCKING if store not in (*SQLITE[1:], "psycopg pool")]
 SERVERS = ("sqlite", "postgresql", "mariadb", "mysql")
-NOTHING = statement("UPDATE stock SET sold = sold WHERE sku = 'a'")
+NOTHING = statement("UPDATE stock SET sold = sold WHERE sku = 'a'", rows=1)
 
 
 @dataclass
@@ -123,6 +123,19 @@ def test_order_changes_nothing_when_a_line_is_refused(inventory: Inventory) -> N
     for operation in ("confirm", "cancel"):
         assert sell(operation, "x", order(TEA, CUP)) == Refused("no: lines[0] (sku=tea)")
     assert numbers(inventory, ITEMS) == decimals("7 39.98 0  9 0 0")
+
+
+@on(SERVERS)
+def test_cancel_of_inserted_lines_must_declare_its_rows(inventory: Inventory) -> None:
+    inventory.sql("CREATE TABLE line (xid VARCHAR(8), sku VARCHAR(8))")
+    insert = statement("INSERT INTO line VALUES (:xid, :sku)", each="lines")
+    delete = "DELETE FROM line WHERE xid = :xid"
+    add = declare(inventory, "add", Order, insert, cancel=statement(delete, rows=(1, None)))
+
+    assert add("try", "x", order(TEA, CUP, TEA)) == add("cancel", "x", order(TEA, CUP, TEA)) == Ok()
+    assert inventory.sql("SELECT * FROM line") == []
+    with pytest.raises(TypeError, match="its cancel expects one row"):
+        declare(inventory, "undeclared", Order, insert, cancel=statement(delete))
 
 
 @on(("sqlite", "postgresql"))
@@ -351,7 +364,12 @@ def test_group_has_only_the_decimals_that_fit_their_column(inventory: Inventory)
 @on(SERVERS[:1])
 @pytest.mark.parametrize(
     ("price", "reason"),
-    [("0.1", "with floats"), ("12345678901234567.89", "hold exactly"), (2**63, "hold exactly")],
+    [
+        ("0.1", "with floats"),
+        ("100.00", "with floats"),
+        ("12345678901234567.89", "hold exactly"),
+        (2**63, "hold exactly"),
+    ],
 )
 def test_try_fails_when_sqlite_would_lose_digits(
     inventory: Inventory, price: Any, reason: str
