@@ -275,7 +275,8 @@ def _budget_spent(draft: Draft, branch: Branch) -> bool:
     """Whether the branch's retry budget allows no further call.
 
     For a Try, only failed calls count, so PENDING costs nothing. For a notice, every call counts.
-    The default budget of a Try counts only the failures of its handler, which waiting rarely ends.
+    The default budget of a Try counts only the failures of its handler, because they usually come
+    from a bug, which a retry does not fix.
     """
     spec = branch.spec
     calls_max, calls = spec.attempts_max, branch.failures

@@ -225,9 +225,8 @@ class HttpTransport:
     def _on_done(self, pool: "_Pool", request: asyncio.Task[Answer]) -> None:
         pending, url = pool.calls.pop(request), pool.endpoint.address
         self._timers.cancel((pool, request))
-        answer = (
-            _CLOSED if request.cancelled() else http_wire.checked(pending.call, request.result())
-        )
+        answer = _CLOSED if request.cancelled() else request.result()
+        answer = http_wire.reject_false_try(pending.call, answer)
         if not pending.is_late:
             self._answer(pool, pending, answer)
             return

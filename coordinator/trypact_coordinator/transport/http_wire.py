@@ -186,7 +186,7 @@ def answer_of(
     return _no_answer(status, answer) if isinstance(answer, str) else _convert(status, answer)
 
 
-def checked(call: Call, answer: Answer) -> Answer:
+def reject_false_try(call: Call, answer: Answer) -> Answer:
     """Return the answer to a call, or a failure if a Try has meant `{"ok": false}` to refuse."""
     if call.operation is Operation.TRY and isinstance(answer, Ok) and answer.result == b"false":
         why = '{"ok": false} does not refuse a Try; to refuse, answer {"refused": "REASON"}'
