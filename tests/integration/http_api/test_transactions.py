@@ -2,6 +2,7 @@
 
 import asyncio
 from base64 import b64encode
+from itertools import groupby
 from typing import Any
 from urllib.parse import quote
 
@@ -27,7 +28,7 @@ from tests.integration.server.harness import (
     registration,
     run_harness,
 )
-from tests.integration.server.scripted_participant import fails, ok, pends, refuses
+from tests.integration.server.scripted_participant import fails, ok, pends, refuses, retries
 from tests.repo_rules.repository import ROOT
 
 SOON = {"prefer": "wait=1"}
@@ -104,6 +105,28 @@ async def test_interactive_transaction_can_be_repeated(
     assert problem(await http.post("t-2/rollback")) == (409, "ALREADY_CONFIRMED")
     other = await http.put("t-2/branches/fee", json={**RESERVE, "payload": 1})
     assert problem(other) == (422, "BRANCH_CONFLICT")
+
+
+async def test_steps_of_http_and_joined_calls_are_compensated_in_reverse_order(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    steps = ["first", "Sell/second", "third", "Ship/fourth"]
+    async with trypact.Client(harness.server.address) as client:
+        for step in steps:
+            # Concurrent compensations would all start before any of them is retried.
+            harness.participant.on(step, "Cancel", retries(1), ok())
+            call, _, name = step.rpartition("/")
+            if call:
+                async with client.joined((("trypact-xid", "t"), ("trypact-call", call))) as tx:
+                    await tx.try_("inventory.reserve", kind="saga", id=name)
+            else:
+                added = await http.put(f"t/branches/{name}", json={**RESERVE, "kind": "saga"})
+                assert added.status_code == 200
+        await http.post("t/rollback")
+        assert (await client.wait("t")).cancelled
+
+    cancels = [step for operation, step in calls(harness) if operation == "Cancel"]
+    assert [step for step, _ in groupby(cancels)] == steps[::-1]
 
 
 async def test_branch_joins_a_transaction_that_starts_after_its_lookup(
