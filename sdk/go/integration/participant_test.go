@@ -293,6 +293,13 @@ func TestErrorOfExistingCodeRefusesOnlyATry(t *testing.T) {
 	b.expectEffects("5")
 }
 
+// grpcError has the methods of grpc-go's error and status.
+type grpcError uint32
+
+func (e grpcError) Error() string         { return "rpc error" }
+func (e grpcError) GRPCStatus() grpcError { return e }
+func (e grpcError) Code() uint32          { return uint32(e) }
+
 func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 	const failed, unavailable = `500 {"error": "handler_failed"}`, `500 {"error": "database_un`
 	const transient = `500 {"error": "participant_error"}`
@@ -324,6 +331,15 @@ func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 			_, err := http.Get("http://127.0.0.1:1")
 			return err
 		}, transient},
+		"connection dropped by another server": {func(*bank, *sql.Tx) error {
+			drop := func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
+			server := httptest.NewServer(http.HandlerFunc(drop))
+			defer server.Close()
+			_, err := http.Get(server.URL)
+			return err
+		}, transient},
+		"gRPC UNAVAILABLE": {func(*bank, *sql.Tx) error { return errors.Join(grpcError(14)) }, transient},
+		"gRPC NOT_FOUND":   {func(*bank, *sql.Tx) error { return grpcError(5) }, failed},
 		"lost connection": {func(b *bank, tx *sql.Tx) error {
 			tx.Exec(map[trypact.Dialect]string{
 				trypact.PostgreSQL: "SELECT pg_terminate_backend(pg_backend_pid())",

@@ -27,10 +27,6 @@ _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 _CANCELLED = frozenset({"57014", 1317})
 # Lock timeouts and deadlocks.
 _LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
-# By name, because requests, redis-py and SQLAlchemy have classes of their own with these names.
-_NETWORK_ERRORS = frozenset({"ConnectionError", "TimeoutError", "gaierror"})
-# A chain of causes can have a cycle.
-_CAUSES_MAX = 32
 # Unique, check and exclusion constraints.
 _VIOLATIONS = frozenset(
     {"23505", "23514", "23P01", 1062, 1586, 3819, 4025}
@@ -85,7 +81,7 @@ def is_read_only(error: Exception) -> bool:
     """Whether a server has rejected a write, as a former primary does after a failover."""
     code = error_code(error)
     # A handler's own exception can have any number as its argument, as in KeyError(1290).
-    is_of_driver = "DatabaseError" in _class_names(_original(error))
+    is_of_driver = "DatabaseError" in class_names(_original(error))
     return code in _READ_ONLY and (is_of_driver or isinstance(code, str))
 
 
@@ -95,27 +91,8 @@ def is_outage(error: Exception) -> bool:
     return is_lost or isinstance(error, FenceUnavailable) or is_read_only(error)
 
 
-def is_transient(error: BaseException) -> bool:
-    """Whether an outage, a deadlock or a timeout has caused the exception of a handler.
-
-    The handler may have wrapped the error, and may use any library for other servers.
-    """
-    cause: BaseException | None = error
-    for _ in range(_CAUSES_MAX):
-        if not isinstance(cause, Exception):
-            break
-        names = _class_names(cause)
-        if names & _NETWORK_ERRORS:
-            return True
-        is_of_driver = names & {"DatabaseError", "PostgresError"}
-        meaning = classify(cause, operational="OperationalError" in names) if is_of_driver else None
-        if meaning in (ErrorClass.RETRYABLE, ErrorClass.UNAVAILABLE):
-            return True
-        cause = cause.__cause__ or cause.__context__
-    return False
-
-
-def _class_names(error: BaseException) -> set[str]:
+def class_names(error: BaseException) -> set[str]:
+    """Return the names of an error's class and of its base classes."""
     return {each.__name__ for each in type(error).__mro__}
 
 

@@ -4,7 +4,6 @@ import asyncio
 import logging
 import traceback
 
-from trypact._database.errors import is_transient
 from trypact._database.outage_log import OutageLog
 from trypact._result_encoding import decode_result
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
@@ -12,6 +11,7 @@ from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTo
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import Overloaded
 from trypact.participant._handlers import HandlerNotFound
+from trypact.participant._transient import is_transient
 from trypact.protocol.text import shorten
 from trypact.v1 import transaction_pb2
 

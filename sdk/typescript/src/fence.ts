@@ -26,6 +26,8 @@ class DatabaseUnavailable extends Error {
 const TRANSIENT_STATE = /^(?=\w{5}$)(08|25006|40|53|55P03|57)/;
 // The same for MySQL, which has the SQLSTATE HY000 for many of them.
 const TRANSIENT_NUMBERS = [1020, 1040, 1047, 1053, 1205, 1213, 1290, 1317, 1792, 1836, 3572];
+// gRPC's DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE.
+const TRANSIENT_STATUSES: unknown[] = [4, 8, 14];
 const NETWORK_CODE = /^(ECONN|ENOTFOUND|EAI_AGAIN|EPIPE|UND_ERR_SOCKET)|(UNREACH|TIMED?OUT)$/;
 
 /**
@@ -38,7 +40,8 @@ export function failureCode(error: unknown): string {
     const { name, code = "", errno = 0 } = error as NodeJS.ErrnoException;
     const isOfDatabase = TRANSIENT_STATE.test(code) || TRANSIENT_NUMBERS.includes(errno);
     const isOfNetwork = NETWORK_CODE.test(code) || name === "TimeoutError";
-    if (isOfDatabase || isOfNetwork) return "participant_error";
+    const isOfGrpc = "metadata" in error && TRANSIENT_STATUSES.includes(code);
+    if (isOfDatabase || isOfNetwork || isOfGrpc) return "participant_error";
   }
   return "handler_failed";
 }

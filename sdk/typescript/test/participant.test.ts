@@ -16,6 +16,8 @@ const FAILED = '500 {"error":"handler_failed"}';
 const UNAVAILABLE = '500 {"error":"database_unavailable"}';
 const TRANSIENT = '500 {"error":"participant_error"}';
 const ignore = () => {};
+/** Returns an error with the fields that grpc-js sets. */
+const grpcError = (code: number) => Object.assign(new Error(), { code, details: "", metadata: {} });
 
 /** Causes an error that ends the transaction, and ignores it. */
 async function abort(bank: Bank, db: Db) {
@@ -51,6 +53,12 @@ const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]>
     TRANSIENT,
   ],
   "cannot reach another server": [() => fetch("http://127.0.0.1:2"), TRANSIENT],
+  "is disconnected by another server": [
+    async ({ t }) => fetch(await serve(t, (request) => request.socket.destroy())),
+    TRANSIENT,
+  ],
+  "gets the gRPC status UNAVAILABLE": [() => Promise.reject(grpcError(14)), TRANSIENT],
+  "gets the gRPC status NOT_FOUND": [() => Promise.reject(grpcError(5)), FAILED],
   "loses its connection": [
     ({ dialect }, db) => {
       const terminate = "SELECT pg_terminate_backend(pg_backend_pid())";

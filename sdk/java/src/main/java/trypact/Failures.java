@@ -1,5 +1,6 @@
 package trypact;
 
+import java.io.EOFException;
 import java.io.InterruptedIOException;
 import java.net.SocketException;
 import java.net.UnknownHostException;
@@ -25,10 +26,13 @@ final class Failures {
   // The same for MySQL, which has the SQLSTATE HY000 for many of them.
   private static final Set<Integer> TRANSIENT_NUMBERS =
       Set.of(1020, 1205, 1290, 1317, 1792, 1836, 3572);
+  private static final Set<String> TRANSIENT_STATUSES =
+      Set.of("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED");
   private static final List<Class<?>> TRANSIENT_TYPES =
       List.of(
           SQLTimeoutException.class,
           SocketException.class,
+          EOFException.class,
           UnknownHostException.class,
           InterruptedIOException.class,
           HttpTimeoutException.class,
@@ -49,7 +53,18 @@ final class Failures {
         || (error instanceof SQLException sql && TRANSIENT_NUMBERS.contains(sql.getErrorCode()))
         // An exhausted pool. MariaDB's driver also uses this class for the server's other errors.
         || (error instanceof SQLTransientException pool && pool.getErrorCode() == 0)
+        || TRANSIENT_STATUSES.contains(grpcStatus(error))
         || TRANSIENT_TYPES.stream().anyMatch(type -> type.isInstance(error));
+  }
+
+  /** Uses reflection, because this library does not depend on gRPC. */
+  private static String grpcStatus(Throwable error) {
+    try {
+      Object status = error.getClass().getMethod("getStatus").invoke(error);
+      return status == null ? "" : "" + status.getClass().getMethod("getCode").invoke(status);
+    } catch (ReflectiveOperationException notOfGrpc) {
+      return "";
+    }
   }
 
   private static boolean hasState(Throwable error, String pattern) {

@@ -1,0 +1,57 @@
+"""Recognises the temporary errors of a handler, which docs/how-to/participants.md lists.
+
+Classes are compared by name, because the libraries that define them need not be installed.
+"""
+
+import errno
+
+from trypact._database.errors import ErrorClass, class_names, classify
+
+_CLASSES = frozenset(
+    # The standard library. requests, redis-py and SQLAlchemy use some of these names too.
+    {"ConnectionError", "TimeoutError", "gaierror", "IncompleteRead"}
+    | {"NetworkError", "RemoteProtocolError", "TimeoutException"}  # httpx
+    | {"ClientConnectionError", "ClientPayloadError"}  # aiohttp
+    | {"ChunkedEncodingError", "PoolError"}  # requests and urllib3
+    | {"CoordinatorUnavailable", "FenceUnavailable", "ParticipantUnavailable"}
+    | {"OutcomeUnknown", "Overloaded"}
+)
+_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
+_GRPC_STATUSES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
+_HTTP_STATUSES = (429, 502, 503, 504)
+
+
+def is_transient(error: BaseException) -> bool:
+    """Whether an exception, one of its causes or a member of its group is temporary."""
+    pending, seen = [error], set()
+    while pending:
+        error = pending.pop()
+        if id(error) in seen:  # A chain of causes can have a cycle.
+            continue
+        seen.add(id(error))
+        if isinstance(error, BaseExceptionGroup):
+            pending += error.exceptions
+        elif isinstance(error, Exception) and _is_listed(error):
+            return True
+        if cause := error.__cause__ or error.__context__:
+            pending.append(cause)
+    return False
+
+
+def _is_listed(error: Exception) -> bool:
+    names = class_names(error)
+    if names & _CLASSES:
+        return True
+    if names & {"DatabaseError", "PostgresError"}:
+        return classify(error, operational="OperationalError" in names) is not ErrorClass.NONE
+    if "RpcError" in names and callable(code := getattr(error, "code", None)):
+        return getattr(code(), "name", None) in _GRPC_STATUSES
+    if names & {"HTTPError", "ClientResponseError"}:
+        if hasattr(error, "status"):
+            return error.status in _HTTP_STATUSES
+        return getattr(getattr(error, "response", None), "status_code", None) in _HTTP_STATUSES
+    if type(error).__module__ == "redis.exceptions":
+        from trypact._database.redis import is_server_error
+
+        return is_server_error(error) or "WatchError" in names
+    return isinstance(error, OSError) and error.errno in _ERRNOS
