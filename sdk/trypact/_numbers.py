@@ -58,8 +58,14 @@ def check_number(value: Any, path: str, *, is_integer: bool = False) -> None:
         raise PayloadError(path, _OUT_OF_RANGE)
 
 
+def check_fits_float(number: Number, path: str) -> None:
+    """Raise PayloadError if the float that a validator gets would lose digits of a number."""
+    if _is_checked.get() and isinstance(untyped(str(number)), Decimal):
+        raise PayloadError(path, "has more digits than a validator's float; send it as a string")
+
+
 def after_try(convert: Callable[[], ValueT]) -> ValueT:
-    """Encode or decode for a Confirm or Cancel, if necessary without `check_number`.
+    """Encode or decode for a Confirm or Cancel, if necessary without the checks above.
 
     Release 0.1.0 accepted Tries with such numbers, and their transactions must still finish.
     """

@@ -14,8 +14,11 @@ from typing import Any, Protocol
 
 from google.protobuf.message import Message
 
-from trypact._numbers import Number, check_number, untyped
+from trypact._numbers import Number, check_fits_float, check_number, untyped
 from trypact.errors import PayloadError
+
+# Among the core schemas of a value, it stands for code that gets the value before pydantic does.
+_VALIDATOR = {"type": "validator"}
 
 
 class Codec(Protocol):
@@ -126,6 +129,7 @@ def _for_pydantic(value: Any, schemas: list[Any], named: dict[str, Any], path: s
     """Check the numbers in plain JSON values, and replace those of Decimals by their text.
 
     pydantic reads each JSON number as a float first, which loses the scale and further digits.
+    A validator still gets that float, because it may treat a string differently.
     `schemas` are the core schemas that may apply to the value, and `named` collects definitions.
     """
     schemas = [option for schema in schemas for option in _options(schema, named)]
@@ -135,46 +139,62 @@ def _for_pydantic(value: Any, schemas: list[Any], named: dict[str, Any], path: s
             inside = [each for schema in schemas for each in _schemas_at(schema, key)]
             copy[key] = _for_pydantic(item, inside, named, join_path(path, key))
         return copy
-    types = {schema["type"] for schema in schemas}
+    has_validator = _VALIDATOR in schemas
+    types = {schema["type"] for schema in schemas if schema is not _VALIDATOR}
     is_numeric = bool(types) and types <= {"int", "float", "decimal"}
     if is_numeric or (types and isinstance(value, Number)):
-        check_number(value, path, is_integer=types == {"int"})
-    if not isinstance(value, Number) or types in ({"int"}, {"float"}):
+        # A validator may convert a fraction to an integer, such as dollars to cents.
+        may_convert = has_validator and not (isinstance(value, Number) and value.is_integer())
+        check_number(value, path, is_integer=types == {"int"} and not may_convert)
+    if not isinstance(value, Number) or types == {"float"}:
+        return value
+    if has_validator:
+        check_fits_float(value, path)
+    if has_validator or types == {"int"}:
         return value
     is_decimal = is_numeric and "float" not in types
     return str(value) if is_decimal or isinstance(untyped(str(value)), Decimal) else value
 
 
 def _options(schema: Any, named: dict[str, Any]) -> list[Any]:
-    """Return the alternatives of a core schema, without wrappers such as validators."""
+    """Return the alternatives of a core schema without wrappers, and `_VALIDATOR` if it has one."""
     if isinstance(schema, tuple):  # a choice with its label
         schema = schema[0]
     named.update((each["ref"], each) for each in schema.get("definitions", ()))
-    if choices := schema.get("choices"):
-        choices = choices.values() if isinstance(choices, dict) else choices
-        return [option for choice in choices for option in _options(choice, named)]
     inner = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
     inner = inner or named.get(schema.get("schema_ref"))
-    return _options(inner, named) if inner else [schema]
+    choices = [inner] if inner else schema.get("choices") or schema.get("steps", ())
+    choices = choices.values() if isinstance(choices, dict) else choices
+    options = [option for choice in choices for option in _options(choice, named)] or [schema]
+    if (
+        schema["type"] in ("function-before", "function-wrap", "function-plain")
+        or schema.get("custom_init")
+        or callable(schema.get("discriminator"))
+    ):
+        options.append(_VALIDATOR)
+    return options
 
 
 def _schemas_at(schema: Any, key: str | int) -> list[Any]:
     """Return the core schemas for a field or an item of a value."""
+    if schema is _VALIDATOR:
+        return [schema]
     if items := schema.get("items_schema" if isinstance(key, int) else "values_schema"):
         return [items[min(int(key), len(items) - 1)] if isinstance(items, list) else items]
     fields = schema.get("fields", {})
-    if isinstance(fields, list):
-        return [
-            field
-            for index, field in enumerate(fields)
-            if key in (index, field["name"], field.get("validation_alias"))
-        ]
-    return [
-        field
-        for name, field in fields.items()
-        if key in (name, alias := field.get("validation_alias"))
-        or (isinstance(alias, list) and [key] in alias)
-    ]
+    found = []
+    for place, field in enumerate(fields) if isinstance(fields, list) else fields.items():
+        alias = field.get("validation_alias")
+        route = alias if isinstance(alias, list) else [alias]
+        routes = route if isinstance(route[0], list) else [route]
+        if key in (place, field.get("name")) or [key] in routes:
+            found.append(field)
+        for first, *rest in routes:
+            if first == key and rest:
+                # The rest of an AliasPath is the alias of a field without a name, one level down.
+                below = {None: {**field, "name": None, "validation_alias": rest}}
+                found.append({"type": "any", "fields": below})
+    return found
 
 
 def _in_order(plain: Any, value: Any) -> Any:
