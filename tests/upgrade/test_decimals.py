@@ -99,6 +99,8 @@ async def test_requests_match_and_open_transactions_finish_after_upgrade(
 
     async with bank.running(ROOT, Money) as client:
         await client.execute("pay", raw, xid="grpc")
+        await client.execute("pay", raw, xid="http")
+        await client.execute("pay", raw, xid="new-grpc")
         for amount, status in (("19.90", 200), ("1.99e1", 200), ("19.91", 422)):
             assert await bank.execute("http", amount) == status
             assert await bank.execute("new", amount) == status
@@ -106,9 +108,14 @@ async def test_requests_match_and_open_transactions_finish_after_upgrade(
         assert await bank.send("POST", "confirmed/commit", '{"branches": ["pay"]}') == 200
         assert await bank.send("POST", "cancelled/rollback", "{}") == 200
 
+    async with bank.running(release, dict) as client:
+        await client.execute("pay", raw, xid="new-grpc")
+        assert await bank.execute("new", "19.90") == 200
+
     assert bank.finished == [
         ("http", "CONFIRM", "19.9"),
         ("grpc", "CONFIRM", "19.9"),
+        ("new-grpc", "CONFIRM", "19.90"),
         ("new", "CONFIRM", "19.90"),
         ("confirmed", "CONFIRM", "NaN"),
         ("cancelled", "CANCEL", "NaN"),

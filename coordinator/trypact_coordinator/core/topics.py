@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 from trypact.protocol.limits import TOPIC_BRANCH_ID_BYTES_MAX
 
-from trypact_coordinator.core.comparison import comparable
+from trypact_coordinator.core.comparison import is_same
 from trypact_coordinator.core.errors import BranchConflict, InvalidArgument, UnknownTopic
 from trypact_coordinator.core.sentences import with_state
 from trypact_coordinator.core.transaction import Branch, BranchSpec, BranchState, Transaction
@@ -75,7 +75,7 @@ def not_yet_admitted(tx: Transaction, specs: Iterable[BranchSpec]) -> tuple[Bran
     new = []
     for spec in specs:
         submitted = as_submitted(spec)
-        if submitted.id in known and comparable(known[submitted.id]) != comparable(submitted):
+        if not is_same(known.get(submitted.id, submitted), submitted):
             raise BranchConflict(
                 f"branch {submitted.id!r} exists with different content in {with_state(tx)}"
             )

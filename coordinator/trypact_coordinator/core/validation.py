@@ -15,7 +15,7 @@ import msgspec
 from trypact.protocol import limits
 from trypact.protocol.signatures import SECRET_PREFIX, key_of
 
-from trypact_coordinator.core.comparison import comparable, is_json
+from trypact_coordinator.core.comparison import is_json
 from trypact_coordinator.core.dependencies import ancestors, descendants, find_cycle
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind, Spec
@@ -272,17 +272,14 @@ def fingerprint(
     timeout_ms: int,
     branches: Sequence[BranchSpec],
     metadata: Sequence[tuple[str, str]] = (),
-    *,
-    as_sent: bool = False,
 ) -> bytes:
     """Return a hash of a transaction's content: 16 bytes of BLAKE2b over its msgpack encoding.
 
     It covers the name, the timeout, the metadata and every field of every branch, but not labels
     and trace context. It is stored, so a field that a later release adds must not change the
-    fingerprints of transactions that leave the field unset. With `as_sent` it also covers the
-    notation of numbers, as release 0.1.0 did for requests over gRPC.
+    fingerprints of transactions that leave the field unset.
     """
-    whole = (name, timeout_ms, branches if as_sent else [*map(comparable, branches)], metadata)
+    whole = (name, timeout_ms, branches, metadata)
     return hashlib.blake2b(_encode(whole), digest_size=16).digest()
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from enum import Enum
 from operator import attrgetter
 
-from trypact_coordinator.core.comparison import comparable
+from trypact_coordinator.core.comparison import comparable, is_same
 from trypact_coordinator.core.errors import AlreadyCancelled, XidConflict
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.sentences import with_state
@@ -59,7 +59,18 @@ def settled_or_conflicting(
 ) -> Condition:
     """Return a condition that holds when `until` is reached, or at once for another transaction."""
     is_reached = CONDITION_FOR[until]
-    return lambda tx: is_reached(tx) or _differs(tx.spec, spec, branches) or not rights.owns(tx)
+    # The condition runs at every step, so it keeps the spec that has matched, whose fingerprint
+    # then matches without a look at the payloads.
+    same = spec
+
+    def holds(tx: Transaction) -> bool:
+        nonlocal same
+        if is_reached(tx) or not rights.owns(tx) or _differs(tx.spec, same, branches):
+            return True
+        same = tx.spec
+        return False
+
+    return holds
 
 
 def decision_status(tx: Transaction, flushed: Transaction | None) -> DecisionStatus:
@@ -99,8 +110,11 @@ def _differs(existing: Spec, requested: Spec, branches: Sequence[BranchSpec]) ->
         return False
     # The stored fingerprint covers the timeout, so the request is hashed with the stored one.
     covered = () if requested.interactive else branches
-    content = (requested.name, existing.timeout_ms, covered, requested.metadata)
-    return existing.fingerprint not in (fingerprint(*content), fingerprint(*content, as_sent=True))
+    return all(
+        existing.fingerprint
+        != fingerprint(requested.name, existing.timeout_ms, tuple(form), requested.metadata)
+        for form in (covered, map(comparable, covered))  # as stored for gRPC, and for HTTP
+    )
 
 
 def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]) -> str:
@@ -115,13 +129,15 @@ def _difference(tx: Transaction, requested: Spec, branches: Sequence[BranchSpec]
         return "its branches or metadata differ; they were removed after the retention time"
     if existing.metadata != requested.metadata:
         return "it has other metadata"
-    old = {spec.id: comparable(spec) for spec in (as_submitted(one.spec) for one in tx.branches)}
-    new = {branch.id: comparable(branch) for branch in branches}
+    old = {spec.id: spec for spec in (as_submitted(branch.spec) for branch in tx.branches)}
+    new = {branch.id: branch for branch in branches}
     for id_ in [*old, *new]:
         if id_ not in new:
             return f"it has a branch {id_!r}"
         if id_ not in old:
             return f"it has no branch {id_!r}"
+        if is_same(old[id_], new[id_]):
+            continue
         for field in BranchSpec.__struct_fields__:
             if getattr(old[id_], field) != getattr(new[id_], field):
                 return f"branch {id_!r} has another {field}"

@@ -23,6 +23,9 @@ from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.server.access import FORWARDED
 from trypact_coordinator.server.errors import DETAILS_KEY, RelayedError
 
+# The metadata key of a request that has arrived over HTTP. It selects the form of the fingerprint.
+OVER_HTTP = "trypact-over-http"
+
 _OPTIONS = (
     ("grpc.primary_user_agent", "trypact-coordinator"),
     ("grpc.max_receive_message_length", -1),
@@ -84,8 +87,7 @@ class Forwarder:
         """Call another coordinator with the token of an incoming call. Raises AioRpcError."""
         received = dict(context.invocation_metadata() or ()) if context else {}
         metadata = [(FORWARDED, _signed(context.peer() if context else "-", self._secret))]
-        if AUTHORIZATION in received:
-            metadata.append((AUTHORIZATION, received[AUTHORIZATION]))
+        metadata += [(key, received[key]) for key in (AUTHORIZATION, OVER_HTTP) if key in received]
         if len(self._channels) > _CHANNELS_MAX:
             await self._channels.pop(next(iter(self._channels))).close()
         call: Any = self._channel(address).unary_unary(method, None, None)

@@ -17,6 +17,7 @@ from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import current_caller
 from trypact_coordinator.server.errors import EXECUTE_STREAM
 from trypact_coordinator.server.execute_stream import ExecuteStream, UnaryMethod
+from trypact_coordinator.server.forwarding import OVER_HTTP
 
 
 class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
@@ -45,11 +46,12 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
             stream.drain()
 
     async def Execute(
-        self, request: initiator_pb2.ExecuteRequest, context: object
+        self, request: initiator_pb2.ExecuteRequest, context: Any
     ) -> initiator_pb2.ExecuteResponse:
         """Run a one-shot transaction."""
         rights, default_timeout_ms = _rights(), self._coordinator.policy.default_timeout_ms
-        execution = wire.execution_of(request, default_timeout_ms, rights.name)
+        is_http = OVER_HTTP in dict(context.invocation_metadata() or ())
+        execution = wire.execution_of(request, default_timeout_ms, rights.name, is_http=is_http)
         tx = await self._coordinator.execute(*execution, rights)
         return initiator_pb2.ExecuteResponse(outcome=wire.transaction_outcome(tx))
 

@@ -13,6 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from trypact.protocol import limits
 from trypact.v1 import initiator_pb2, registry_pb2, transaction_pb2
 
+from trypact_coordinator.core.comparison import comparable
 from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
 from trypact_coordinator.core.events import CallEnded, CommitRequested, Ok, Refused
 from trypact_coordinator.core.scopes import JoinedCall
@@ -114,11 +115,17 @@ def branch_specs(
 
 
 def execution_of(
-    request: initiator_pb2.ExecuteRequest, default_timeout_ms: int, initiator: str
+    request: initiator_pb2.ExecuteRequest,
+    default_timeout_ms: int,
+    initiator: str,
+    *,
+    is_http: bool = False,
 ) -> tuple[Spec, tuple[BranchSpec, ...], WaitUntil]:
     """Convert an ExecuteRequest: the transaction, its branches, and when to respond."""
     branches = branch_specs(request.branches)
-    spec = spec_of(request.begin, branches, default_timeout_ms, initiator, interactive=False)
+    # JSON libraries differ in how they write a number, so over HTTP the fingerprint ignores that.
+    covered = tuple(map(comparable, branches)) if is_http else branches
+    spec = spec_of(request.begin, covered, default_timeout_ms, initiator, interactive=False)
     return spec, branches, wait_until_of(request.wait_until)
 
 

@@ -1,6 +1,7 @@
 """Transactions over HTTP, as docs/reference/http.md specifies them."""
 
 import asyncio
+import cProfile
 from base64 import b64encode
 from itertools import groupby
 from typing import Any
@@ -12,11 +13,14 @@ import trypact
 import yaml
 from trypact.errors import Overloaded, TrypactError
 from trypact.http import status_of
+from trypact.v1 import initiator_pb2
 from trypact_coordinator.core import errors as core_errors
+from trypact_coordinator.core.comparison import comparable
 from trypact_coordinator.core.errors import UnknownTransaction
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import errors
+from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.http_api import exchange
 from trypact_coordinator.server.http_api.responses import problem_of
 
@@ -317,6 +321,32 @@ async def test_request_is_forwarded_to_the_driving_coordinator() -> None:
         assert problem(await http.post("t/commit", json={"branches": []})) == (422, "XID_CONFLICT")
         assert (await http.post("t/commit", json={"branches": ["c"]})).status_code == 200
         assert other.coordinator.stats.batch_records.count == 0
+
+
+async def test_forwarded_start_matches_a_repetition_in_another_notation(
+    harness: Harness, http: httpx.AsyncClient
+) -> None:
+    begin = initiator_pb2.Begin(xid="t", name="order")
+    start = initiator_pb2.ExecuteRequest(
+        begin=begin, branches=[branch("reserve", payload=b"19.90")]
+    )
+    forwarder, context = Forwarder(), exchange.Exchange(harness.server, {}, "-", 0)
+    held = core_errors.HeldElsewhere(harness.server.address, is_new=True)
+    await forwarder.forward("/trypact.v1.TransactionService/Execute", start, held, context)
+    await forwarder.close()
+
+    repeated = {"name": "order", "branches": [{**RESERVE, "payload": 19.9}]}
+    assert (await http.put("t", json=repeated)).status_code == 200
+
+
+async def test_requests_over_grpc_are_compared_without_converting_numbers(harness: Harness) -> None:
+    await harness.begin("interactive")
+    with cProfile.Profile() as profile:
+        for timeout_ms in (60_000, 50_000):
+            await harness.execute(branch("b", payload=b"19.90"), timeout_ms=timeout_ms)
+            await harness.try_(branch("b", payload=b"19.90"), "interactive")
+
+    assert comparable.__code__ not in [entry.code for entry in profile.getstats()]
 
 
 async def test_report_of_a_try_is_rejected_when_ok_is_false(http: httpx.AsyncClient) -> None:

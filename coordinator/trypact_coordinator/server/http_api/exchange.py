@@ -15,6 +15,7 @@ from trypact_coordinator.core.errors import (
     UnknownTransaction,
     XidConflict,
 )
+from trypact_coordinator.server.forwarding import OVER_HTTP
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.http_api import responses
 from trypact_coordinator.server.http_api.responses import Problem, Response
@@ -68,8 +69,8 @@ class Exchange:
         self._metadata = ((AUTHORIZATION, _printable(token)),) if token else ()
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        """Return the token. No other header is passed on, so that none can pass for forwarding."""
-        return self._metadata
+        """Return the token and the front, but no other header, which could pass for forwarding."""
+        return (*self._metadata, (OVER_HTTP, "1"))
 
     def peer(self) -> str:
         """Return the address of the client."""
