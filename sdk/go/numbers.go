@@ -10,9 +10,12 @@ import (
 // The exponent of the smallest float64. Databases read a number such as 1e-999999 as zero.
 const exponentMax = 324
 
-// checkNumbers rejects a payload in which encoding/json has left a missing or null number as zero,
-// or which has a number out of range. It encodes the decoded value again, so that encoding/json
-// itself names the fields, and leaves out the optional numbers: pointers and those with omitempty.
+// The zero time.Time in JSON.
+const zeroTime = "0001-01-01T00:00:00Z"
+
+// checkNumbers rejects a payload in which encoding/json has left a missing or null number or time as
+// zero, or which has a number out of range. It encodes the decoded value again, so that encoding/json
+// itself names the fields, and leaves out the optional ones: pointers and numbers with omitempty.
 func checkNumbers(payload []byte, decoded any) error {
 	var sent, read any
 	encoded, err := json.Marshal(decoded)
@@ -32,6 +35,10 @@ func compareNumbers(path string, sent, read any) error {
 			return fmt.Errorf("%s is too large or too small for a number", path)
 		} else if sent == nil && value == 0 {
 			return fmt.Errorf("%s is missing; an optional number is a pointer or has omitempty", path)
+		}
+	case string:
+		if sent == nil && read == zeroTime {
+			return fmt.Errorf("%s is missing; an optional time is a pointer", path)
 		}
 	case []any:
 		items, _ := sent.([]any)

@@ -72,6 +72,11 @@ CASES = [
 ]
 
 
+def cases_with_strings(*fields: str) -> list[Case]:
+    """Return the cases for a receiver that has no type for these fields, and accepts any string."""
+    return [case for case in CASES if case.is_exact or case.field not in fields]
+
+
 @dataclass
 class Values:
     amount: Decimal
@@ -107,7 +112,11 @@ CODECS: dict[str, tuple[Any, list[Case]]] = {
     # protobuf has no decimals, and all its fields are optional.
     "protobuf": (
         protobuf_message(),
-        [c for c in CASES if c.field != "amount" and (c.is_exact or c.text not in ("", "null"))],
+        [
+            c
+            for c in cases_with_strings("due", "uuid")
+            if c.field != "amount" and (c.is_exact or c.text not in ("", "null"))
+        ],
     ),
     "untyped": (dict, [case for case in CASES if case.is_exact]),
 }
@@ -297,6 +306,11 @@ async def test_library_keeps_or_refuses_each_value(
     tmp_path: Path,
 ) -> None:
     url = request.getfixturevalue(f"{server}_url")
+    strings: dict[object, list[str]] = {
+        go_command: ["due", "uuid"],
+        typescript_command: ["instant", "due", "uuid"],
+    }
+    cases = cases_with_strings(*strings.get(command, []))
     install_fence(url)
     create_table(url)
     (tmp_path / "secret").write_text(SECRET)
@@ -304,4 +318,4 @@ async def test_library_keeps_or_refuses_each_value(
     with Service([*command(tmp_path), fronts.http], url) as service:
         run_tool([BIN / "trypact", *add, "--url", service.url, "--server", fronts.grpc], tmp_path)
         async with serving(fronts, sqlite_engine(str(tmp_path / "python.db")), "echo", Values):
-            await check_values(fronts, "library.store", url, CASES)
+            await check_values(fronts, "library.store", url, cases)

@@ -24,6 +24,9 @@ public final class ValuesService {
       Long tip) {
     public Values {
       Objects.requireNonNull(amount);
+      Objects.requireNonNull(instant);
+      Objects.requireNonNull(due);
+      Objects.requireNonNull(uuid);
     }
   }
 
