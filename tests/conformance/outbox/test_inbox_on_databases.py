@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from typing import Any
 
 import psycopg
@@ -74,6 +75,24 @@ async def test_async_consumer_handles_a_duplicate_message_once(
     assert await consumer.handle(Delivery())
     assert await consumer.handle(Delivery(redelivered=True))
     assert shop.orders == 1
+
+
+async def test_decimal_passes_the_outbox_and_the_inbox_exactly(shop: Shop, inbox: Inbox) -> None:
+    def store(message: Message, connection: Connection) -> None:
+        row = {"id": f"{message.topic} {message.read(Decimal)}"}
+        connection.execute(text("INSERT INTO orders VALUES (:id)"), row)
+
+    amounts = ("19.90", "-0.010", "1.123456789012345678", "12345678901234567890.10")
+    for amount in amounts:
+        shop.add(Message("decimal", Decimal(amount)), Message("number", amount.encode()))
+    await shop.relay().drain()
+    for batch in shop.publisher.batches:
+        for message in batch:
+            assert await Consumer(shop.engine, inbox, store).handle(Delivery(message))
+
+    with shop.engine.connect() as connection:
+        stored = set(connection.scalars(text("SELECT id FROM orders")))
+    assert stored == {f"{topic} {amount}" for topic in ("decimal", "number") for amount in amounts}
 
 
 async def test_inbox_groups_are_independent(shop: Shop, inbox: Inbox) -> None:
