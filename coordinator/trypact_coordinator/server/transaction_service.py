@@ -50,7 +50,8 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
     ) -> initiator_pb2.ExecuteResponse:
         """Run a one-shot transaction."""
         rights, default_timeout_ms = _rights(), self._coordinator.policy.default_timeout_ms
-        is_http = OVER_HTTP in dict(context.invocation_metadata() or ())
+        # The testing kit calls this method directly, without a context.
+        is_http = context is not None and OVER_HTTP in dict(context.invocation_metadata() or ())
         execution = wire.execution_of(request, default_timeout_ms, rights.name, is_http=is_http)
         tx = await self._coordinator.execute(*execution, rights)
         return initiator_pb2.ExecuteResponse(outcome=wire.transaction_outcome(tx))
