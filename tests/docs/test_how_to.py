@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import re
+import shlex
 import subprocess
 from collections.abc import Callable
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 import trypact
 import trypact.outbox
 from trypact_shop.demo.ports import Ports
+from trypact_shop.demo.processes import find_trypact
 from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
     PAYMENT_HTTP_VARIABLE,
@@ -164,11 +166,15 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
         sandbox.environment[variable] = f"127.0.0.1:{port}"
     shop = start_shop(sandbox, *page["Start the shop"])
 
-    place, show = (block.text.splitlines() for block in page["Place orders"])
+    (place,) = (block.text.splitlines() for block in page["Place orders"])
     assert "balance 186.50 = to pay 0.00" in sandbox.run(place[0])
     assert "refused by inventory: out_of_stock" in sandbox.run_unchecked(place[1]).stdout
-    listed = "".join(map(sandbox.run, show))
-    assert [word in listed for word in ("paid", "teapot", "186.50", "used")] == [True] * 4
+
+    show, add_seller = page["Call any method"]
+    listed = "".join(map(sandbox.run, show.text.splitlines()))
+    assert [word in listed for word in ("_PAID", "teapot", "18650", "_USED")] == [True] * 4
+    script = add_seller.text.replace("trypact shop", f"{shlex.quote(find_trypact())} shop")
+    assert "ROLE_SELLER" in sandbox.run(shlex.join(["/bin/sh", "-ec", script]))
 
     (unpaid,) = (block.text for block in page["Pay and cancel"])
     for fault in ("none", "lost"):
@@ -195,9 +201,7 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
     await asyncio.to_thread(sandbox.run_until, explain[0], "balance")
     await asyncio.to_thread(subprocess.run, [*cont, "trypact_shop.balance"], check=True)
     await placed
-    header, ada = (line.split() for line in sandbox.run(accounts[0]).splitlines())
-    assert header[:3] == ["USER", "AVAILABLE", "FROZEN"]
-    assert ada[2] == "0.00"
+    assert '"money_frozen_cents": 0,' in sandbox.run(accounts[0])
     assert kill == ["pkill -9 -f trypact_shop.balance"]
     kill_child = ["pkill", "-9", "-P", str(shop.pid), "-f", "trypact_shop.balance"]
     await asyncio.to_thread(subprocess.run, kill_child, check=True)

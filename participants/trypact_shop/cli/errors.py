@@ -3,13 +3,14 @@
 0 ok · 1 failed or refused · 2 usage · 4 not found · 5 conflict, as in all commands of trypact.
 """
 
-import shlex
 from typing import TYPE_CHECKING, Any
 
 import click
 
 if TYPE_CHECKING:
     import grpc
+
+    from trypact_shop.v1 import order_pb2
 
 FAILED = 1
 USAGE = 2
@@ -50,26 +51,26 @@ class GuardedGroup(click.Group):
 
 
 _REFUSALS = {
-    "out_of_stock": "Order fewer pieces; `trypact shop stock` shows what is left.",
-    "unknown_goods": "`trypact shop stock` lists what is sold.",
-    "coupon_used": "Use another coupon; `trypact shop coupons` lists them.",
-    "foreign_coupon": "Use a coupon of the buyer's; `trypact shop coupons` lists them.",
+    "out_of_stock": "Order fewer pieces; `trypact shop call inventory.GetStock` shows the stock.",
+    "unknown_goods": "`trypact shop call inventory.GetStock` lists what is sold.",
+    "coupon_used": "Use another coupon; `trypact shop call coupon.ListCoupons` lists them.",
+    "foreign_coupon": "Use another coupon; `trypact shop call coupon.ListCoupons` lists them.",
     "coupon_minimum": "Order more of the goods that the coupon applies to, or omit it.",
-    "coupon_expired": "Use another coupon; `trypact shop coupons` lists them.",
-    "unknown_coupon": "`trypact shop coupons` lists them.",
+    "coupon_expired": "Use another coupon; `trypact shop call coupon.ListCoupons` lists them.",
+    "unknown_coupon": "`trypact shop call coupon.ListCoupons` lists them.",
     "balance_short": "Let the balance pay less (--balance), or pay in more.",
-    "no_account": "Open an account first: `trypact shop deposit`.",
+    "no_account": "Open an account first: `trypact shop call balance.Deposit`.",
     "order_limit": "Place more than one order.",
     "buyer_blocked": "Nothing can be sold to this buyer.",
 }
 
 
-def from_refusal(order_id: int, participant: str, code: str, reason: str) -> Failure:
+def from_refusal(order: "order_pb2.Order") -> Failure:
     """Return the failure for an order that was refused."""
     return Failure(
-        f"order {order_id} was not placed",
-        f"{participant} refused: {reason}",
-        _REFUSALS.get(code, f"`trypact tx explain order-{order_id}` explains why."),
+        f"order {order.order_id} was not placed",
+        f"{order.refusal.participant} refused: {order.refusal.reason}",
+        _REFUSALS.get(order.refusal.code, f"`trypact tx explain {order.xid}` explains why."),
     )
 
 
@@ -82,19 +83,19 @@ def from_rpc_error(
     if status == "INVALID_ARGUMENT":
         return Failure(what, details, "Correct the value and try again.", USAGE)
     if status == "NOT_FOUND":
-        fix = "`trypact shop list`, `stock` and `parcels` show the valid numbers."
+        fix = "Check the number; `trypact shop call` shows the methods that list them."
         return Failure(what, details, fix, NOT_FOUND)
     if status == "FAILED_PRECONDITION":
-        fix = "`trypact shop list` shows the orders and their status."
+        fix = "`trypact shop call order.ListOrders` shows the orders and their status."
         if participant == "warehouse":
-            fix = "`trypact shop parcels --state open` lists the parcels that can be packed."
+            fix = "`trypact shop call warehouse.ListShipments` shows the parcels and their state."
         return Failure(what, details, fix)
     if status == "UNAUTHENTICATED":
         return Failure(what, f"{participant} does not accept the operator's key", USE_KEYS)
     if status == "ALREADY_EXISTS":
         return Failure(what, details, "Use another id for other content.", CONFLICT)
     # The response may have been lost after the request took effect.
-    repeat = f"It may have taken effect: repeat it with `--request-id {shlex.quote(request_id)}`."
+    repeat = f"It may have taken effect: repeat it with the request id {request_id!r}."
     if status == "UNAVAILABLE" and _is_of_the_shop(call):
         check = "Check whether the command took effect before you run it again."
         return Failure(what, details, repeat if request_id else check)

@@ -1,38 +1,36 @@
-"""Options that several commands share."""
+"""Options of the commands `place` and `pay`."""
 
 import re
 from collections.abc import Callable
 from typing import Any
 
 import click
+from trypact.ids import new_xid
+
+from trypact_shop.contracts import validation
+from trypact_shop.contracts.errors import Invalid
 
 # Any int64; the shop's services validate the value.
 NUMBER = click.IntRange(-(2**63), 2**63 - 1)
-# The range of ids.
-ID = click.IntRange(1, 2**53 - 1)
-# Order types have 32 bits.
-ORDER_TYPE = click.IntRange(1, 2**31 - 1)
 
 
-class _Hundredths(click.ParamType[int]):
-    """A number with two decimals, such as 5.00, which is 500 in a request."""
+class _Yuan(click.ParamType[int]):
+    """An amount with two decimals, such as 5.00, which is 500 cents in a request."""
 
     name = "amount"
 
-    def __init__(self, what: str) -> None:
-        self._what = what
-
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Return the hundredths."""
+        """Return the cents."""
         if isinstance(value, int):
             return value
         if re.fullmatch(r"[0-9]{1,10}\.[0-9]{2}", value) is None:
-            self.fail(f"{value!r} is not {self._what} with two decimals, such as 5.00", param, ctx)
+            self.fail(
+                f"{value!r} is not an amount in yuan with two decimals, such as 5.00", param, ctx
+            )
         return int(value.replace(".", ""))
 
 
-AMOUNT = _Hundredths("an amount in yuan")
-PERCENT = _Hundredths("a percentage")
+AMOUNT = _Yuan()
 
 
 def output(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -52,11 +50,6 @@ def repeatable(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command `--request-id`; it receives the given idempotency key or a new one."""
 
     def given_or_new(context: click.Context, option: click.Parameter, given: str | None) -> str:
-        from trypact.ids import new_xid
-
-        from trypact_shop.contracts import validation
-        from trypact_shop.contracts.errors import Invalid
-
         if given is None:
             return new_xid()
         try:

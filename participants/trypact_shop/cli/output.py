@@ -11,7 +11,7 @@ _NEVER_CUT = 10_000
 
 
 def word(enum: Any, value: int) -> str:
-    """Return an enum's value without its prefix: COUPON_STATE_FREE is "free"."""
+    """Return an enum's value without its prefix: ORDER_STATUS_PAID is "paid"."""
     prefix = enum.Name(0).removesuffix("UNSPECIFIED")
     return str(enum.Name(value)).removeprefix(prefix).lower()
 
@@ -43,9 +43,7 @@ def _single(field: Any, value: Any) -> Any:
     if field.message_type is not None:
         return plain(value)
     if field.enum_type is not None:
-        number = field.enum_type.values_by_number[value]
-        prefix = field.enum_type.values_by_number[0].name.removesuffix("UNSPECIFIED")
-        return number.name.removeprefix(prefix).lower()
+        return field.enum_type.values_by_number[value].name
     return value
 
 

@@ -1,8 +1,7 @@
-"""Commands about payments: pay, reconcile."""
+"""The command `pay`."""
 
 import threading
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,12 +9,10 @@ from trypact_shop.cli.calls import TIMEOUT_S, call
 from trypact_shop.cli.errors import Failure
 from trypact_shop.cli.options import NUMBER, output
 from trypact_shop.cli.orders import print_order
-from trypact_shop.cli.output import show_json, show_table
-from trypact_shop.contracts.amounts import yuan
+from trypact_shop.contracts.errors import ShopError
+from trypact_shop.gateway import buyer
 from trypact_shop.gateway.faults import CallbackFault
-
-if TYPE_CHECKING:
-    from trypact_shop.v1 import payment_pb2
+from trypact_shop.v1 import order_pb2, payment_pb2
 
 _PAUSE_S = 0.1
 
@@ -39,20 +36,16 @@ _PAUSE_S = 0.1
 @output
 def pay(order_id: int, callback: str, gateway: str, as_json: bool) -> None:
     """Pay the open amount of an order at the sandbox of a payment gateway."""
-    from trypact_shop.contracts.errors import ShopError
-    from trypact_shop.gateway import buyer
-    from trypact_shop.v1 import order_pb2, payment_pb2
-
     what = f"order {order_id} was not paid"
     request = payment_pb2.OpenPaymentRequest(order_id=order_id, gateway=gateway)
-    opened = call("payment", "OpenPayment", request, what)
+    opened = call("payment.OpenPayment", request, what)
     try:
         buyer.pay(opened.url, callback)
     except ShopError as error:
         raise Failure(what, str(error), "See the log of the gateway.") from None
     payment = _wait(opened.payment, what)
     query = order_pb2.GetOrderRequest(order_id=order_id)
-    print_order(call("order", "GetOrder", query, what).order, as_json)
+    print_order(call("order.GetOrder", query, what).order, as_json)
     if payment.status != payment_pb2.PAYMENT_STATUS_ACCEPTED:
         raise Failure(
             what,
@@ -61,55 +54,20 @@ def pay(order_id: int, callback: str, gateway: str, as_json: bool) -> None:
         )
 
 
-@click.command()
-@output
-def reconcile(as_json: bool) -> None:
-    """Compare the recorded payments and refunds with the gateways' bills.
-
-    A payment without a callback is recorded. Other differences need an operator.
-    """
-    from trypact_shop.v1 import payment_pb2
-
-    what = "the payments do not match the bills"
-    answer = call("payment", "Reconcile", payment_pb2.ReconcileRequest(), what)
-    if as_json:
-        show_json(answer)
-    elif answer.differences:
-        rows = [
-            (
-                each.out_trade_no,
-                each.out_request_no,
-                yuan(each.recorded_cents) if each.HasField("recorded_cents") else "missing",
-                yuan(each.billed_cents) if each.HasField("billed_cents") else "missing",
-                "yes" if each.repaired else "no",
-            )
-            for each in answer.differences
-        ]
-        amounts = ("recorded", "bill")
-        show_table(("trade", "refund", *amounts, "repaired"), rows, right=amounts)
-    else:
-        click.echo("all payments and refunds match the bills", err=True)
-    wrong = sum(not each.repaired for each in answer.differences)
-    if wrong:
-        raise Failure(what, f"{wrong} differences", "Compare the rows with the gateway's records.")
-
-
-def _wait(payment: "payment_pb2.Payment", what: str) -> "payment_pb2.Payment":
+def _wait(payment: payment_pb2.Payment, what: str) -> payment_pb2.Payment:
     """Wait until the order has accepted or refused the payment. Raises Failure."""
-    from trypact_shop.v1 import payment_pb2
-
     undecided = (payment_pb2.PAYMENT_STATUS_OPEN, payment_pb2.PAYMENT_STATUS_RECEIVED)
     request = payment_pb2.ListPaymentsRequest(order_id=payment.order_id)
     deadline = time.monotonic() + TIMEOUT_S
     pause = threading.Event()
     while time.monotonic() < deadline:
         found: payment_pb2.Payment
-        for found in call("payment", "ListPayments", request, what).payments:
+        for found in call("payment.ListPayments", request, what).payments:
             if found.pay_id == payment.pay_id and found.status not in undecided:
                 return found
         pause.wait(_PAUSE_S)
     raise Failure(
         what,
         f"payment {payment.pay_id} is not decided after {TIMEOUT_S:.0f} s",
-        f"`trypact shop show {payment.order_id}` shows the order's status.",
+        "`trypact shop call order.ListOrders` shows the order's status.",
     )

@@ -3,7 +3,7 @@
 from sqlalchemy import Engine, case, func, select
 
 from trypact_shop.access import OPERATOR
-from trypact_shop.contracts.errors import Forbidden, NotFound
+from trypact_shop.contracts.errors import Conflict, Forbidden, NotFound
 from trypact_shop.member import accounts, addresses, spending
 from trypact_shop.member.tables import member, points_log, users
 from trypact_shop.runtime.callers import Role, current
@@ -36,6 +36,8 @@ class MemberService(member_pb2_grpc.MemberServiceServicer):
         account = accounts.register(
             self._engine, request.name, request.password, request.user_id, role, request.shop_ids
         )
+        if request.role and (account.role, set(account.shop_ids)) != (role, set(request.shop_ids)):
+            raise Conflict(f"the account {request.name!r} exists with another role or other shops")
         return member_pb2.RegisterResponse(
             user_id=account.user_id, role=_ROLES[account.role], shop_ids=account.shop_ids
         )

@@ -1,7 +1,7 @@
 """`python -m trypact_shop.warehouse`: the warehouse participant as a process.
 
 TRYPACT_SHOP_SHIP_AFTER is the time in seconds after which parcels are packed without an operator;
-if it is not set, only `trypact shop pack` packs them. TRYPACT_SHOP_EXPRESS is the URL that issues
+if it is not set, only calls of PackShipment pack them. TRYPACT_SHOP_EXPRESS is the URL that issues
 parcel numbers; if it is not set, the warehouse generates them.
 """
 

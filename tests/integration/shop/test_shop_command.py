@@ -1,14 +1,17 @@
 """`trypact shop ...` with and without a running shop."""
 
+import io
 import json
 import os
 import shlex
 import shutil
 import signal
 import socket
+import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import httpx
 import psycopg
@@ -17,6 +20,7 @@ from trypact import SyncClient
 from trypact.errors import Unauthenticated
 from trypact_coordinator.cli.main import main
 from trypact_shop import seed
+from trypact_shop.access import OPERATOR, methods_of
 from trypact_shop.cli import processes
 from trypact_shop.cli.errors import CONFLICT
 from trypact_shop.credentials.tokens import TokenIssuer
@@ -29,7 +33,7 @@ from trypact_shop.runtime.endpoints import (
     STOREFRONT_VARIABLE,
     environment_variable,
 )
-from trypact_shop.v1 import balance_pb2, inventory_pb2, order_pb2, payment_pb2
+from trypact_shop.v1 import order_pb2, payment_pb2
 
 from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer
 from tests.integration.shop.conftest import create_database
@@ -43,6 +47,7 @@ LISTENS = (
     STOREFRONT_VARIABLE,
 )
 Run = Callable[..., tuple[int, str, str]]
+Call = Callable[..., Any]
 
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
@@ -52,12 +57,13 @@ pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 def run(
     cluster: ShopCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Run:
-    """Runs `trypact shop WORDS`; returns the exit code, stdout and stderr."""
+    """Runs `trypact shop WORDS`, with a dict as JSON; returns the exit code, stdout and stderr."""
     for variable, endpoint in cluster.environment().items():
         monkeypatch.setenv(variable, endpoint)
 
     def run_it(*words: object) -> tuple[int, str, str]:
-        code = main(["shop", *map(str, words)])
+        texts = [json.dumps(word) if isinstance(word, dict) else str(word) for word in words]
+        code = main(["shop", *texts])
         expected = capsys.readouterr()
         assert "Traceback" not in expected.out + expected.err
         return code, expected.out, expected.err
@@ -66,61 +72,91 @@ def run(
 
 
 @pytest.fixture
+def call(run: Run) -> Call:
+    """Runs `trypact shop call`, which must succeed; returns the response."""
+
+    def call_it(method: str, **fields: object) -> Any:
+        code, out, err = run("call", method, fields)
+        assert code == 0, err
+        return json.loads(out)
+
+    return call_it
+
+
+@pytest.fixture
 def buyer(cluster: ShopCluster) -> Buyer:
     return Buyer(cluster)
 
 
-def test_shop_command_places_shows_and_lists_orders(buyer: Buyer, run: Run) -> None:
+def test_shop_command_places_shows_and_lists_orders(buyer: Buyer, run: Run, call: Call) -> None:
     code, out, _ = run(
         "place", f"{buyer.sku_id}:2", "--buyer", buyer.user_id, "--coupon", buyer.coupon_id
     )
     assert code == 0
     assert "shops 16.00 - coupon 5.00 = price 11.00" in out
     assert "price 11.00 + shipping 0.00 - coins 0.00 - balance 11.00 = to pay 0.00" in out
-    order_id = out.split()[1]
-    assert run("show", order_id) == (0, out, "")
-    code, listed, _ = run("list", "--buyer", buyer.user_id)
-    assert code == 0
-    assert order_id in listed
+    order = call("order.GetOrder", order_id=int(out.split()[1]))["order"]
+    assert (order["status"], order["price_cents"]) == ("ORDER_STATUS_PAID", 1_100)
+    (listed,) = call("order.ListOrders", buyer_user_id=buyer.user_id)["orders"]
+    assert listed["order_id"] == order["order_id"]
 
 
-def test_shop_command_prints_json(buyer: Buyer, run: Run) -> None:
-    words = ("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "1.00", "-o", "json")
+def test_shop_command_prints_json(buyer: Buyer, run: Run, call: Call) -> None:
+    words = ("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "1.00")
     texts = ("--ship-to", "Ada Chen", "138", "Harbour Road 12", "--note", "Ring twice")
-    code, out, _ = run(*words, *texts, "--invoice", "Ada Ltd", "--client", "ios")
+    words += (*texts, "--request-id", f"json-{buyer.number}")
+    assert "ship to Ada Chen, 138, Harbour Road 12\nnote: Ring twice\n" in run(*words)[1]
+    code, out, _ = run(*words, "-o", "json")
     order = json.loads(out)
     assert code == 0
     assert order["expire_time_s"] >= order["create_time_s"] + 1_799
     assert (order["recipient"]["name"], order["buyer_comment"]) == ("Ada Chen", "Ring twice")
-    shown = run("show", order["order_id"])[1]
-    assert "ship to Ada Chen, 138, Harbour Road 12\nnote: Ring twice\n" in shown
-    assert "invoice to Ada Ltd\nplaced with ios\n" in shown
-    number = order["shops"][0]["order_id"]
-    notes = order_pb2.SellerNotes(tags=["gift"], external_id="ERP-9")
-    change = order_pb2.SetSellerNotesRequest(shop_order_id=number, notes=notes)
-    buyer.cluster.order.SetSellerNotes(change, timeout=TIMEOUT)
-    assert "  seller's notes: gift | ERP-9\n" in run("show", number)[1]
-    assert order["status"] == "created"
+    assert order["status"] == "ORDER_STATUS_CREATED"
     assert (order["price_cents"], order["money_paid_cents"]) == (800, 100)
-    code, out, _ = run("stock", buyer.sku_id, "-o", "json")
-    (stock,) = json.loads(out)["stocks"]
+    (stock,) = call("inventory.GetStock", sku_ids=[buyer.sku_id])["stocks"]
     assert (stock["available"], stock["reserved"], stock["total"]) == (9, 1, 10)
-    code, out, _ = run("accounts", buyer.user_id, "-o", "json")
-    assert json.loads(out)["accounts"][0]["money_spent_cents"] == 100
-    code, out, _ = run("coupons", "--owner", buyer.user_id, "-o", "json")
-    assert json.loads(out)["coupons"][0]["state"] == "free"
+    (account,) = call("balance.ListAccounts", user_ids=[buyer.user_id])["accounts"]
+    assert account["money_spent_cents"] == 100
+    coupons = call("coupon.ListCoupons", user_id=buyer.user_id)["coupons"]
+    assert coupons[0]["state"] == "COUPON_STATE_FREE"
 
 
-def test_stock_command_shows_locked_pieces(buyer: Buyer, run: Run) -> None:
-    run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "1.00")
-    buyer.wait_for_local_stock((1, 0, 0))
-    code, out, _ = run("stock", buyer.sku_id, "--of-orders")
-    assert code == 0
-    assert [line.split() for line in out.splitlines() if str(buyer.sku_id) in line] == [
-        [str(buyer.sku_id), "1", "1", "0", "0"]
-    ]
-    code, out, _ = run("stock", buyer.sku_id, "--of-orders", "-o", "json")
-    assert json.loads(out)["stocks"][0]["locked"] == 1
+def test_call_lists_and_reaches_each_method_of_the_operator(run: Run) -> None:
+    listed = dict(line.split(" ", 1) for line in run("call")[1].splitlines())
+    assert len(listed) == len(methods_of(OPERATOR))
+    assert listed["order.CancelOrder"] == "{order_id, reason}"
+    assert "lines: [{sku_id, quantity}], coupon_ids: []" in listed["order.SubmitOrder"]
+    assert "role: ROLE_BUYER|ROLE_SELLER|" in listed["member.Register"]
+    for method in listed.keys() - {"payment.Reconcile"}:
+        code, _, err = run("call", method)
+        # The service answers an empty request, or rejects one of its values.
+        assert code in (0, 2, 4), err
+        assert "was not called" not in err
+
+
+def test_call_ships_an_order_by_packing_its_parcel(buyer: Buyer, call: Call) -> None:
+    order_id = buyer.submit(buyer.request()).order_id
+    query = {"order_id": order_id, "state": "SHIPMENT_STATE_OPEN"}
+    (parcel,) = wait_for(
+        "the parcel is open", lambda: call("warehouse.ListShipments", **query)["shipments"], TIMEOUT
+    )
+
+    call("warehouse.PackShipment", shipment_id=parcel["shipment_id"], parcel_number="SF1")
+
+    def shop_order() -> Any:
+        return call("order.GetOrder", order_id=order_id)["order"]["shops"][0]
+
+    wait_for("it is shipped", lambda: shop_order()["status"] == "ORDER_STATUS_SHIPPED", TIMEOUT)
+    assert shop_order()["parcel"]["parcel_number"] == "SF1"
+
+
+def test_call_fails_when_its_order_is_refused(buyer: Buyer, run: Run, call: Call) -> None:
+    request = {"buyer_user_id": buyer.user_id, "lines": [{"sku_id": buyer.sku_id, "quantity": 11}]}
+    code, out, err = run("call", "order.SubmitOrder", request)
+    assert (code, "inventory refused: out_of_stock" in err) == (1, True)
+    # Reading a refused order is no failure.
+    found = call("order.GetOrder", order_id=json.loads(out)["order"]["order_id"])
+    assert found["order"]["refusal"]["code"] == "out_of_stock"
 
 
 def test_shop_command_explains_a_refused_order(buyer: Buyer, run: Run) -> None:
@@ -130,10 +166,10 @@ def test_shop_command_explains_a_refused_order(buyer: Buyer, run: Run) -> None:
     what, why, todo = err.splitlines()
     assert what.startswith("error: order ")
     assert "inventory refused: out_of_stock: sku" in why
-    assert todo == "  fix: Order fewer pieces; `trypact shop stock` shows what is left."
+    assert todo.startswith("  fix: Order fewer pieces; `trypact shop call inventory.GetStock`")
 
 
-def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run) -> None:
+def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run, call: Call) -> None:
     numbers = []
     for _ in range(2):
         code, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "3.00")
@@ -144,41 +180,29 @@ def test_shop_command_pays_and_cancels_orders(buyer: Buyer, run: Run) -> None:
     out = run("pay", paid)[1]
     assert "  paid  " in out
     assert "= to pay 5.00 (paid)" in out
-    assert "  cancelled  " in run("cancel", cancelled)[1]
-    code, out, err = run("cancel", paid)
-    assert (code, "  paid  " in out) == (1, True)
+    answer = call("order.CancelOrder", order_id=cancelled, reason="ordered twice")
+    assert answer["order"]["status"] == "ORDER_STATUS_CANCELLED"
+    code, out, err = run("call", "order.CancelOrder", {"order_id": paid, "reason": "too late"})
+    assert (code, json.loads(out)["order"]["status"]) == (1, "ORDER_STATUS_PAID")
     assert f"cause: order refused: illegal_cancel: order {paid} is PAID" in err
     code, _, err = run("pay", cancelled)
     assert (code, len(err.splitlines())) == (1, 3)
     assert f"cause: order {cancelled} is CANCELLED; allowed: CREATED" in err
 
 
-def test_shop_command_shows_the_snapshots_of_a_repriced_order(buyer: Buyer, run: Run) -> None:
+def test_shop_command_shows_the_snapshots_of_a_repriced_order(
+    buyer: Buyer, run: Run, call: Call
+) -> None:
     words = ("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "0.00", "-o", "json")
     number = json.loads(run(*words)[1])["shops"][0]["order_id"]
     change = order_pb2.RepriceOrderRequest(
         shop_order_id=number, shop_discount_cents=100, ship_expense_cents=250
     )
     buyer.cluster.order.RepriceOrder(change, timeout=TIMEOUT)
-    code, out, _ = run("show", number)
-    assert (code, "- discount 1.00 = 7.00, shipping 2.50" in out) == (0, True)
-    assert "= to pay 9.50" in out
+    order_id = call("order.GetOrder", order_id=number)["order"]["order_id"]
 
-    _, out, _ = run("show", out.split()[1], "--snapshots")
-    assert [line.split()[0] for line in out.splitlines() if " md5 " in line] == ["version"] * 2
-    assert [line.split()[-1] for line in out.splitlines() if "= to pay" in line] == ["8.00", "9.50"]
-
-
-def test_shop_command_shows_the_parcel_of_a_shipped_order(buyer: Buyer, run: Run) -> None:
-    _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "-o", "json")
-    number = json.loads(out)["shops"][0]["order_id"]
-    change = order_pb2.ShipOrderRequest(
-        shop_order_id=number, express_company="SF Express", parcel_number="SF1"
-    )
-    buyer.cluster.order.ShipOrder(change, timeout=TIMEOUT)
-
-    code, out, _ = run("show", number)
-    assert (code, "  shipped  " in out, "  parcel SF1, SF Express" in out) == (0, True, True)
+    snapshots = call("order.ListOrderSnapshots", order_id=order_id)["snapshots"]
+    assert [each["order"]["pay_amount_cents"] for each in snapshots] == [800, 950]
 
 
 def test_shop_command_reports_a_refunded_payment(buyer: Buyer, run: Run) -> None:
@@ -209,8 +233,8 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
 @pytest.mark.parametrize(
     ("words", "code", "expected"),
     [
-        (("show", 17), 4, "there is no order 17"),
-        (("show", 10**40), 2, "is not in the range"),
+        (("call", "order.GetOrder", {"order_id": 17}), 4, "there is no order 17"),
+        (("call", "order.GetOrder", {"order_id": 10**40}), 2, "out of range"),
         (("place", 123456, "--buyer", USER_IDS[0]), 4, "sku 123456"),
         (("place", 1, "--buyer", 654321), 4, "there is no user 654321"),
         (("place", "tea", "--buyer", 1), 2, "'tea' is neither SKU nor SKU:QUANTITY"),
@@ -221,11 +245,12 @@ def test_shop_command_is_idempotent_by_request_id(buyer: Buyer, run: Run) -> Non
         (("place", 1), 2, "--buyer"),
         (("place", 1, "--buyer", 0), 2, "buyer_user_id: 0 is out of range"),
         (("place", 1, "--buyer", 1, "--request-id", "é"), 2, "visible ASCII"),
-        (("list", "--limit", 0), 2, "--limit"),
-        (("stock", "0"), 2, "0 is not in the range"),
-        (("save-shop", 1, "--name", "x", "--commission", 5), 2, "'5' is not a percentage with two"),
-        (("deposit", 1, "1.005"), 2, "'1.005' is not an amount in yuan with two decimals"),
-        (("issue-coupon", 1, "--owner", 1, "--worth", "0.00"), 2, "0.01 to 10000000000.00 yuan"),
+        (("call", "order.GetOrder", {"order": 17}), 2, 'no field named "order"'),
+        (("call", "order.GetOrder", "17"), 2, "Pass a JSON object with {order_id}"),
+        (("call", "order.GetOrder", "{"), 2, "Pass a JSON object with {order_id}"),
+        (("call", "order.ListOrders", {"status": "paid"}), 2, "|ORDER_STATUS_PAID|"),
+        (("call", "balance.Deposit", {"user_id": 1, "money_cents": 1.5}), 2, "integer: 1.5"),
+        (("call", "order.PayOrder"), 2, "the operator has no such method"),
         (("sell",), 2, "No such command"),
     ],
 )
@@ -239,123 +264,119 @@ def test_shop_command_prints_error_cause_and_fix(
     assert out == ""
 
 
-def test_shop_command_adds_the_account_of_a_seller(run: Run) -> None:
-    words = ("add-user", "new seller", "--role", "seller", "--password", "long enough")
-    code, _, err = run(*words)
+def test_call_reads_the_account_of_a_seller_from_stdin(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def register(*shop_ids: int) -> tuple[int, str, str]:
+        seller = {"name": "new seller", "role": "ROLE_SELLER", "password": "long enough"}
+        body = json.dumps(seller | {"shop_ids": shop_ids}).encode()
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(body)))
+        return run("call", "member.Register", "-")
+
+    code, _, err = register()
     assert (code, "shop_ids: 0 shops; allowed: the shops of a seller" in err) == (2, True)
-    code, _, err = run(*words, "--shop", 11)
-    assert (code, "can sign in as new seller" in err) == (0, True)
-    assert run(*words, "--shop", 12)[0] == 5
+    code, out, _ = register(11)
+    assert (code, json.loads(out)["shop_ids"]) == (0, [11])
+    assert register(11) == (0, out, "")
+    assert register(12)[0] == CONFLICT
 
 
-def test_shop_command_saves_and_lists_shops(run: Run) -> None:
-    terms = ("--shipping", "6.50", "--free-from", "200.00", "--commission", "2.50")
-    assert run("save-shop", 9001, "--name", "Cups", *terms)[0] == 0
-    assert run("save-shop", 9001, "--name", "Cups & Pots")[0] == 0
-    assert "a new shop needs a name" in run("save-shop", 9002, *terms)[2]
-    code, out, _ = run("shops")
-    assert code == 0
-    (row,) = (line for line in out.splitlines() if line.startswith("9001"))
-    assert row.split() == ["9001", "Cups", "&", "Pots", "6.50", "200.00", "2.5", "%"]
-    assert '"free_from_cents": 20000' in run("shops", "-o", "json")[1]
+def test_call_accepts_a_shop_as_it_has_printed_it(call: Call) -> None:
+    call("inventory.SaveShop", shop={"shop_id": 9001, "shop_name": "Cups", "commission_bp": 250})
+    (shop,) = call("inventory.GetShops", shop_ids=[9001])["shops"]
+    call("inventory.SaveShop", shop=shop | {"shop_name": "Cups & Pots"})
+    (shop,) = call("inventory.GetShops", shop_ids=[9001])["shops"]
+    assert (shop["shop_name"], shop["commission_bp"]) == ("Cups & Pots", 250)
 
 
 def test_deposit_is_added_once_for_each_request_id(buyer: Buyer, run: Run) -> None:
+    def deposit(cents: int, **fields: str) -> tuple[int, str, str]:
+        return run(
+            "call", "balance.Deposit", {"user_id": buyer.user_id, "money_cents": cents} | fields
+        )
+
     request_id = f"deposit-{buyer.number}".ljust(64, "x")
     for _ in range(2):
-        assert run("deposit", buyer.user_id, "5.00", "--request-id", request_id)[0] == 0
-        assert run("deposit", buyer.user_id, "0.01")[0] == 0
+        assert deposit(500, request_id=request_id)[0] == 0
+        generated = deposit(1)[2].removeprefix("request_id: ").strip()
+        assert deposit(1, request_id=generated)[0] == 0
 
-    code, _, err = run("deposit", buyer.user_id, "6.00", "--request-id", request_id)
+    code, _, err = deposit(600, request_id=request_id)
     assert (code, "applied before, with other values" in err) == (CONFLICT, True)
     for invalid in (request_id + "x", "", " ", "a\nb", "\udcff"):
-        assert run("deposit", buyer.user_id, "6.00", "--request-id", invalid)[0] == 2
-    query = balance_pb2.ListAccountsRequest(user_ids=[buyer.user_id])
-    (account,) = buyer.cluster.balance.ListAccounts(query, timeout=TIMEOUT).accounts
-    assert account.money_available_cents == 10_502
+        assert deposit(600, request_id=invalid)[0] == 2
+    assert buyer.money() == (10_502, 0, 0)
 
 
-def test_add_stock_is_applied_once_for_each_request_id(buyer: Buyer, run: Run) -> None:
-    words = ("add-stock", buyer.sku_id, "--request-id", f"stock-{buyer.number}", "--price")
-    assert run(*words, "7.00", 5)[0] == 0
-    assert run("add-stock", buyer.sku_id, 0, "--price", "9.00")[0] == 0
+def test_add_stock_is_applied_once_for_each_request_id(buyer: Buyer, run: Run, call: Call) -> None:
+    (goods,) = call("inventory.GetGoods", sku_ids=[buyer.sku_id])["goods"]
 
-    assert run(*words, "7.00", 5)[0] == 0
-    assert run(*words, "7.00", 6)[0] == run(*words, "1.00", 5)[0] == CONFLICT
+    def add(cents: int, quantity: int, request_id: str = f"stock-{buyer.number}") -> int:
+        request = {"goods": goods | {"price_cents": cents}, "warehouse_id": 1, "quantity": quantity}
+        return run("call", "inventory.AddStock", request | {"request_id": request_id})[0]
+
+    assert add(700, 5) == 0
+    assert add(600, 0, f"price-{buyer.number}") == 0
+
+    assert add(700, 5) == 0
+    assert add(700, 6) == add(100, 5) == CONFLICT
 
     buyer.wait_for_stock((15, 0, 0))
-    query = inventory_pb2.GetGoodsRequest(sku_ids=[buyer.sku_id])
-    assert buyer.cluster.inventory.GetGoods(query, timeout=TIMEOUT).goods[0].price_cents == 900
+    assert call("inventory.GetGoods", sku_ids=[buyer.sku_id])["goods"][0]["price_cents"] == 600
 
 
 def test_deposit_without_a_response_shows_its_request_id(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(environment_variable("balance"), "127.0.0.1:1")
-    _, _, err = run("deposit", 1, "5.00", "--request-id", "a b")
-    assert "repeat it with `--request-id 'a b'`" in err
-    assert "--request-id" not in run("accounts")[2]
+    _, _, err = run("call", "balance.Deposit", {"user_id": 1, "coins": 5, "request_id": "a b"})
+    assert "repeat it with the request id 'a b'" in err
+    assert "request id" not in run("call", "balance.ListAccounts")[2]
 
 
-def test_add_stock_keeps_the_values_of_omitted_options(buyer: Buyer, run: Run) -> None:
-    sku_id, inventory = 83_000 + buyer.number, buyer.cluster.inventory
-    code, _, err = run("add-stock", sku_id, 5, "--name", "cup")
-    assert (code, "a new sku needs a name, a price and a shop" in err) == (2, True)
-    goods = inventory_pb2.Goods(
-        sku_id=sku_id,
-        shop_id=7,
-        goods_name="cup",
-        goods_desc="blue",
-        image="cup",
-        order_type=2,
-        list_price_cents=300,
-        price_cents=200,
-    )
-    inventory.AddStock(inventory_pb2.AddStockRequest(goods=goods, warehouse_id=1), timeout=TIMEOUT)
-
-    query = inventory_pb2.GetGoodsRequest(sku_ids=[sku_id])
-    for options, prices in (
-        ((), (200, 300)),
-        (("--price", "1.50"), (150, 150)),
-        (("--list-price", "4.00"), (150, 400)),
-    ):
-        assert run("add-stock", sku_id, 5, *options)[0] == 0
-        goods.price_cents, goods.list_price_cents = prices
-        assert inventory.GetGoods(query, timeout=TIMEOUT).goods == [goods]
+def _goods(sku_id: int, name: str, cents: int) -> dict[str, object]:
+    prices = {"price_cents": cents, "list_price_cents": cents}
+    return {"sku_id": sku_id, "shop_id": 1, "goods_name": name} | prices
 
 
-def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run) -> None:
+def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run, call: Call) -> None:
     number = 80_000 + buyer.number
     seed.register(buyer.cluster.channels["member"], seed.Buyer(number, 0, ()))
-    assert run("add-stock", number, 5, "--name", "cup", "--price", "1.00", "--shop", 1)[0] == 0
-    assert run("deposit", number, "10.00", "--coins", 5)[0] == 0
-    assert run("issue-coupon", number, "--owner", number, "--worth", "0.30")[0] == 0
-    assert run("issue-coupon", number, "--owner", number, "--worth", "0.31")[0] == 5
-    old = ("issue-coupon", number + 1_000, "--owner", number, "--worth", "0.30")
-    assert run(*old, "--expires", "2020-02-29")[0] == 0
+    call("inventory.AddStock", goods=_goods(number, "cup", 100), warehouse_id=1, quantity=5)
+    call("balance.Deposit", user_id=number, money_cents=1_000, coins=5)
+    coupon = {"coupon_id": number, "user_id": number, "coupon_price_cents": 30}
+    call("coupon.IssueCoupon", **coupon)
+    assert run("call", "coupon.IssueCoupon", coupon | {"coupon_price_cents": 31})[0] == CONFLICT
+    code, _, err = run("call", "coupon.IssueCoupon", coupon | {"coupon_price_cents": 0})
+    assert (code, "0.01 to 10000000000.00 yuan" in err) == (2, True)
+    # It has expired on 2020-02-29.
+    call(
+        "coupon.IssueCoupon", **coupon | {"coupon_id": number + 1_000}, expire_time_s=1_582_934_400
+    )
     code, _, err = run("place", f"{number}:5", "--buyer", number, "--coupon", number + 1_000)
     assert code == 1
     assert f"coupon_expired: coupon {number + 1_000} has expired" in err
     assert run("place", f"{number}:5", "--buyer", number, "--coupon", number)[0] == 0
-    assert run("block", number, "--reason", "enough")[0] == 0
+    call("order.BlockBuyer", user_id=number, reason="enough")
     code, _, err = run("place", f"{number}:1", "--buyer", number)
     assert code == 1
     assert "refused" in err
 
 
-def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run) -> None:
-    words = ("--name", "Top-up", "--deliver", "supplier.recharge", "--final", "--extra", "Phone")
-    assert run("register-type", 600, *words)[0] == 0
-    assert run("register-type", 1, *words)[0] == 2
-    assert run("register-type", 2**31, *words)[0] == 2
-    listed = run("order-types")[1].splitlines()
-    assert [line.split()[:2] for line in listed[1:]][:1] == [["1", "Goods"]]
-    assert any("600   Top-up" in line for line in listed)
-    code, _, err = run("register-type", 601, "--name", "Typo", "--deliver", "supplier.recharg")
+def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run, call: Call) -> None:
+    def register(number: int, action: str = "supplier.recharge") -> tuple[int, str, str]:
+        business = {"type": number, "name": "Top-up", "deliver": action, "is_final": True}
+        business |= {"delivery": "DELIVERY_DIRECT", "extra_name": "Phone"}
+        return run("call", "order.RegisterOrderBusiness", {"business": business})
+
+    assert [register(number)[0] for number in (600, 1, 2**31)] == [0, 2, 2]
+    names = {each["type"]: each["name"] for each in call("order.ListOrderBusinesses")["businesses"]}
+    assert (names[1], names[600]) == ("Goods", "Top-up")
+    code, _, err = register(601, "supplier.recharg")
     assert (code, "needs the action supplier.recharg" in err) == (1, True)
     sku_id = 81_000 + buyer.number
-    goods = ("--name", "credit", "--price", "5.00", "--shop", 1, "--type", 600)
-    assert run("add-stock", sku_id, 0, *goods)[0] == 0
+    goods = _goods(sku_id, "credit", 500) | {"order_type": 600}
+    call("inventory.AddStock", goods=goods, warehouse_id=1)
 
     code, _, err = run("place", sku_id, "--buyer", buyer.user_id)
     assert (code, "extra: Phone is missing" in err) == (2, True)
@@ -366,11 +387,20 @@ def test_shop_command_sells_goods_of_a_new_order_type(buyer: Buyer, run: Run) ->
     assert (code, "  received  " in out, "Top-up  13800000001" in out) == (0, True, True)
 
 
-def test_shop_command_reconciles_payments(buyer: Buyer, run: Run) -> None:
+def test_shop_command_reconciles_payments(buyer: Buyer, run: Run, call: Call) -> None:
     _, out, _ = run("place", buyer.sku_id, "--buyer", buyer.user_id, "--balance", "0.00")
     assert run("pay", out.split()[1])[0] == 0
 
-    assert run("reconcile") == (0, "", "all payments and refunds match the bills\n")
+    assert call("payment.Reconcile") == {"differences": []}
+
+    change = "UPDATE pay_flow SET amount_cents = amount_cents + ? WHERE pay_id = ?"
+    (payment,) = call("payment.ListPayments", order_id=out.split()[1])["payments"]
+    file = buyer.cluster.children.folder / "payment.db"
+    with closing(sqlite3.connect(file, TIMEOUT, isolation_level=None)) as database:
+        database.execute(change, (1, payment["pay_id"]))
+        code, out, _ = run("call", "payment.Reconcile")
+        database.execute(change, (-1, payment["pay_id"]))
+    assert (code, [each["repaired"] for each in json.loads(out)["differences"]]) == (1, [False])
 
 
 def test_shop_seed_creates_buyable_goods(run: Run) -> None:
@@ -385,7 +415,7 @@ def test_shop_command_reports_unavailable_services(
 ) -> None:
     for name in ENDPOINTS:
         monkeypatch.setenv(environment_variable(name), "127.0.0.1:1")
-    for words in (("list",), ("stock",), ("accounts",), ("coupons",), ("seed",)):
+    for words in (("call", "order.ListOrders"), ("place", 1, "--buyer", 1), ("pay", 1), ("seed",)):
         code, out, err = run(*words)
         assert (code, out) == (1, "")
         assert len(err.splitlines()) == 3
@@ -427,7 +457,7 @@ def test_shop_up_names_the_service_whose_address_is_in_use(
 
 
 def test_shop_commands_lead_a_return_through_its_review(
-    run: Run, cluster: ShopCluster, buyer: Buyer
+    run: Run, cluster: ShopCluster, buyer: Buyer, call: Call
 ) -> None:
     order = buyer.submit(buyer.request())
     shop_order_id = order.shops[0].order_id
@@ -435,17 +465,25 @@ def test_shop_commands_lead_a_return_through_its_review(
         shop_order_id=shop_order_id, express_company="SF", parcel_number="SF1"
     )
     cluster.order.ShipOrder(ship, timeout=TIMEOUT)
-    number = run("return", shop_order_id, "--reason", "damaged")[1].splitlines()[1].split()[0]
-    code, _, err = run("answer-return", number, "agree", "--unsellable")
+    applied = call(
+        "return.ApplyForReturn", shop_order_id=shop_order_id, reason="RETURN_REASON_DAMAGED"
+    )
+    number = applied["return_request"]["return_id"]
+
+    def answer(step: str, **fields: object) -> tuple[int, str, str]:
+        return run("call", "return.ChangeReturn", {"return_id": number, "step": step} | fields)
+
+    code, _, err = answer("RETURN_STEP_AGREE", is_unsellable=True)
     assert (code != 0, "this step writes no document" in err) == (True, True)
-    run("answer-return", number, "agree")
-    run("answer-return", number, "send_back", "--carrier", "SF", "--number", "SF2")
-    assert "in_review" in run("answer-return", number, "receive")[1]
+    answer("RETURN_STEP_AGREE")
+    answer("RETURN_STEP_SEND_BACK", parcel={"express_company": "SF", "parcel_number": "SF2"})
+    assert "RETURN_STATE_IN_REVIEW" in answer("RETURN_STEP_RECEIVE")[1]
     assert (buyer.stock(), buyer.money()) == ((8, 0, 0), (8_900, 0, 1_100))
 
-    run("answer-return", number, "agree")
+    answer("RETURN_STEP_AGREE")
 
-    wait_for("the return is refunded", lambda: "refunded" in run("returns", order.order_id)[1], 60)
+    listing = ("call", "return.ListReturns", {"order_id": order.order_id})
+    wait_for("the return is refunded", lambda: "RETURN_STATE_REFUNDED" in run(*listing)[1], 60)
     buyer.wait_for_stock((10, 0, 0))
     wait_for("the money is back", lambda: buyer.money() == (10_000, 0, 0), TIMEOUT)
 
@@ -582,7 +620,7 @@ def test_shop_command_explains_missing_and_foreign_keys(
 ) -> None:
     for folder, cause in ((tmp_path, "cannot be read"), (credentials(), "does not accept")):
         monkeypatch.setenv("TRYPACT_SHOP_CREDENTIALS", str(folder))
-        code, _, err = run("deposit", 1, "5.00")
+        code, _, err = run("call", "balance.ListAccounts")
         assert (code, cause in err, "TRYPACT_SHOP_CREDENTIALS" in err) == (1, True, True)
 
 

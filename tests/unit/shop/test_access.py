@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trypact_shop
 from trypact_shop import seed
-from trypact_shop.access import OPERATOR, RIGHTS, STOREFRONT, methods_of
+from trypact_shop.access import RIGHTS, STOREFRONT, methods_of
 from trypact_shop.contracts.business import STOCK
 from trypact_shop.credentials import token_path, write_secret
 from trypact_shop.credentials.keys import METADATA_KEY, load_keys, write_keys
@@ -22,9 +22,6 @@ STEPS = {
     "sale.release(": ("release",),
     "self.take_back": ("take_back",),
 }
-# Only the demo calls these, to fill carts and to check the invariants.
-FOR_THE_DEMO = {"SetCartItem", "GetBalanceTotals", "GetOrderTotals", "GetPointsTotals"}
-FOR_THE_DEMO |= {"GetSentTotals"}
 
 
 def all_methods() -> dict[str, str]:
@@ -89,13 +86,10 @@ def test_rights_have_exactly_the_scopes_that_a_service_uses(service: str) -> Non
     assert set(RIGHTS[service].scopes.split()) == used_scopes(service)
 
 
-@pytest.mark.parametrize("caller", [*ENDPOINTS, STOREFRONT, OPERATOR])
+# The operator is not listed, because `trypact shop call` takes its methods from the table.
+@pytest.mark.parametrize("caller", [*ENDPOINTS, STOREFRONT])
 def test_rights_have_exactly_the_methods_that_a_caller_uses(caller: str) -> None:
-    if caller == OPERATOR:
-        code = code_of("cli") + (SHOP / "seed.py").read_text()
-        used = {*re.findall(r'[."]([A-Z]\w+)(?:\(|",)', code), *FOR_THE_DEMO}
-    else:
-        used = set(re.findall(r"\.([A-Z]\w+)\(", code_of(caller)))
+    used = set(re.findall(r"\.([A-Z]\w+)\(", code_of(caller)))
 
     assert methods_of(caller) == {name for name in all_methods() if name.partition(".")[2] in used}
 
