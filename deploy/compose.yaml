@@ -187,7 +187,7 @@ services:
   order:
     <<: *participant
     networks: [shop, redis, events]
-    entrypoint: [python, -m, trypact_shop.order]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, order]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/order/token
@@ -199,7 +199,7 @@ services:
 
   inventory:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.inventory]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, inventory]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/inventory/token
@@ -210,7 +210,7 @@ services:
 
   coupon:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.coupon]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, coupon]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/coupon/token
@@ -220,7 +220,7 @@ services:
 
   balance:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.balance]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, balance]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/balance/token
@@ -231,7 +231,7 @@ services:
   member:
     <<: *participant
     networks: [shop, events]
-    entrypoint: [python, -m, trypact_shop.member]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, member]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/member/token
@@ -242,7 +242,7 @@ services:
 
   notification:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.notification]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, notification]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/notification/token
@@ -254,7 +254,7 @@ services:
 
   payment:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.payment]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, payment]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/payment/token
@@ -284,7 +284,7 @@ services:
   checkout:
     <<: *participant
     networks: [shop, redis]
-    entrypoint: [python, -m, trypact_shop.checkout]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, checkout]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/checkout/token
@@ -294,7 +294,7 @@ services:
 
   dispatch:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.dispatch]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, dispatch]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/dispatch/token
@@ -305,7 +305,7 @@ services:
 
   warehouse:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.warehouse]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, warehouse]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/warehouse/token
@@ -317,7 +317,7 @@ services:
 
   supplier:
     <<: *participant
-    entrypoint: [python, -m, trypact_shop.supplier]
+    entrypoint: [python, -m, trypact_shop.runtime.serve, supplier]
     environment:
       <<: *addresses
       TRYPACT_TOKEN_FILE: /run/credentials/supplier/token

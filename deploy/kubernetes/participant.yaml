@@ -33,7 +33,7 @@ spec:
         - name: inventory
           image: trypact:0.1.0
           imagePullPolicy: IfNotPresent
-          command: [python, -m, trypact_shop.inventory]
+          command: [python, -m, trypact_shop.runtime.serve, inventory]
           env:
             - {name: TRYPACT_SERVER, value: "trypact:7000"}
             - {name: TRYPACT_TOKEN_FILE, value: /run/credentials/inventory/token}

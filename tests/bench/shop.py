@@ -91,7 +91,7 @@ def start_participants(
             database = redis
         elif kind == "postgresql":
             database = stack.enter_context(processes.journal(kind))
-        command = [sys.executable, "-m", f"trypact_shop.{name}", "--database", database]
+        command = [sys.executable, "-m", "trypact_shop.runtime.serve", name, "--database", database]
         command += ["--coordinator", coordinator, "--listen", "127.0.0.1:0"]
         participants[name] = ServerProcess(command, environment)
         stack.callback(participants[name].kill)

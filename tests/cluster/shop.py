@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from trypact_shop import seed
-from trypact_shop.credentials.tokens import TokenIssuer
+from trypact_shop.cli.credentials import write_credentials
 from trypact_shop.demo import invariants
 from trypact_shop.demo.cluster import DemoFailed, ShopCluster, wait_for
 from trypact_shop.demo.orders import (
@@ -28,33 +28,6 @@ from tests.cluster.load import Load
 
 # Orders of all kinds, some of which are refused; they are repeated with other ids.
 _PLANNED = 240
-
-
-class _Running:
-    """A coordinator that does not have to be started."""
-
-    def start(self) -> None:
-        pass
-
-
-class _Services(ShopCluster):
-    """The services of the shop, with coordinators that run already."""
-
-    def __init__(
-        self, children: Children, folder: Path, coordinators: str, database_of: Callable[[str], str]
-    ) -> None:
-        self._coordinators = coordinators
-        super().__init__(children, folder, database_of)
-
-    @property
-    def server(self) -> str:
-        return self._coordinators
-
-    def _require_tokens(self, issuer: TokenIssuer) -> None:
-        """Do nothing: the other clients of these coordinators have no tokens."""
-
-    def _add_coordinator(self, listen: str, console: str) -> Any:
-        return _Running()
 
 
 class ShopOrders(Load):
@@ -87,9 +60,7 @@ class ShopOrders(Load):
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         with Children(self._folder) as children:
-            self._services = _Services(
-                children, self._folder, self._coordinators, self._database_of
-            )
+            self._services = ShopCluster(children, self._database_of, server=self._coordinators)
             try:
                 await asyncio.to_thread(self._open)
                 yield
@@ -99,6 +70,8 @@ class ShopOrders(Load):
 
     def _open(self) -> None:
         services = self._services
+        # Tokens stay optional, because the other clients of these coordinators have none.
+        write_credentials(self._coordinators, services.children.credentials)
         services.open()
         seed.stock_goods(services.channels["inventory"])
         for buyer in buyers_of(self.buyers):

@@ -77,11 +77,11 @@ def test_compose_coordinator_has_valid_settings(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(PARTICIPANTS))
 def test_compose_participant_has_valid_settings(name: str) -> None:
     service = services()[name]
-    python, option, module = service["entrypoint"]
+    python, option, module, served = service["entrypoint"]
     environment = service["environment"]
 
-    assert (python, option) == ("python", "-m")
-    assert importlib.util.find_spec(f"{module}.__main__")
+    assert (python, option, served) == ("python", "-m", name)
+    assert importlib.util.find_spec(module)
     assert environment["TRYPACT_SHOP_ADVERTISE"] == f"dns:///{name}:7000"
     database = "redis://redis/0" if name == "checkout" else f"/shop_{name}"
     assert environment["TRYPACT_SHOP_DATABASE"].endswith(database)

@@ -194,21 +194,21 @@ async def test_sample_application_page_commands_print_shown_output(sandbox: Sand
         b.text.splitlines() for b in page["Stop a participant"]
     )
     stop, cont = (["pkill", f"-{name}", "-P", str(shop.pid), "-f"] for name in ("STOP", "CONT"))
-    assert suspend[0] == f"{stop[0]} {stop[1]} -f trypact_shop.balance"
-    assert resume[0] == f"{cont[0]} {cont[1]} -f trypact_shop.balance"
-    await asyncio.to_thread(subprocess.run, [*stop, "trypact_shop.balance"], check=True)
+    assert suspend[0] == f"{stop[0]} {stop[1]} -f 'trypact_shop.runtime.serve balance'"
+    assert resume[0] == f"{cont[0]} {cont[1]} -f 'trypact_shop.runtime.serve balance'"
+    await asyncio.to_thread(subprocess.run, [*stop, "runtime.serve balance"], check=True)
     placed = asyncio.create_task(asyncio.to_thread(sandbox.run_unchecked, suspend[1]))
     await asyncio.to_thread(sandbox.run_until, explain[0], "balance")
-    await asyncio.to_thread(subprocess.run, [*cont, "trypact_shop.balance"], check=True)
+    await asyncio.to_thread(subprocess.run, [*cont, "runtime.serve balance"], check=True)
     await placed
     assert '"money_frozen_cents": 0,' in sandbox.run(accounts[0])
-    assert kill == ["pkill -9 -f trypact_shop.balance"]
-    kill_child = ["pkill", "-9", "-P", str(shop.pid), "-f", "trypact_shop.balance"]
+    assert kill == ["pkill -9 -f 'trypact_shop.runtime.serve balance'"]
+    kill_child = ["pkill", "-9", "-P", str(shop.pid), "-f", "runtime.serve balance"]
     await asyncio.to_thread(subprocess.run, kill_child, check=True)
     message = await asyncio.to_thread(
         shop.wait_for, r"balance was killed .*; restart it with: (.*)"
     )
-    assert "-m trypact_shop.balance --coordinator" in message[1]
+    assert "-m trypact_shop.runtime.serve balance --coordinator" in message[1]
     ports.close()
 
 

@@ -53,7 +53,7 @@ def open_databases(folder: Path, **urls: str) -> Iterator[dict[str, Database]]:
     with ExitStack() as stack:
         opened = {}
         for name in PARTICIPANTS:
-            service = import_module(f"trypact_shop.{name}.__main__").service()
+            service = import_module(f"trypact_shop.{name}.process").service()
             url = urls.get(name, f"sqlite:///{folder / name}.db")
             engine, fence = stack.enter_context(service.storage.open(url))
             if name not in urls:

@@ -2,54 +2,50 @@
 
 import os
 import shlex
+import signal
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
+from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+import grpc
+import trypact
 from click.core import ParameterSource
 
+from trypact_shop import seed as seeds
 from trypact_shop.access import OPERATOR
 from trypact_shop.cli.calls import connected
+from trypact_shop.cli.control import launch_with_control
 from trypact_shop.cli.credentials import OPEN_WARNING, write_credentials
 from trypact_shop.cli.errors import Failure
 from trypact_shop.credentials import FOLDER, FOLDER_VARIABLE, token_path
+from trypact_shop.demo.cluster import LISTENERS, ShopCluster
+from trypact_shop.demo.processes import Child, ChildFailed, Children
 from trypact_shop.runtime.endpoints import (
     CONSOLE,
     CONSOLE_VARIABLE,
     COORDINATOR,
-    COORDINATOR_VARIABLE,
+    ENDPOINTS,
     EVENTS_VARIABLE,
     GATEWAY,
-    GATEWAY_URL,
-    GATEWAY_VARIABLE,
+    GATEWAY_LISTEN_VARIABLE,
     HOSTS_VARIABLE,
     HTTPS_VARIABLE,
-    KEYS,
-    KEYS_VARIABLE,
     PAYMENT_HTTP,
     PAYMENT_HTTP_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
-    REDIS,
-    REDIS_VARIABLE,
     STOREFRONT,
     STOREFRONT_VARIABLE,
-    WECHAT_URL,
-    WECHAT_VARIABLE,
+    database_variable,
     endpoint_of,
     environment_variable,
 )
-from trypact_shop.runtime.options import databases_option
-
-if TYPE_CHECKING:
-    import grpc
-
-    from trypact_shop.demo.processes import Child, Children
+from trypact_shop.runtime.options import coordinator_option, databases_option
 
 # The processes with web pages.
 _PAGES = {"shop": "storefront", "gateway": "gateway"}
-_GATEWAY_LISTEN_VARIABLE = "TRYPACT_SHOP_GATEWAY_LISTEN"
 # How long `up` looks for the coordinator, in seconds.
 _COORDINATOR_TIMEOUT_S = 2.0
 # The gateway repeats a callback after 2 s instead of 4 minutes.
@@ -61,18 +57,12 @@ _QUERY_INTERVAL_S = "5"
 _PER_PROCESS = {
     "TRYPACT_SHOP_DATABASE": "Use --database NAME=URL for each participant.",
     "TRYPACT_SHOP_LISTEN": "Use TRYPACT_SHOP_ORDER=HOST:PORT and so on.",
-    "TRYPACT_SHOP_ADVERTISE": "Start each participant with `python -m trypact_shop.NAME`.",
+    "TRYPACT_SHOP_ADVERTISE": "Run `python -m trypact_shop.runtime.serve NAME` for each service.",
 }
 
 
 @click.command()
-@click.option(
-    "--coordinator",
-    envvar=COORDINATOR_VARIABLE,
-    default=COORDINATOR,
-    show_default=True,
-    help="Address of the coordinator.",
-)
+@coordinator_option
 @click.option(
     "--data",
     type=click.Path(file_okay=False),
@@ -82,7 +72,7 @@ _PER_PROCESS = {
 )
 @click.option(
     "--gateway",
-    envvar=_GATEWAY_LISTEN_VARIABLE,
+    envvar=GATEWAY_LISTEN_VARIABLE,
     default=GATEWAY,
     show_default=True,
     help="Address for the sandbox of the payment gateway.",
@@ -127,45 +117,44 @@ def up(
     If a process ends, all other processes keep running, and the command that restarts it is
     printed. On a loopback address, the platform's pages can stop and start services.
     """
-    import signal
-
-    from trypact_shop.demo.processes import ChildFailed, Children
-
     credentials = Path(os.environ.get(FOLDER_VARIABLE) or Path(data) / "credentials")
     # For the services, and for the calls that add the sample data.
     os.environ[FOLDER_VARIABLE] = str(credentials)
     settings = _settings() | ({EVENTS_VARIABLE: events} if events else {})
+    settings |= {environment_variable(name): endpoint_of(name) for name in ENDPOINTS}
+    settings |= {
+        STOREFRONT_VARIABLE: storefront,
+        GATEWAY_LISTEN_VARIABLE: gateway,
+        PAYMENT_HTTP_VARIABLE: payment_http,
+    }
+    # Removed from the settings, so that each URL reaches only the process of its participant.
+    urls = {name: settings.pop(database_variable(name), "") for name in ENDPOINTS} | dict(databases)
     source = click.get_current_context().get_parameter_source("coordinator")
     has_coordinator = source is not ParameterSource.DEFAULT or _is_open(coordinator)
     if has_coordinator:
         _require_coordinator(coordinator)
+    _require_free(settings)
 
-    _require_free(storefront, gateway, payment_http)
-
-    def interrupted(number: int, frame: object) -> None:
-        raise KeyboardInterrupt
-
-    signal.signal(signal.SIGTERM, interrupted)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     click.echo("starting the shop", err=True)
     with Children(Path(data), credentials) as children:
         try:
             access = _prepare_coordinator(children, coordinator, is_own=not has_coordinator)
-            environment = _start(
-                children, coordinator, gateway, payment_http, storefront, settings, dict(databases)
-            )
+            cluster = _start(children, coordinator, settings, urls)
         except ChildFailed as error:
             raise Failure(
                 "the shop did not start",
                 str(error).splitlines()[0],
                 "The end of the log has the details.",
             ) from None
-        _announce(children, access, environment.get(CONSOLE_VARIABLE))
+        _announce(cluster, access)
         try:
             while True:
-                name = children.wait_any()
-                click.echo(_exit_message(children.all[name], name, environment), err=True)
+                ended = children.all[children.wait_any()]
+                click.echo(_exit_message(ended, cluster.environment()), err=True)
         except KeyboardInterrupt:
             click.echo("stopping", err=True)
+        cluster.close()
 
 
 def _settings() -> dict[str, str]:
@@ -179,7 +168,7 @@ def _settings() -> dict[str, str]:
     return {name: text for name, text in os.environ.items() if name.startswith(shared)}
 
 
-def _prepare_coordinator(children: "Children", address: str, *, is_own: bool) -> str:
+def _prepare_coordinator(children: Children, address: str, *, is_own: bool) -> str:
     """Start the shop's own coordinator, and write the credentials; return a note on its access.
 
     Another coordinator is never made to require tokens, because it may have other clients.
@@ -197,87 +186,60 @@ def _prepare_coordinator(children: "Children", address: str, *, is_own: bool) ->
     )
 
 
-def _announce(children: "Children", access: str, console_url: str | None) -> None:
+def _announce(cluster: ShopCluster, access: str) -> None:
     """Add sample data to an empty shop; print the processes, the accounts and the web pages."""
-    from trypact_shop import seed as seeds
-
+    children = cluster.children
     for name, child in children.all.items():
         click.echo(f"{name:<13} {child.endpoint}  log {child.log}", err=True)
-    with _channel("inventory", children.endpoint_of("inventory")) as inventory:
+    with _channel("inventory", cluster.endpoints["inventory"]) as inventory:
         is_empty = not seeds.has_goods(inventory)
     if is_empty:
-        _seed(_BUYERS, children.endpoint_of)
+        _seed(_BUYERS, lambda name: cluster.endpoints[name])
     _print_accounts(_BUYERS)
     if children.credentials != Path(FOLDER):
         setting = f"{FOLDER_VARIABLE}={shlex.quote(str(children.credentials))}"
         click.echo(f"Other commands of the shop need: export {setting}", err=True)
     click.echo(access, err=True)
     pages = [f"{name} http://{children.all[at].endpoint}" for name, at in _PAGES.items()]
-    if console_url:
+    if console_url := cluster.environment().get(CONSOLE_VARIABLE):
         pages.append(f"console {console_url}")
     click.echo(" · ".join([*pages, "Ctrl-C stops all"]), err=True)
 
 
 def _start(
-    children: "Children",
-    coordinator: str,
-    gateway: str,
-    payment_http: str,
-    storefront: str,
-    settings: dict[str, str],
-    databases: Mapping[str, str],
-) -> dict[str, str]:
-    """Start all processes at the given addresses; return the variables of their environment."""
-    from trypact_shop.cli.control import launch_with_control
-    from trypact_shop.demo.processes import provider_environment
-    from trypact_shop.runtime.endpoints import ENDPOINTS
-
-    sandbox = children.add_gateway(gateway, _GATEWAY_SPEED)
-    sandbox.start()
-    addresses = {environment_variable(name): endpoint_of(name) for name in ENDPOINTS}
-    payment = children.payment_environment(sandbox.endpoint, payment_http)
-    defaults = children.redis_environment(databases.get("checkout", "")) | _console_of(coordinator)
-    defaults |= provider_environment(sandbox.endpoint)
-    defaults[EVENTS_VARIABLE] = settings.get(REDIS_VARIABLE) or defaults[REDIS_VARIABLE]
-    defaults[QUERY_INTERVAL_VARIABLE] = _QUERY_INTERVAL_S
-    environment = defaults | settings | addresses | payment | {STOREFRONT_VARIABLE: storefront}
-    endpoints = {name: endpoint_of(name) for name in ENDPOINTS}
-    added = children.add_participants(endpoints, coordinator, lambda name: databases.get(name, ""))
-    for child in set(added.values()):
-        child.launch(environment)
+    children: Children, coordinator: str, settings: dict[str, str], databases: Mapping[str, str]
+) -> ShopCluster:
+    """Start the participants, the gateway and the web pages. Raises ChildFailed."""
+    cluster = ShopCluster(
+        children,
+        lambda name: databases[name],
+        {QUERY_INTERVAL_VARIABLE: _QUERY_INTERVAL_S} | _console_of(coordinator) | settings,
+        server=coordinator,
+        gateway_speed=_GATEWAY_SPEED,
+        with_events=True,
+        with_providers=True,
+    )
     # The password of the platform's sample account is public, so other hosts get no control.
-    if _is_local(storefront, settings):
-        pages = children.add_storefront(storefront, payment_http, sample_accounts=True)
-        launch_with_control(pages, children.all, environment)
+    local = _is_local(cluster.storefront, settings)
+    pages = children.add_storefront(cluster.storefront, cluster.payment_http, sample_accounts=local)
+    if local:
+        launch_with_control(pages, children.all, cluster.environment())
     else:
-        children.add_storefront(storefront, payment_http).launch(environment)
-    for child in children.all.values():
-        child.wait_ready()
-    return environment
+        pages.launch(cluster.environment())
+    cluster.open()
+    pages.wait_ready()
+    return cluster
 
 
-def _exit_message(child: "Child", name: str, environment: dict[str, str]) -> str:
+def _exit_message(child: Child, environment: dict[str, str]) -> str:
     """Describe how a process ended, and the command that restarts it."""
-    from trypact_shop.runtime.endpoints import ENDPOINTS
-
     if child.is_stopped_by_user:
-        return f"{name} was stopped in the storefront; start it there again"
-    usual = {environment_variable(other): at for other, at in ENDPOINTS.items()}
-    usual |= {
-        PAYMENT_HTTP_VARIABLE: PAYMENT_HTTP,
-        GATEWAY_VARIABLE: GATEWAY_URL,
-        WECHAT_VARIABLE: WECHAT_URL,
-        STOREFRONT_VARIABLE: STOREFRONT,
-        KEYS_VARIABLE: KEYS,
-        FOLDER_VARIABLE: FOLDER,
-        REDIS_VARIABLE: REDIS,
-        QUERY_INTERVAL_VARIABLE: _QUERY_INTERVAL_S,
-        EVENTS_VARIABLE: "",
-    }
-    # Only the settings that differ from the defaults.
-    elsewhere = {key: value for key, value in environment.items() if usual.get(key) != value}
+        return f"{child.name} was stopped in the storefront; start it there again"
+    # The participants' default addresses would only lengthen the command.
+    usual = {environment_variable(name): at for name, at in ENDPOINTS.items()}
+    settings = {key: value for key, value in environment.items() if usual.get(key) != value}
     how = f"{child.describe_exit()}, see {child.log}; all other processes keep running"
-    return f"{name} {how}; restart it with: {child.restart_command(elsewhere)}"
+    return f"{child.name} {how}; restart it with: {child.restart_command(settings)}"
 
 
 def _console_of(coordinator: str) -> dict[str, str]:
@@ -289,8 +251,6 @@ def _console_of(coordinator: str) -> dict[str, str]:
 
 def _is_local(storefront: str, settings: Mapping[str, str]) -> bool:
     """Return whether the web pages listen on loopback, and no proxy is configured."""
-    from ipaddress import ip_address
-
     if settings.get(HTTPS_VARIABLE) or settings.get(HOSTS_VARIABLE):
         return False
     host = storefront.rpartition(":")[0]
@@ -302,8 +262,6 @@ def _is_local(storefront: str, settings: Mapping[str, str]) -> bool:
 
 def _is_open(address: str) -> bool:
     """Return whether a process listens at a local address."""
-    import socket
-
     host, _, port = address.rpartition(":")
     # The process that gets a malformed address explains it.
     with suppress(OSError, ValueError, OverflowError):
@@ -312,18 +270,10 @@ def _is_open(address: str) -> bool:
     return False
 
 
-def _require_free(storefront: str, gateway: str, payment_http: str) -> None:
+def _require_free(settings: Mapping[str, str]) -> None:
     """Raise Failure if another process listens at an address of the shop."""
-    from trypact_shop.runtime.endpoints import ENDPOINTS
-
-    served = [
-        ("storefront", STOREFRONT_VARIABLE, storefront),
-        ("gateway", _GATEWAY_LISTEN_VARIABLE, gateway),
-        ("payment", PAYMENT_HTTP_VARIABLE, payment_http),
-        *((name, environment_variable(name), endpoint_of(name)) for name in ENDPOINTS),
-    ]
-    for name, variable, address in served:
-        if _is_open(address):
+    for variable, name in LISTENERS.items():
+        if _is_open(address := settings[variable]):
             raise Failure(
                 "the shop did not start",
                 f"another process listens at {address}, the address of {name}",
@@ -333,8 +283,6 @@ def _require_free(storefront: str, gateway: str, payment_http: str) -> None:
 
 
 def _require_coordinator(coordinator: str) -> None:
-    import trypact
-
     with trypact.SyncClient(coordinator, request_timeout=_COORDINATOR_TIMEOUT_S) as client:
         try:
             client.ping()
@@ -369,8 +317,6 @@ def seed(buyers: int, password: str) -> None:
 
 def _seed(buyers: int, address_of: Callable[[str], str], password: str = "") -> None:
     """Add sample data to the services at the given addresses. Raises Failure."""
-    from trypact_shop import seed as seeds
-
     everyone, password = seeds.buyers(buyers), password or seeds.PASSWORD
     with _channel("inventory", address_of("inventory")) as inventory:
         seeds.stock_goods(inventory)
@@ -391,8 +337,6 @@ def _seed(buyers: int, address_of: Callable[[str], str], password: str = "") -> 
 
 
 def _print_accounts(buyers: int, *, is_public: bool = True) -> None:
-    from trypact_shop import seed as seeds
-
     accounts = {
         f"buyer1 to buyer{buyers}": "order, pay, cancel and return goods",
         ", ".join(shop.seller for shop in seeds.SHOPS): "ship orders and answer returns",
@@ -404,5 +348,5 @@ def _print_accounts(buyers: int, *, is_public: bool = True) -> None:
         click.echo(f"  {names:<18}{work}", err=True)
 
 
-def _channel(participant: str, endpoint: str) -> "AbstractContextManager[grpc.Channel]":
+def _channel(participant: str, endpoint: str) -> AbstractContextManager[grpc.Channel]:
     return connected(participant, endpoint, "the sample data was not added")

@@ -19,10 +19,8 @@ from trypact_shop.demo.processes import ChildFailed, Children
 from trypact_shop.demo.steps import Demo
 from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
-    EVENTS_VARIABLE,
     PAY_WITHIN_VARIABLE,
     RECEIVED_AFTER_VARIABLE,
-    REDIS_VARIABLE,
     RETURN_WITHIN_VARIABLE,
 )
 
@@ -67,8 +65,7 @@ def demo(orders: int, buyers: int, keep: bool) -> None:
 
 def _run(console: Console, folder: Path, orders: int, buyers: int) -> int:
     with Children(folder) as children:
-        settings = _SETTINGS | {EVENTS_VARIABLE: children.redis_environment()[REDIS_VARIABLE]}
-        cluster = ShopCluster(children, folder, settings=settings, with_console=True)
+        cluster = ShopCluster(children, settings=_SETTINGS, with_console=True, with_events=True)
         pool = ThreadPoolExecutor(buyers, "buyer")
         try:
             return 0 if Demo(cluster, DemoConsole(console), pool, buyers).run(orders) else 1

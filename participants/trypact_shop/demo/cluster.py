@@ -1,13 +1,14 @@
-"""The demo's processes and their clients: coordinator, participants and payment gateway."""
+"""The processes of the shop and their clients, for `trypact shop up` and the demo."""
 
 import json
 import os
+import re
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypeVar
 
@@ -20,17 +21,33 @@ from trypact_shop.credentials.keys import write_keys
 from trypact_shop.credentials.tokens import TokenIssuer
 from trypact_shop.demo.clients import ShopClients, with_any_key
 from trypact_shop.demo.ports import Ports
-from trypact_shop.demo.processes import Child, Children, find_trypact, provider_environment
+from trypact_shop.demo.processes import Child, Children, find_trypact
 from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
+    EVENTS_VARIABLE,
+    EXPRESS_VARIABLE,
+    GATEWAY_LISTEN_VARIABLE,
+    GATEWAY_VARIABLE,
+    KEYS_VARIABLE,
+    PAYMENT_HTTP_VARIABLE,
     QUERY_INTERVAL_VARIABLE,
+    REDIS_VARIABLE,
+    SMS_VARIABLE,
     STOREFRONT_VARIABLE,
+    WECHAT_VARIABLE,
+    database_variable,
     environment_variable,
 )
 
+# The variables with the addresses at which the shop listens, and the service of each.
+LISTENERS = {
+    STOREFRONT_VARIABLE: "storefront",
+    GATEWAY_LISTEN_VARIABLE: "gateway",
+    PAYMENT_HTTP_VARIABLE: "payment",
+} | {environment_variable(name): name for name in ENDPOINTS}
+# The participants that share a process, which saves memory and time to start.
+_SHARING = ("member", "notification", "dispatch", "warehouse", "supplier")
 _COMMAND_TIMEOUT_S = 30.0
-# The gateway repeats a callback after 0.24 s instead of 4 minutes.
-_GATEWAY_SPEED = 1_000
 
 ValueT = TypeVar("ValueT")
 
@@ -40,60 +57,84 @@ class DemoFailed(Exception):
 
 
 class ShopCluster(ShopClients):
-    """The processes of one demo.
+    """The participants and the payment gateway, by default with a coordinator of their own.
 
     Args:
         children: starts and stops the processes.
-        folder: for databases and logs.
-        database_of: the URL of a participant's database; "" for a file in the folder.
-        settings: environment variables of all participants.
-        with_console: run the coordinator's web console too.
+        database_of: the URL of a participant's database; "" for an embedded one.
+        settings: environment variables of all participants. An address of `LISTENERS` that is
+            missing or has port 0 gets a free port.
+        server: the address of a running coordinator, for which the credentials are written.
+        gateway_speed: divides the delays of callbacks; by default, 4 minutes become 0.24 s.
+        with_console: run the web console of its own coordinator.
+        with_events: publish the events of orders to the Redis server of `checkout`.
         with_providers: use the sandbox for text messages and parcel numbers.
     """
 
     def __init__(
         self,
         children: Children,
-        folder: Path,
         database_of: Callable[[str], str] = lambda name: "",
         settings: Mapping[str, str] = MappingProxyType({}),
         *,
+        server: str = "",
+        gateway_speed: int = 1_000,
         with_console: bool = False,
+        with_events: bool = False,
         with_providers: bool = False,
     ) -> None:
         super().__init__()
-        self._settings = children.redis_environment(database_of("checkout")) | dict(settings)
         self.children = children
-        self._folder = folder
         self._connections: list[grpc.Channel] = []
         # It is in no file, and no service receives it.
         self.admin_token = ""
-        self._trypact = find_trypact()
-        self._ports = Ports(5 + len(ENDPOINTS))
-        first, gateway, self.payment_http, self.storefront, console, *others = (
-            f"127.0.0.1:{port}" for port in self._ports.numbers
-        )
-        self.console_url = f"http://{console}" if with_console else ""
-        self.coordinator = self._add_coordinator(first, console if with_console else "off")
-        self.gateway = children.add_gateway(gateway, _GATEWAY_SPEED)
+        self._ports = Ports(2 + len(LISTENERS))
+        server_port, console_port, *ports = self._ports.numbers
+        addresses = {
+            variable: re.sub(":0$", f":{port}", settings.get(variable) or "127.0.0.1:0")
+            for variable, port in zip(LISTENERS, ports, strict=True)
+        }
+        self.endpoints = {name: addresses[environment_variable(name)] for name in ENDPOINTS}
+        self.storefront = addresses[STOREFRONT_VARIABLE]
+        self.payment_http = addresses[PAYMENT_HTTP_VARIABLE]
+        self.server = server or f"127.0.0.1:{server_port}"
+        self.console_url = f"http://127.0.0.1:{console_port}" if with_console else ""
+
+        self._has_own_coordinator = not server
+        if self._has_own_coordinator:
+            self._add_coordinator(f"127.0.0.1:{console_port}" if with_console else "off")
+        self.gateway = self._add_gateway(addresses[GATEWAY_LISTEN_VARIABLE], gateway_speed)
+        self.participants = self._add_participants(database_of)
+
+        sandbox = f"http://{self.gateway.listen}"
+        redis = database_of("checkout") or f"embedded:{children.folder / 'checkout'}"
+        defaults = {REDIS_VARIABLE: redis, QUERY_INTERVAL_VARIABLE: "1"}
+        if with_events:
+            defaults[EVENTS_VARIABLE] = settings.get(REDIS_VARIABLE) or redis
         if with_providers:
-            self._settings |= provider_environment(gateway)
-        self.endpoints = dict(zip(ENDPOINTS, others, strict=True))
-        self.participants = children.add_participants(self.endpoints, self.server, database_of)
+            defaults |= {SMS_VARIABLE: f"{sandbox}/sms", EXPRESS_VARIABLE: f"{sandbox}/express"}
+        fixed = {
+            GATEWAY_VARIABLE: f"{sandbox}/gateway.do",
+            WECHAT_VARIABLE: sandbox,
+            KEYS_VARIABLE: self.gateway.variables[KEYS_VARIABLE],
+            FOLDER_VARIABLE: str(children.credentials),
+        }
+        self._environment = defaults | dict(settings) | addresses | fixed
 
     @property
-    def server(self) -> str:
-        """The coordinator's address."""
-        return self.coordinator.listen
+    def coordinator(self) -> Child:
+        """The process of its own coordinator."""
+        return self.children.all["coordinator"]
 
     def open(self) -> None:
         """Start all processes and connect. Raises ChildFailed."""
         self.gateway.launch()
-        self.coordinator.start()
-        write_keys(self.children.credentials)
-        with closing(TokenIssuer(self.server)) as issuer:
-            issuer.write_tokens(self.children.credentials)
-            self._require_tokens(issuer)
+        if self._has_own_coordinator:
+            self.coordinator.start()
+            write_keys(self.children.credentials)
+            with closing(TokenIssuer(self.server)) as issuer:
+                issuer.write_tokens(self.children.credentials)
+                self.admin_token = issuer.require_tokens()
         # Some participants share a process.
         processes = set(self.participants.values())
         for child in processes:
@@ -116,11 +157,7 @@ class ShopCluster(ShopClients):
 
     def environment(self) -> dict[str, str]:
         """Return the variables with the participants' addresses and settings."""
-        addresses = {environment_variable(name): at for name, at in self.endpoints.items()}
-        payment = self.children.payment_environment(self.gateway.listen, self.payment_http)
-        settings = {QUERY_INTERVAL_VARIABLE: "1", STOREFRONT_VARIABLE: self.storefront}
-        settings[FOLDER_VARIABLE] = str(self.children.credentials)
-        return addresses | payment | settings | self._settings
+        return dict(self._environment)
 
     def gateway_bill(self) -> str:
         """Return the sandbox gateway's bill as CSV."""
@@ -136,7 +173,7 @@ class ShopCluster(ShopClients):
         """
         token = str(token_path(self.children.credentials, OPERATOR))
         done = subprocess.run(
-            [self._trypact, *words, "--server", self.server],
+            [find_trypact(), *words, "--server", self.server],
             capture_output=True,
             text=True,
             timeout=_COMMAND_TIMEOUT_S,
@@ -152,11 +189,33 @@ class ShopCluster(ShopClients):
         lines = self.command("tx", *words, "-o", "jsonl").splitlines()
         return [json.loads(line) for line in lines if line.strip()]
 
-    def _require_tokens(self, issuer: TokenIssuer) -> None:
-        self.admin_token = issuer.require_tokens()
+    # ------------------------------------------------------------ the processes
 
-    def _add_coordinator(self, listen: str, console: str) -> Child:
-        command = [self._trypact, "serve", "--journal", f"sqlite:///{self._folder / 'journal.db'}"]
+    def _add_participants(self, database_of: Callable[[str], str]) -> dict[str, Child]:
+        """Add the processes of all participants; return the process of each."""
+        children = self.children
+        serve = [sys.executable, "-m", "trypact_shop.runtime.serve"]
+        options = ["--coordinator", self.server, "--data", str(children.folder)]
+        added = {}
+        for name, endpoint in self.endpoints.items():
+            if name not in _SHARING:
+                child = added[name] = children.add(name, [*serve, name, *options], endpoint)
+                child.variables["TRYPACT_TOKEN_FILE"] = str(token_path(children.credentials, name))
+        added |= dict.fromkeys(_SHARING, children.add("shared", [*serve, *_SHARING, *options], ""))
+        for name, child in added.items():
+            if database := database_of(name):
+                child.variables[database_variable(name)] = database
+        return added
+
+    def _add_gateway(self, listen: str, speed: int) -> Child:
+        folder = self.children.folder
+        command = [sys.executable, "-m", "trypact_shop.gateway", "--speed", str(speed)]
+        child = self.children.add("gateway", [*command, "--data", str(folder)], listen)
+        child.variables[KEYS_VARIABLE] = str(folder / "keys")
+        return child
+
+    def _add_coordinator(self, console: str) -> None:
+        command = [find_trypact(), "serve", "--journal", f"sqlite:///{self.children.journal}"]
         # Short waits keep the demo short; the defaults suit production.
         command += [
             "--admin-socket",
@@ -170,7 +229,7 @@ class ShopCluster(ShopClients):
             "--console-listen",
             console,
         ]
-        return self.children.add("coordinator", command, listen)
+        self.children.add("coordinator", command, self.server)
 
 
 def wait_for(what: str, find: Callable[[], ValueT], timeout: float, pause: float = 0.05) -> ValueT:

@@ -21,18 +21,6 @@ from types import TracebackType
 from trypact.protocol.private_files import create_private
 from trypact.protocol.urls import hide_secrets
 
-from trypact_shop.credentials import token_path
-from trypact_shop.runtime.endpoints import (
-    DATABASE_VARIABLE,
-    EXPRESS_VARIABLE,
-    GATEWAY_VARIABLE,
-    KEYS_VARIABLE,
-    PAYMENT_HTTP_VARIABLE,
-    REDIS_VARIABLE,
-    SMS_VARIABLE,
-    WECHAT_VARIABLE,
-    database_variable,
-)
 from trypact_shop.runtime.exit_with_parent import exit_with_parent
 
 _READY = "listening on "
@@ -40,8 +28,6 @@ _READY = "listening on "
 _ERROR = re.compile(r"\S*(error|exception): ", re.IGNORECASE)
 # Limits for a child's start and for its end after SIGTERM, in seconds.
 START_TIMEOUT_S = 60.0
-# The participants that share a process, which saves memory and time to start.
-SHARING = ("member", "notification", "dispatch", "warehouse", "supplier")
 STOP_TIMEOUT_S = 10.0
 
 
@@ -145,13 +131,10 @@ class Child:
             raise ChildFailed(f"{self.name} ended with {code}, not by SIGKILL; see {self.log}")
 
     def restart_command(self, environment: Mapping[str, str]) -> str:
-        """Return the shell command that restarts it at the same address, without passwords."""
-        command = [*self.command]
-        if self.listen and self.endpoint:
-            command[-1] = self.endpoint
+        """Return the shell command that restarts it, without passwords."""
         variables = self.variables | dict(environment)
         settings = [f"{key}={shlex.quote(hide_secrets(text))}" for key, text in variables.items()]
-        return " ".join([*settings, shlex.join(command)])
+        return " ".join([*settings, shlex.join(self.command)])
 
     def kill(self) -> None:
         """Kill it with SIGKILL."""
@@ -249,52 +232,13 @@ class Children:
 
     @property
     def journal(self) -> Path:
-        """The journal of the coordinator that `add_coordinator` adds."""
+        """The journal of the shop's own coordinator."""
         return self.folder / "journal.db"
 
     def add_coordinator(self, listen: str) -> Child:
         """Add a coordinator for development; its journal is in the folder."""
         journal = f"sqlite:///{self.journal}"
         return self.add("coordinator", [find_trypact(), "dev", "--journal", journal], listen)
-
-    def add_participants(
-        self,
-        endpoints: Mapping[str, str],
-        coordinator: str,
-        database_of: Callable[[str], str] = lambda name: "",
-    ) -> dict[str, Child]:
-        """Add participants of the shop at the given addresses; return the process of each.
-
-        An empty URL of a database means an embedded one in the folder.
-        """
-        options = ["--coordinator", coordinator, "--data", str(self.folder)]
-        children = {}
-        for name, endpoint in endpoints.items():
-            if name not in SHARING:
-                command = [sys.executable, "-m", f"trypact_shop.{name}", *options]
-                children[name] = self.add(name, command, endpoint)
-                token = token_path(self.credentials, name)
-                children[name].variables["TRYPACT_TOKEN_FILE"] = str(token)
-                if database := database_of(name):
-                    children[name].variables[DATABASE_VARIABLE] = database
-        command = [sys.executable, "-m", "trypact_shop.runtime.serve", *SHARING, *options]
-        shared = self.add("shared", command, "")
-        for name in SHARING:
-            if database := database_of(name):
-                shared.variables[database_variable(name)] = database
-        return children | dict.fromkeys(SHARING, shared)
-
-    def endpoint_of(self, participant: str) -> str:
-        """Return the address at which a participant listens."""
-        if participant in SHARING:
-            return self.all["shared"].endpoint.split()[SHARING.index(participant)]
-        return self.all[participant].endpoint
-
-    def add_gateway(self, listen: str, speed: int) -> Child:
-        """Add the sandbox of the payment gateways; `speed` divides the delays of its callbacks."""
-        command = [sys.executable, "-m", "trypact_shop.gateway", "--speed", str(speed)]
-        command += ["--keys", str(self._keys), "--data", str(self.folder)]
-        return self.add("gateway", command, listen)
 
     def add_storefront(
         self, listen: str, payment_http: str, *, sample_accounts: bool = False
@@ -304,31 +248,6 @@ class Children:
         if sample_accounts:
             command.append("--sample-accounts")
         return self.add("storefront", [*command, "--payment-url", f"http://{payment_http}"], listen)
-
-    def payment_environment(self, gateway: str, http: str) -> dict[str, str]:
-        """Return the settings of the payment participant.
-
-        Args:
-            gateway: the address of the sandbox.
-            http: the address for the participant's own HTTP endpoints.
-        """
-        return {
-            GATEWAY_VARIABLE: f"http://{gateway}/gateway.do",
-            WECHAT_VARIABLE: f"http://{gateway}",
-            PAYMENT_HTTP_VARIABLE: http,
-            KEYS_VARIABLE: str(self._keys),
-        }
-
-    def redis_environment(self, url: str = "") -> dict[str, str]:
-        """Return the setting of the order participant for the Redis server of `checkout`.
-
-        An empty URL means the embedded server in the folder.
-        """
-        return {REDIS_VARIABLE: url or f"embedded:{self.folder / 'checkout'}"}
-
-    @property
-    def _keys(self) -> Path:
-        return self.folder / "keys"
 
     def stop(self) -> None:
         """Stop all children, the last one first; kill those that do not end in time."""
@@ -356,8 +275,3 @@ def find_trypact() -> str:
     if found is None:
         raise ChildFailed("the command `trypact` is not installed: pip install 'trypact[server]'")
     return found
-
-
-def provider_environment(gateway: str) -> dict[str, str]:
-    """Return the settings for text messages and parcel numbers of the sandbox at an address."""
-    return {SMS_VARIABLE: f"http://{gateway}/sms", EXPRESS_VARIABLE: f"http://{gateway}/express"}

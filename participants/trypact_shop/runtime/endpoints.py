@@ -38,6 +38,7 @@ CONSOLE_VARIABLE = "TRYPACT_SHOP_CONSOLE"
 CONSOLE = "127.0.0.1:7090"
 # The sandbox of the payment gateways, and its APIs.
 GATEWAY = "127.0.0.1:7071"
+GATEWAY_LISTEN_VARIABLE = "TRYPACT_SHOP_GATEWAY_LISTEN"
 GATEWAY_URL = f"http://{GATEWAY}/gateway.do"
 GATEWAY_VARIABLE = "TRYPACT_SHOP_GATEWAY"
 WECHAT_URL = f"http://{GATEWAY}"
@@ -79,7 +80,7 @@ def environment_variable(participant: str) -> str:
 
 
 def database_variable(participant: str) -> str:
-    """Return the variable with the database of a participant that shares its process."""
+    """Return the variable with the database of a participant."""
     return f"{DATABASE_VARIABLE}_{participant.upper()}"
 
 

@@ -61,7 +61,6 @@ def async_client(url: str) -> redis.asyncio.Redis:
 class RedisStorage:
     """`redis://HOST:PORT/NUMBER`, or `embedded:FOLDER`."""
 
-    urls: ClassVar[str] = "Redis"
     error: ClassVar[type[Exception]] = RedisError
 
     def embedded(self, folder: Path, name: str) -> str:

@@ -1,66 +1,164 @@
-"""`python -m trypact_shop.runtime.serve NAME...`: several participants in one process.
+"""`python -m trypact_shop.runtime.serve NAME...`: runs one participant or several.
 
-Each has its own database, address and credentials, as in a process of its own. One process needs
-less memory and starts faster, but a crash stops all its participants, and an attacker who controls
-the process has the rights of all of them.
+Each has its own database, credentials and port, on which it serves its actions, its queries and
+the health service. A shared process needs less memory and starts faster, but a crash stops all its
+participants, and an attacker who controls the process has the rights of all of them.
 """
 
+import asyncio
+import logging
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import click
+import trypact
+from sqlalchemy.exc import SQLAlchemyError
+from trypact.participant.server import ParticipantServer
 from trypact.protocol.metadata import using_token_file
 
+from trypact_shop.contracts.errors import Invalid
 from trypact_shop.credentials import configured_folder, token_path
-from trypact_shop.runtime.endpoints import ENDPOINTS, database_variable, endpoint_of
-from trypact_shop.runtime.options import coordinator_option, data_option, databases_option
-from trypact_shop.runtime.service import (
-    Service,
-    embedded,
-    opened,
-    run_to_end,
-    serve_until,
-    stop_signal,
+from trypact_shop.credentials.keys import load_keys
+from trypact_shop.runtime.endpoints import (
+    DATABASE_VARIABLE,
+    ENDPOINTS,
+    database_variable,
+    endpoint_of,
 )
+from trypact_shop.runtime.failpoint import armed_by_environment
+from trypact_shop.runtime.interceptor import intercepted
+from trypact_shop.runtime.options import coordinator_option, data_option
+from trypact_shop.runtime.service import Service
+
+logger = logging.getLogger("trypact_shop")
 
 
 @click.command()
 @click.argument("names", nargs=-1, required=True, type=click.Choice(list(ENDPOINTS)))
-@databases_option
+@click.option(
+    "--listen",
+    envvar="TRYPACT_SHOP_LISTEN",
+    help="Address to serve on, HOST:PORT; port 0 takes a free one.",
+)
+@click.option(
+    "--advertise",
+    envvar="TRYPACT_SHOP_ADVERTISE",
+    help="Where the coordinator reaches it, if that is not --listen: dns:///inventory:7000.",
+)
+@click.option(
+    "--database",
+    envvar=DATABASE_VARIABLE,
+    help="URL of its own database; of Redis for checkout. By default an embedded one in --data.",
+)
 @data_option
 @coordinator_option
-def serve(
-    names: Sequence[str], databases: Sequence[tuple[str, str]], data: Path, coordinator: str
-) -> None:
+@click.option(
+    "--instance",
+    envvar="TRYPACT_SHOP_INSTANCE",
+    help="Names this process among those of a participant. By default NAME-1.",
+)
+def serve(names: Sequence[str], **options: Any) -> None:
     """Run the participants NAMES of the shop in one process.
 
     TRYPACT_SHOP_ORDER and so on set their addresses, and TRYPACT_SHOP_DATABASE_ORDER and so on
-    their databases.
+    their databases. --listen, --advertise, --database and TRYPACT_TOKEN_FILE are for a single
+    participant; several read their tokens from the folder TRYPACT_SHOP_CREDENTIALS.
     """
-    urls = dict(databases)
-    services = {
-        name: import_module(f"trypact_shop.{name}.__main__").service()
-        for name in dict.fromkeys(names)
-    }
-    for name, service in services.items():
-        urls.setdefault(name, os.environ.get(database_variable(name)) or embedded(service, data))
-    run_to_end(_serve(services, urls, coordinator))
+    names = list(dict.fromkeys(names))
+    for option in ("listen", "advertise", "database"):
+        if len(names) > 1 and options[option] is not None:
+            raise click.UsageError(
+                f"--{option} and TRYPACT_SHOP_{option.upper()} are for a single participant;"
+                " for several, set TRYPACT_SHOP_ORDER, TRYPACT_SHOP_DATABASE_ORDER and so on"
+            )
+    services = [import_module(f"trypact_shop.{name}.process").service() for name in names]
+    logging.basicConfig(
+        stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
+    )
+    try:
+        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+            runner.run(_serve(services, options))
+    except Invalid as error:
+        raise click.UsageError(str(error)) from None
+    except SQLAlchemyError as error:
+        raise click.ClickException(f"the database cannot be used: {error}") from None
+    except trypact.errors.EndpointTaken as error:
+        raise click.ClickException(str(error)) from None
 
 
-async def _serve(
-    services: Mapping[str, Service], urls: Mapping[str, str], coordinator: str
-) -> None:
-    stop = stop_signal()
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """Return uvloop's factory; None where it is not installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.new_event_loop
+
+
+async def _serve(services: Sequence[Service], options: dict[str, Any]) -> None:
+    """Serve the participants until SIGTERM or SIGINT."""
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
     async with AsyncExitStack() as stack:
         servers = []
-        for name, service in services.items():
-            stack.enter_context(using_token_file(token_path(configured_folder(), name)))
-            server = opened(service, endpoint_of(name), None, urls[name], coordinator, f"{name}-1")
-            servers.append(await stack.enter_async_context(server))
-        await serve_until(stop, servers)
+        for service in services:
+            if len(services) > 1:
+                stack.enter_context(using_token_file(token_path(configured_folder(), service.name)))
+            servers.append(await stack.enter_async_context(_opened(service, **options)))
+        announcing = asyncio.create_task(_announce(servers))
+        await stop.wait()
+        announcing.cancel()
+
+
+@asynccontextmanager
+async def _opened(
+    service: Service,
+    listen: str | None,
+    advertise: str | None,
+    database: str | None,
+    data: Path,
+    coordinator: str,
+    instance: str | None,
+) -> AsyncIterator[ParticipantServer]:
+    """Open a participant's database and resources, and serve it."""
+    if database is None:
+        database = os.environ.get(database_variable(service.name)) or _embedded(service, data)
+    keys = load_keys(service.name)
+    with service.storage.open(database) as (connected, fence):
+        participant = service.participant(armed_by_environment(fence))
+        async with (
+            service.services(connected, coordinator) as add_services,
+            participant.serve(
+                listen or endpoint_of(service.name),
+                coordinator=coordinator,
+                instance=instance or f"{service.name}-1",
+                advertise=advertise,
+                services=intercepted(add_services, keys, service.storage.error),
+            ) as server,
+        ):
+            yield server
+            logger.info("%s stops", service.name)
+
+
+def _embedded(service: Service, folder: Path) -> str:
+    """Return the URL of a service's embedded database, and create its folder."""
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    return service.storage.embedded(folder, service.name)
+
+
+async def _announce(servers: Sequence[ParticipantServer]) -> None:
+    """Print the endpoints once all participants are registered."""
+    for server in servers:
+        await server.wait_registered()
+    endpoints = " ".join(server.endpoint for server in servers)
+    click.echo(f"listening on {endpoints}", err=True)
 
 
 if __name__ == "__main__":

@@ -19,8 +19,6 @@ from trypact_shop.runtime.database import open_database
 class Storage(Protocol):
     """Opens a service's database."""
 
-    # The supported databases, for the help text.
-    urls: ClassVar[str]
     # The base class of the driver's errors.
     error: ClassVar[type[Exception]]
 
@@ -40,7 +38,6 @@ class Storage(Protocol):
 class SqlStorage:
     """SQLite, PostgreSQL, MySQL or MariaDB, with the given tables."""
 
-    urls: ClassVar[str] = "SQLite, PostgreSQL, MySQL or MariaDB"
     error: ClassVar[type[Exception]] = SQLAlchemyError
 
     tables: MetaData

@@ -22,10 +22,11 @@ from trypact.protocol.urls import hide_secrets, url_problem
 from trypact_coordinator.journal import maintenance
 from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.settings import load_settings
+from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.demo.processes import Children
 from trypact_shop.runtime.brokers import open_broker
 from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.endpoints import ENDPOINTS, without_secret
+from trypact_shop.runtime.endpoints import without_secret
 from trypact_shop.runtime.providers import SentMessage, open_provider
 from trypact_shop.runtime.redis_storage import RedisStorage
 
@@ -109,8 +110,9 @@ async def kafka_publisher(url: str) -> None:
 
 def shop_children(url: str) -> object:
     children = Children(Path("shop-data"))
-    children.add_participants(ENDPOINTS, "127.0.0.1:1", lambda name: url)
-    shown = {"TRYPACT_SHOP_EVENTS": url}
+    cluster = ShopCluster(children, lambda name: url, with_events=True)
+    cluster.close()
+    shown = cluster.environment()
     return [(each.command, each.restart_command(shown)) for each in children.all.values()]
 
 

@@ -104,7 +104,7 @@ def cluster(
 
     folder = tmp_path_factory.mktemp("shop")
     with Children(folder) as children:
-        made = ShopCluster(children, folder, database_of, with_providers=True)
+        made = ShopCluster(children, database_of, with_providers=True)
         made.open()
         members = open_database(database_of("member") or f"sqlite:///{folder}/member.db", metadata)
         add_users(members, USER_IDS)

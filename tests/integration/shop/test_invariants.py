@@ -49,7 +49,7 @@ def pay(cluster: ShopCluster, order: order_pb2.Order, cancelled: bool) -> order_
 def sold(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[Sold]:
     folder = tmp_path_factory.mktemp("sold")
     with Children(folder) as children:
-        cluster = ShopCluster(children, folder)
+        cluster = ShopCluster(children)
         cluster.open()
         seed.stock_goods(cluster.channels["inventory"])
         for buyer in seed.buyers(4):

@@ -35,7 +35,7 @@ def shop(
         return "" if name == "checkout" else mysql_server.create_database()
 
     with Children(tmp_path) as children:
-        cluster = ShopCluster(children, tmp_path, database_of, {EVENTS_VARIABLE: kafka_server.url})
+        cluster = ShopCluster(children, database_of, {EVENTS_VARIABLE: kafka_server.url})
         cluster.open()
         yield cluster
         cluster.close()

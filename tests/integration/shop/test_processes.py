@@ -1,6 +1,5 @@
 """Start errors of participant processes, and failpoints."""
 
-import runpy
 import signal
 import socket
 import sys
@@ -16,8 +15,8 @@ from trypact_shop.contracts.errors import Invalid
 from trypact_shop.demo.processes import Child, ChildFailed
 from trypact_shop.inventory.tables import metadata
 from trypact_shop.runtime.database import open_database
-from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.runtime.failpoint import Failpoint
+from trypact_shop.runtime.serve import serve
 
 from tests.unit.shop.keys import credentials
 
@@ -26,15 +25,12 @@ Run = Callable[..., tuple[int, str]]
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs `python -m trypact_shop.NAME WORDS` in this process; returns exit code and output."""
+    """Runs `python -m trypact_shop.runtime.serve WORDS` here; returns exit code and output."""
 
-    def run_it(name: str, *words: str) -> tuple[int, str]:
+    def run_it(*words: str) -> tuple[int, str]:
         monkeypatch.setenv("TRYPACT_SHOP_CREDENTIALS", str(credentials()))
-        monkeypatch.setattr(sys, "argv", [name, *words])
-        # The simulation of the shop may have imported it.
-        monkeypatch.delitem(sys.modules, f"trypact_shop.{name}.__main__", raising=False)
         with pytest.raises(SystemExit) as ended:
-            runpy.run_module(f"trypact_shop.{name}", run_name="__main__")
+            serve(words)
         printed = capsys.readouterr()
         return int(ended.value.code or 0), printed.out + printed.err
 
@@ -90,12 +86,14 @@ def test_participant_process_reports_an_unknown_failpoint(
     assert "ACTION:OPERATION[:committed]" in err
 
 
-@pytest.mark.parametrize("name", list(ENDPOINTS))
-def test_participant_process_describes_its_flags(run: Run, name: str) -> None:
-    code, out = run(name, "--help")
-    assert code == 0
-    for flag in ("--listen", "--advertise", "--database", "--coordinator", "--instance"):
-        assert flag in out
+@pytest.mark.parametrize("option", ["listen", "advertise", "database"])
+def test_shared_process_rejects_the_options_of_a_single_participant(
+    run: Run, monkeypatch: pytest.MonkeyPatch, option: str
+) -> None:
+    by_flag = run("coupon", "balance", f"--{option}", "x")
+    monkeypatch.setenv(f"TRYPACT_SHOP_{option.upper()}", "x")
+    for code, err in (by_flag, run("coupon", "balance")):
+        assert (code, "are for a single participant" in err) == (2, True)
 
 
 @pytest.mark.parametrize("armed", ["", ":", "a", "a:b", "a:try:soon", ":try"])

@@ -24,12 +24,11 @@ from trypact_shop.access import OPERATOR, methods_of
 from trypact_shop.cli import processes
 from trypact_shop.cli.errors import CONFLICT
 from trypact_shop.credentials.tokens import TokenIssuer
-from trypact_shop.demo.cluster import ShopCluster, wait_for
+from trypact_shop.demo.cluster import LISTENERS, ShopCluster, wait_for
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Child, Children, find_trypact
 from trypact_shop.runtime.endpoints import (
     ENDPOINTS,
-    PAYMENT_HTTP_VARIABLE,
     STOREFRONT_VARIABLE,
     environment_variable,
 )
@@ -39,13 +38,6 @@ from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer
 from tests.integration.shop.conftest import create_database
 from tests.unit.shop.keys import credentials
 
-# The variables with the addresses of `trypact shop up`.
-LISTENS = (
-    *map(environment_variable, ENDPOINTS),
-    "TRYPACT_SHOP_GATEWAY_LISTEN",
-    PAYMENT_HTTP_VARIABLE,
-    STOREFRONT_VARIABLE,
-)
 Run = Callable[..., tuple[int, str, str]]
 Call = Callable[..., Any]
 
@@ -433,7 +425,7 @@ def test_shop_up_reports_a_missing_coordinator(run: Run, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("variable", "service"), [(STOREFRONT_VARIABLE, "storefront"), (LISTENS[0], "order")]
+    ("variable", "service"), [(STOREFRONT_VARIABLE, "storefront"), ("TRYPACT_SHOP_ORDER", "order")]
 )
 def test_shop_up_names_the_service_whose_address_is_in_use(
     cluster: ShopCluster,
@@ -443,7 +435,7 @@ def test_shop_up_names_the_service_whose_address_is_in_use(
     variable: str,
     service: str,
 ) -> None:
-    for each in LISTENS:
+    for each in LISTENERS:
         monkeypatch.setenv(each, "127.0.0.1:0")
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
@@ -497,7 +489,7 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     coordinator = Child("c", [trypact, "serve", "--journal", journal], "127.0.0.1:0", tmp_path)
     coordinator.start()
     command = [trypact, "shop", "up", "--data", str(tmp_path / "data")]
-    environment = dict.fromkeys(LISTENS, "127.0.0.1:0")
+    environment = dict.fromkeys(LISTENERS, "127.0.0.1:0")
     up = Child("up", [*command, "--coordinator", coordinator.endpoint], "", tmp_path)
     up.launch(environment)
     wait_for("the shop runs", lambda: "Ctrl-C stops all" in up.tail(), 90)
@@ -508,7 +500,7 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     pages = up.tail().splitlines()[-1].split()[1]
     assert "Continue as buyer1" in httpx.get(f"{pages}/sign-in", timeout=60).text
 
-    os.kill(_process_of("trypact_shop.coupon", str(tmp_path)), signal.SIGKILL)
+    os.kill(_process_of("serve\0coupon", str(tmp_path)), signal.SIGKILL)
     wait_for("the exit is reported", lambda: "coupon was killed by signal 9" in up.tail(), 30)
     (line,) = (line for line in up.tail().splitlines() if line.startswith("coupon was killed"))
     again = shlex.split(line.partition("; restart it with: ")[2])
@@ -640,7 +632,7 @@ def test_shop_up_starts_twice_with_its_settings_when_tokens_are_required(
     request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     database, trypact = create_database(request, "postgresql"), find_trypact()
-    environment = dict.fromkeys(LISTENS, "127.0.0.1:0") | {"TRYPACT_SHOP_HTTPS": "1"}
+    environment = dict.fromkeys(LISTENERS, "127.0.0.1:0") | {"TRYPACT_SHOP_HTTPS": "1"}
     with Children(tmp_path) as children:
         serve = [trypact, "serve", "--journal", f"sqlite:///{tmp_path / 'journal.db'}"]
         coordinator = children.add("coordinator", serve, "127.0.0.1:0")
@@ -659,7 +651,7 @@ def test_shop_up_starts_twice_with_its_settings_when_tokens_are_required(
 
         start("first", by_socket).stop()
         output = start("second", {"TRYPACT_TOKEN": admin_token}).tail()
-        for module in ("balance", "storefront", "runtime.serve"):
+        for module in ("runtime.serve\0balance", "storefront", "runtime.serve\0member"):
             process = _process_of(f"trypact_shop.{module}", parent=_process_of(*command))
             assert admin_token not in Path(f"/proc/{process}/environ").read_text()
         page = httpx.get(f"{output.splitlines()[-1].split()[1]}/sign-in", timeout=60)

@@ -10,7 +10,7 @@ import pytest
 from trypact_shop import seed
 from trypact_shop.credentials import FOLDER_VARIABLE
 from trypact_shop.demo.clients import with_any_key
-from trypact_shop.demo.cluster import wait_for
+from trypact_shop.demo.cluster import LISTENERS, wait_for
 from trypact_shop.demo.ports import Ports
 from trypact_shop.demo.processes import Children, find_trypact
 from trypact_shop.gateway import buyer as gateway
@@ -24,7 +24,6 @@ from trypact_shop.storefront.services import Services
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, payment_pb2, payment_pb2_grpc
 
 from tests.integration.shop.storefront_user import StorefrontUser
-from tests.integration.shop.test_shop_command import LISTENS
 
 PANEL = "/platform/services"
 SKU_ID = 1002
@@ -34,8 +33,8 @@ TIMEOUT = 120.0
 @pytest.fixture
 def addresses(tmp_path: Path, processes: None) -> Iterator[dict[str, str]]:
     """Runs `trypact shop up`; provides its addresses by their variables."""
-    with closing(Ports(len(LISTENS))) as ports, Children(tmp_path) as children:
-        found = {at: f"127.0.0.1:{port}" for at, port in zip(LISTENS, ports.numbers, strict=True)}
+    with closing(Ports(len(LISTENERS))) as ports, Children(tmp_path) as children:
+        found = {at: f"127.0.0.1:{port}" for at, port in zip(LISTENERS, ports.numbers, strict=True)}
         serve = [find_trypact(), "serve", "--journal", f"sqlite:///{tmp_path / 'journal.db'}"]
         coordinator = children.add("coordinator", serve, "127.0.0.1:0")
         coordinator.start()

@@ -14,7 +14,10 @@ from importlib import import_module
 sys.modules.update(dict.fromkeys({MISSING}))
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
-for name in (*ENDPOINTS, "gateway", "storefront", "demo"):
+import_module("trypact_shop.runtime.serve")
+for name in ENDPOINTS:
+    import_module(f"trypact_shop.{{name}}.process")
+for name in ("gateway", "storefront", "demo"):
     import_module(f"trypact_shop.{{name}}.__main__")
 """
 

@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.warehouse`: the warehouse participant as a process.
+"""The warehouse participant as a process.
 
 TRYPACT_SHOP_SHIP_AFTER is the time in seconds after which parcels are packed without an operator;
 if it is not set, only calls of PackShipment pack them. TRYPACT_SHOP_EXPRESS is the URL that issues
@@ -18,7 +18,7 @@ from trypact.participant.server import AddServices
 from trypact_shop.runtime.endpoints import EXPRESS_VARIABLE, SHIP_AFTER_VARIABLE, seconds_of
 from trypact_shop.runtime.providers import open_provider
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import warehouse_pb2_grpc
 from trypact_shop.warehouse import actions, tables
@@ -61,7 +61,3 @@ async def run_service(
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, SqlStorage(tables.metadata), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

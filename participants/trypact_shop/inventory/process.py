@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.inventory`: the inventory participant as a process.
+"""The inventory participant as a process.
 
 TRYPACT_SHOP_CHECK_STOCK_AFTER is the time in seconds after which the stock of an unpaid order is
 compared with its order.
@@ -15,7 +15,7 @@ from trypact_shop.inventory import actions, queries, tables
 from trypact_shop.inventory.jobs import CHECK_STOCK_AFTER_S, check_stock, release_by
 from trypact_shop.runtime.endpoints import CHECK_STOCK_AFTER_VARIABLE, seconds_of
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import inventory_pb2_grpc
 
@@ -35,7 +35,3 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, SqlStorage(tables.metadata), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.member`: the member participant as a process.
+"""The member participant as a process.
 
 TRYPACT_SHOP_EVENTS is the URL of the message broker with the events of orders.
 """
@@ -13,7 +13,7 @@ from trypact.participant.server import AddServices
 from trypact_shop.member import actions, queries, spending, tables
 from trypact_shop.runtime.brokers import consuming
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import member_pb2_grpc
 
@@ -30,7 +30,3 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, SqlStorage(tables.metadata), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

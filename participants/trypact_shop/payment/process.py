@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.payment`: the payment participant as a process.
+"""The payment participant as a process.
 
 It serves HTTP at TRYPACT_SHOP_PAYMENT_HTTP, beside gRPC. `accounts` lists the variables of the
 gateways. TRYPACT_SHOP_QUERY_INTERVAL is the time in seconds between queries for lost callbacks.
@@ -36,7 +36,7 @@ from trypact_shop.runtime.endpoints import (
 from trypact_shop.runtime.http_client import http_client
 from trypact_shop.runtime.http_server import address_of, bind, serve_http
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import payment_pb2_grpc
 
@@ -102,7 +102,3 @@ async def run_service(
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, SqlStorage(tables.metadata), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

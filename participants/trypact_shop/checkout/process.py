@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.checkout`: the checkout participant and CheckoutService as a process."""
+"""The checkout participant and CheckoutService as a process."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,7 +10,7 @@ from trypact_shop.checkout import actions
 from trypact_shop.checkout.service import CheckoutService
 from trypact_shop.runtime.redis_storage import RedisStorage
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.v1 import checkout_pb2_grpc
 
 
@@ -32,7 +32,3 @@ async def services(redis_url: str, coordinator: str) -> AsyncIterator[AddService
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, RedisStorage(), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.notification`: the notification participant as a process.
+"""The notification participant as a process.
 
 TRYPACT_SHOP_SMS is the URL of the SMS provider; if it is not set, texts are only logged.
 """
@@ -17,7 +17,7 @@ from trypact_shop.notification.jobs import SmsPublisher
 from trypact_shop.runtime.endpoints import SMS_VARIABLE
 from trypact_shop.runtime.providers import open_provider
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import notification_pb2_grpc
 
@@ -40,7 +40,3 @@ def service() -> Service:
     """Return the process."""
     participant = partial(actions.participant, by_sms=bool(os.environ.get(SMS_VARIABLE)))
     return Service(actions.NAME, SqlStorage(tables.metadata), participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

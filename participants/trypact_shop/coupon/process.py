@@ -1,7 +1,7 @@
-"""`python -m trypact_shop.coupon`: the coupon participant as a process."""
+"""The coupon participant as a process."""
 
 from trypact_shop.coupon import actions, queries, tables
-from trypact_shop.runtime.service import Service, plain, run
+from trypact_shop.runtime.service import Service, plain
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import coupon_pb2_grpc
 
@@ -15,7 +15,3 @@ def service() -> Service:
         actions.participant,
         plain(lambda engine, server: add(queries.CouponService(engine), server)),
     )
-
-
-if __name__ == "__main__":
-    run(service())

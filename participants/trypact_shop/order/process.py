@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.order`: the order participant and OrderService as a process.
+"""The order participant and OrderService as a process.
 
 TRYPACT_SHOP_INVENTORY, TRYPACT_SHOP_COUPON and TRYPACT_SHOP_MEMBER are the addresses for look-ups.
 These are times in seconds: TRYPACT_SHOP_PAY_WITHIN until an unpaid order is cancelled,
@@ -44,7 +44,7 @@ from trypact_shop.runtime.endpoints import (
     seconds_of,
 )
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import order_pb2_grpc, rating_pb2_grpc, return_pb2_grpc
 
@@ -96,7 +96,3 @@ async def services(engine: Engine, coordinator: str) -> AsyncIterator[AddService
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, SqlStorage(tables.metadata), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

@@ -1,6 +1,6 @@
-"""`python -m trypact_shop.supplier`: the supplier participant as a process."""
+"""The supplier participant as a process."""
 
-from trypact_shop.runtime.service import Service, plain, run
+from trypact_shop.runtime.service import Service, plain
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.supplier import actions, tables
 
@@ -13,7 +13,3 @@ def service() -> Service:
         actions.participant,
         plain(lambda engine, server: None),
     )
-
-
-if __name__ == "__main__":
-    run(service())

@@ -1,4 +1,4 @@
-"""`python -m trypact_shop.dispatch`: the dispatch participant as a process.
+"""The dispatch participant as a process.
 
 TRYPACT_SHOP_ORDER and TRYPACT_SHOP_INVENTORY override the addresses for look-ups.
 """
@@ -15,7 +15,7 @@ from trypact.participant.server import AddServices
 from trypact_shop.dispatch import actions, tables
 from trypact_shop.dispatch.jobs import DispatchPublisher
 from trypact_shop.runtime.rpc import channel_to
-from trypact_shop.runtime.service import Service, run
+from trypact_shop.runtime.service import Service
 from trypact_shop.runtime.storage import SqlStorage
 
 _REQUEST_TIMEOUT_S = 5.0
@@ -55,7 +55,3 @@ async def run_service(
 def service() -> Service:
     """Return the process."""
     return Service(actions.NAME, SqlStorage(tables.metadata), actions.participant, services)
-
-
-if __name__ == "__main__":
-    run(service())

@@ -1,7 +1,7 @@
-"""`python -m trypact_shop.balance`: the balance participant as a process."""
+"""The balance participant as a process."""
 
 from trypact_shop.balance import actions, queries, tables
-from trypact_shop.runtime.service import Service, plain, run
+from trypact_shop.runtime.service import Service, plain
 from trypact_shop.runtime.storage import SqlStorage
 from trypact_shop.v1 import balance_pb2_grpc
 
@@ -15,7 +15,3 @@ def service() -> Service:
         actions.participant,
         plain(lambda engine, server: add(queries.BalanceService(engine), server)),
     )
-
-
-if __name__ == "__main__":
-    run(service())
