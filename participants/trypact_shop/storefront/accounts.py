@@ -9,6 +9,7 @@ from trypact_shop.storefront.limits import SignInLimit
 from trypact_shop.storefront.services import Rejected
 from trypact_shop.storefront.sign_ins import User
 from trypact_shop.storefront.site import Access, Site, Visit, local_path, number
+from trypact_shop.v1 import member_pb2
 
 # The accounts of the sample data: buyers by their id, sellers by their shop.
 SAMPLES = {
@@ -45,9 +46,14 @@ class Accounts:
         if wait_s := self._limit.begin(address):
             raise Rejected(f"There were too many failed attempts. Try again in {wait_s} seconds.")
         services = self._site.services
-        enter = services.register if "register" in visit.form else services.sign_in
-        name = visit.text("name")
-        user = await enter(name, str(visit.form.get("password", "")))
+        name, password = visit.text("name"), str(visit.form.get("password", ""))
+        user: member_pb2.RegisterResponse | member_pb2.SignInResponse
+        if "register" in visit.form:
+            account = member_pb2.RegisterRequest(name=name, password=password)
+            user = await services.member.Register(account)
+        else:
+            attempt = member_pb2.SignInRequest(name=name, password=password)
+            user = await services.member.SignIn(attempt)
         self._limit.succeed(address)
         sku_id = number(str(visit.request.session.get("chosen", "")))
         role = status(user, "role")

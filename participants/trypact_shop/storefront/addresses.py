@@ -26,8 +26,10 @@ class Addresses:
     async def _change(self, visit: Visit) -> Response:
         """Save or delete an address."""
         if "delete" in visit.form:
-            address_id = visit.number("address_id")
-            await self._services.delete_address(visit.user.user_id, address_id)
+            request = member_pb2.DeleteAddressRequest(
+                user_id=visit.user.user_id, address_id=visit.number("address_id")
+            )
+            await self._services.member.DeleteAddress(request)
             return visit.redirect("/addresses", "The address is deleted.")
         await self._services.save_address(address_of(visit, visit.number("address_id")))
         return visit.redirect("/addresses", "The address is saved.")

@@ -8,9 +8,9 @@ from trypact_shop.contracts.amounts import cents
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.storefront import work
 from trypact_shop.storefront.returns import Returns
-from trypact_shop.storefront.services import Rejected
+from trypact_shop.storefront.services import Rejected, check_accepted
 from trypact_shop.storefront.site import Access, Site, Visit, number
-from trypact_shop.v1 import order_pb2
+from trypact_shop.v1 import inventory_pb2, order_pb2, rating_pb2
 
 
 class Office:
@@ -42,8 +42,14 @@ class Office:
 
     async def _ship(self, visit: Visit) -> Response:
         shop_order_id, parcel = visit.number("shop_order_id"), visit.text("parcel_number")
-        order = await self._services.ship(shop_order_id, visit.text("express_company"), parcel)
-        visit.link_to_buyer(order)
+        request = order_pb2.ShipOrderRequest(
+            shop_order_id=shop_order_id,
+            express_company=visit.text("express_company"),
+            parcel_number=parcel,
+        )
+        shipped = await self._services.order.ShipOrder(request)
+        check_accepted(shipped)
+        visit.link_to_buyer(shipped.order)
         done = f"shipped, parcel {parcel}" if parcel else "accepted"
         return visit.redirect("/office/ship", f"Shop order {shop_order_id} is {done}.")
 
@@ -66,7 +72,8 @@ class Office:
             tags=filter(None, map(str.strip, visit.text("tags").split(","))),
             external_id=visit.text("external_id"),
         )
-        await self._services.set_notes(shop_order_id, notes)
+        request = order_pb2.SetSellerNotesRequest(shop_order_id=shop_order_id, notes=notes)
+        await self._services.order.SetSellerNotes(request)
         return visit.redirect("/office/orders", f"The notes about {shop_order_id} are saved.")
 
     async def _show_codes(self, visit: Visit) -> Response:
@@ -75,11 +82,12 @@ class Office:
     async def _redeem(self, visit: Visit) -> Response:
         """Redeem the code of a voucher or a booking, and show its goods."""
         code = visit.text("code").upper()
-        order = await self._services.redeem(code)
-        visit.link_to_buyer(order)
+        redeemed = await self._services.order.RedeemCode(order_pb2.RedeemCodeRequest(code=code))
+        check_accepted(redeemed)
+        visit.link_to_buyer(redeemed.order)
         goods = ", ".join(
             f"{item.title} × {left}"
-            for shop in order.shops
+            for shop in redeemed.order.shops
             for item in shop.items
             if code.startswith(f"{shop.order_id}-")
             and (left := item.quantity - item.refunded_quantity)
@@ -101,22 +109,25 @@ class Office:
             ship_expense_cents=_cents(visit, "shipping"),
             version=visit.number("version"),
         )
-        await self._services.reprice(request)
+        check_accepted(await self._services.order.RepriceOrder(request))
         notice = f"Shop order {request.shop_order_id} has a new price."
         return visit.redirect("/office/prices", notice)
 
     async def _show_ratings(self, visit: Visit) -> Response:
         """List the newest ratings of the shops' goods."""
-        ratings = (await self._services.ratings()).ratings
+        ratings = (await self._services.rating.ListRatings(rating_pb2.ListRatingsRequest())).ratings
         return await self._site.render(visit, "office_ratings.html", ratings=ratings)
 
     async def _answer_rating(self, visit: Visit) -> Response:
-        await self._services.answer_rating(visit.number("order_id"), visit.text("answer"))
+        request = rating_pb2.AnswerRatingRequest(
+            order_id=visit.number("order_id"), answer=visit.text("answer")
+        )
+        await self._services.rating.AnswerRating(request)
         return visit.redirect("/office/ratings", "The rating has your answer.")
 
     async def _show_stock(self, visit: Visit) -> Response:
         """List the stock of the shops in each warehouse."""
-        stocks = await self._services.stock()
+        stocks = (await self._services.inventory.GetStock(inventory_pb2.GetStockRequest())).stocks
         return await self._site.render(
             visit, "office_stock.html", stocks=stocks, new_request_id=new_xid
         )
@@ -125,10 +136,17 @@ class Office:
         """Add pieces to a warehouse, and change the price if the seller has edited it."""
         sku_id, pieces = visit.number("sku_id"), visit.count("pieces")
         warehouse_id, price_cents = visit.number("warehouse_id"), _cents(visit, "price")
+        query = inventory_pb2.GetGoodsRequest(sku_ids=[sku_id])
+        (goods,) = (await self._services.inventory.GetGoods(query)).goods
         # The price of an outdated form must not replace a newer one.
-        new_price = None if visit.text("price") == visit.text("shown_price") else price_cents
+        if visit.text("price") != visit.text("shown_price"):
+            goods.price_cents = price_cents
+            goods.list_price_cents = max(goods.list_price_cents, price_cents)
         request_id = visit.text("request_id")
-        await self._services.add_stock(sku_id, warehouse_id, pieces, new_price, request_id)
+        request = inventory_pb2.AddStockRequest(
+            goods=goods, warehouse_id=warehouse_id, quantity=pieces, request_id=request_id
+        )
+        await self._services.inventory.AddStock(request)
         notice = f"{pieces} pieces of sku {sku_id} are added to warehouse {warehouse_id}."
         return visit.redirect("/office/stock", notice)
 

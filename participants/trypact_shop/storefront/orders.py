@@ -9,10 +9,11 @@ from starlette.routing import Route
 
 from trypact_shop.storefront.next_steps import next_steps
 from trypact_shop.storefront.returns import show_snapshots
-from trypact_shop.storefront.services import Rejected, if_available
+from trypact_shop.storefront.services import Rejected, check_accepted, if_available
 from trypact_shop.storefront.site import Access, Site, Visit, number
-from trypact_shop.v1 import order_pb2, payment_pb2, return_pb2
+from trypact_shop.v1 import order_pb2, payment_pb2, rating_pb2, return_pb2
 
+_REFUND_REASON = "requested by the buyer"
 _RETURN_REASONS = {
     "damaged": return_pb2.RETURN_REASON_DAMAGED,
     "dissatisfied": return_pb2.RETURN_REASON_DISSATISFIED,
@@ -72,17 +73,18 @@ class Orders:
                 return visit.redirect(f"/orders/{order.order_id}")
             visit.problem = f"There is no order {query['number']}"
         deleted = "deleted" in query
-        spending, orders, goods, returns = await asyncio.gather(
+        of_buyer = return_pb2.ListReturnsRequest(buyer_user_id=visit.user.user_id)
+        spending, orders, goods, returned = await asyncio.gather(
             self._services.spending(visit.user.user_id),
             self._services.orders(visit.user.user_id, deleted=deleted),
             if_available(self._services.goods()),
-            self._services.returns(user_id=visit.user.user_id),
+            self._services.returns.ListReturns(of_buyer),
         )
         payments = await asyncio.gather(*map(self._services.payments_if_unpaid, orders))
         for listed, its_payments in zip(orders, payments, strict=True):
             _show_payment_as_pending(listed, its_payments)
         await self._services.query_trades(orders)
-        steps = {order.order_id: next_steps(order, returns) for order in orders}
+        steps = {order.order_id: next_steps(order, returned.returns) for order in orders}
         return await self._site.render(
             visit,
             "orders.html",
@@ -98,27 +100,28 @@ class Orders:
         if order is None:
             details = f"There is no order {visit.request.path_params['order_id']}."
             return await self._site.show_error(visit.request, 404, details)
-        events, payments, movements, returns, goods, link = await asyncio.gather(
-            self._services.events(order.order_id),
-            self._services.payments(order.order_id),
-            self._services.movements(order.order_id),
-            self._services.returns(order.order_id),
-            if_available(self._services.goods()),
-            self._services.payment_link(order.order_id),
+        services, order_id = self._services, order.order_id
+        changes, paid, movements, returned, goods, link = await asyncio.gather(
+            services.order.ListOrderEvents(order_pb2.ListOrderEventsRequest(order_id=order_id)),
+            services.payment.ListPayments(payment_pb2.ListPaymentsRequest(order_id=order_id)),
+            services.movements(order_id),
+            services.returns.ListReturns(return_pb2.ListReturnsRequest(order_id=order_id)),
+            if_available(services.goods()),
+            services.payment.GetPaymentLink(payment_pb2.GetPaymentLinkRequest(order_id=order_id)),
         )
-        _show_payment_as_pending(order, payments)
-        await self._services.query_trades([order])
+        _show_payment_as_pending(order, paid.payments)
+        await services.query_trades([order])
         return await self._site.render(
             visit,
             "order.html",
             order=order,
-            history=_history(events, returns),
-            payments=payments,
+            history=_history(changes.events, returned.returns),
+            payments=paid.payments,
             movements=movements,
-            returns=returns,
-            next_steps=next_steps(order, returns),
+            returns=returned.returns,
+            next_steps=next_steps(order, returned.returns),
             goods=goods or {},
-            pay_url=self._payment_url + link,
+            pay_url=self._payment_url + link.path,
         )
 
     async def _show_snapshots(self, visit: Visit) -> Response:
@@ -140,32 +143,48 @@ class Orders:
         return visit.redirect(f"/orders/{order.order_id}")
 
     async def _cancel(self, visit: Visit, order: order_pb2.Order) -> None:
-        await self._services.cancel(order.order_id, visit.text("reason"))
+        reason = visit.text("reason") or "by the buyer"
+        request = order_pb2.CancelOrderRequest(order_id=order.order_id, reason=reason)
+        check_accepted(await self._services.order.CancelOrder(request))
 
     async def _delete(self, visit: Visit, order: order_pb2.Order) -> None:
-        await self._services.delete(order.order_id, order_pb2.DELETION_RESTORABLE)
+        request = order_pb2.DeleteOrderRequest(
+            order_id=order.order_id, deletion=order_pb2.DELETION_RESTORABLE
+        )
+        await self._services.order.DeleteOrder(request)
 
     async def _restore(self, visit: Visit, order: order_pb2.Order) -> None:
-        await self._services.delete(order.order_id, order_pb2.DELETION_NONE)
+        request = order_pb2.DeleteOrderRequest(
+            order_id=order.order_id, deletion=order_pb2.DELETION_NONE
+        )
+        await self._services.order.DeleteOrder(request)
 
     async def _refund(self, visit: Visit, order: order_pb2.Order) -> None:
         """Refund the whole order."""
-        await self._services.refund(order.order_id)
+        request = order_pb2.RefundOrderRequest(order_id=order.order_id, reason=_REFUND_REASON)
+        check_accepted(await self._services.order.RefundOrder(request))
 
     async def _refund_pieces(self, visit: Visit, order: order_pb2.Order) -> None:
         """Refund the chosen pieces once, even after several clicks."""
         pieces, version = _chosen_pieces(visit), visit.number("version")
-        await self._services.refund(order.order_id, pieces, version)
+        request = order_pb2.RefundOrderRequest(
+            order_id=order.order_id, reason=_REFUND_REASON, items=pieces, version=version
+        )
+        check_accepted(await self._services.order.RefundOrder(request))
 
     async def _receive(self, visit: Visit, order: order_pb2.Order) -> None:
-        await self._services.receive(_shop_order_id(visit, order))
+        request = order_pb2.ReceiveOrderRequest(shop_order_id=_shop_order_id(visit, order))
+        check_accepted(await self._services.order.ReceiveOrder(request))
 
     async def _rate(self, visit: Visit, order: order_pb2.Order) -> None:
         """Rate an item, or add a text to its rating."""
         item_id = visit.number("rated")
         if item_id not in {item.order_id for shop in order.shops for item in shop.items}:
             raise Rejected("The form is not valid. Load the page again.")
-        await self._services.rate(item_id, visit.count("stars"), visit.text("text"))
+        request = rating_pb2.RateGoodsRequest(
+            order_id=item_id, stars=visit.count("stars"), text=visit.text("text")
+        )
+        await self._services.rating.RateGoods(request)
 
     async def _apply_for_return(self, visit: Visit, order: order_pb2.Order) -> None:
         reason = visit.text("reason")
@@ -178,13 +197,14 @@ class Orders:
             note=visit.text("note"),
             keeps_goods="keeps_goods" in visit.form,
         )
-        await self._services.apply_for_return(request)
+        await self._services.returns.ApplyForReturn(request)
 
     async def _answer_return(self, visit: Visit, order: order_pb2.Order) -> None:
         """Send the goods back, appeal to the platform, or withdraw the return."""
         step = _RETURN_STEPS.get(visit.text("step"))
         return_id = visit.number("return_id")
-        returns = await self._services.returns(order.order_id)
+        query = return_pb2.ListReturnsRequest(order_id=order.order_id)
+        returns = (await self._services.returns.ListReturns(query)).returns
         if step is None or return_id not in {each.return_id for each in returns}:
             raise Rejected("The form is not valid. Load the page again.")
         parcel = order_pb2.Parcel(
@@ -194,7 +214,7 @@ class Orders:
         request = return_pb2.ChangeReturnRequest(
             return_id=return_id, step=step, remark=visit.text("remark"), parcel=parcel
         )
-        await self._services.change_return(request)
+        await self._services.returns.ChangeReturn(request)
 
     async def _find(self, visit: Visit, order_id: int) -> order_pb2.Order | None:
         """Return the user's order with this number."""

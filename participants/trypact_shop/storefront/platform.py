@@ -8,8 +8,9 @@ from starlette.routing import Route
 
 from trypact_shop.storefront.control import ACTIONS, SERVICES, Control
 from trypact_shop.storefront.returns import Returns
-from trypact_shop.storefront.services import Rejected
+from trypact_shop.storefront.services import LISTED_MAX, Rejected
 from trypact_shop.storefront.site import Access, Site, Visit
+from trypact_shop.v1 import payment_pb2
 
 _SERVICES = "/platform/services"
 
@@ -44,7 +45,8 @@ class Platform:
 
     async def _compare(self, visit: Visit) -> Response:
         """Compare the recorded movements with the gateways' bills."""
-        return await self._render_payments(visit, differences=await self._services.reconcile())
+        compared = await self._services.payment.Reconcile(payment_pb2.ReconcileRequest())
+        return await self._render_payments(visit, differences=compared.differences)
 
     async def _render_payments(self, visit: Visit, **context: Any) -> Response:
         movements = await self._services.movements()
@@ -53,8 +55,9 @@ class Platform:
         )
 
     async def _show_settlements(self, visit: Visit) -> Response:
-        """List how the money of each settled order is divided."""
-        settlements = await self._services.settlements()
+        """List how the money of each settled order is divided, newest first."""
+        request = payment_pb2.ListSettlementsRequest(newest=LISTED_MAX)
+        settlements = (await self._services.payment.ListSettlements(request)).settlements[::-1]
         return await self._site.render(visit, "platform_settlements.html", settlements=settlements)
 
 

@@ -30,11 +30,17 @@ _FOLLOWING = {
 async def show_snapshots(site: Site, visit: Visit, back: str) -> Response:
     """Show an order as its buyer saw it. `back` is the path of the page before."""
     order_id = visit.path_number("order_id")
-    snapshots, goods = await asyncio.gather(
-        site.services.snapshots(order_id), site.services.goods()
+    request = order_pb2.ListOrderSnapshotsRequest(order_id=order_id)
+    listed, goods = await asyncio.gather(
+        site.services.order.ListOrderSnapshots(request), site.services.goods()
     )
     return await site.render(
-        visit, "snapshots.html", order_id=order_id, snapshots=snapshots, goods=goods, back=back
+        visit,
+        "snapshots.html",
+        order_id=order_id,
+        snapshots=listed.snapshots,
+        goods=goods,
+        back=back,
     )
 
 
@@ -67,11 +73,12 @@ class Returns:
     async def _show(self, visit: Visit) -> Response:
         """List the returns, oldest first."""
         returns = await work.to_answer(self._services, visit.user.role)
-        orders = await asyncio.gather(*(self._services.order(each.order_id) for each in returns))
+        queries = [order_pb2.GetOrderRequest(order_id=each.order_id) for each in returns]
+        answers = await asyncio.gather(*map(self._services.order.GetOrder, queries))
         jobs = [
             (each, shop, _refund_cents(each, shop))
-            for each, order in zip(returns, orders, strict=True)
-            for shop in order.shops
+            for each, answer in zip(returns, answers, strict=True)
+            for shop in answer.order.shops
             if shop.order_id == each.shop_order_id
         ]
         return await self._site.render(visit, "office_returns.html", jobs=jobs)
@@ -87,7 +94,7 @@ class Returns:
             is_unsellable="unsellable" in visit.form and step != return_pb2.RETURN_STEP_REJECT,
             expected_state=return_pb2.ReturnState.ValueType(visit.count("state")),
         )
-        changed = await self._services.change_return(request)
+        changed = (await self._services.returns.ChangeReturn(request)).return_request
         if changed.state == return_pb2.RETURN_STATE_IN_REVIEW:
             visit.link_to_platform("/platform/returns")
         else:

@@ -13,7 +13,7 @@ from trypact_shop.storefront.addresses import address_of
 from trypact_shop.storefront.filters import reason_text
 from trypact_shop.storefront.services import Goods, Rejected, Wallet
 from trypact_shop.storefront.site import Access, Site, Visit, local_path, problem_of
-from trypact_shop.v1 import checkout_pb2, coupon_pb2, order_pb2
+from trypact_shop.v1 import checkout_pb2, coupon_pb2, order_pb2, rating_pb2
 
 # After these errors the outcome of an order is unknown.
 _UNKNOWN = (
@@ -49,7 +49,8 @@ class Shopping:
         """Show a sku with its ratings."""
         sku_id = visit.path_number("sku_id")
         goods, ratings = await asyncio.gather(
-            self._services.goods(), self._services.ratings(sku_id)
+            self._services.goods(),
+            self._services.rating.ListRatings(rating_pb2.ListRatingsRequest(sku_id=sku_id)),
         )
         if sku_id not in goods:
             return await self._site.show_error(visit.request, 404, "There are no such goods.")
@@ -99,7 +100,7 @@ class Shopping:
         wallet = await self._services.wallet(user_id)
         request = checkout_pb2.PreviewRequest(buyer_user_id=user_id, money_paid_cents=0)
         try:
-            priced = await self._services.preview(request)
+            priced = await self._services.checkout.Preview(request)
         except AioRpcError as error:
             return visit.redirect("/cart", visit.problem or problem_of(error))
         coupons = [each for each in wallet.coupons if _is_usable(each, priced.order)]
@@ -128,7 +129,7 @@ class Shopping:
         self, choice: Choice, wallet: Wallet, request: checkout_pb2.PreviewRequest
     ) -> checkout_pb2.PreviewResponse:
         """Price the selected items with coupons, and pay the rest with coins and balance."""
-        priced = await self._services.preview(request)
+        priced = await self._services.checkout.Preview(request)
         open_cents = priced.order.pay_amount_cents
         if "coins" in choice:
             request.coins_paid = min(wallet.coins, open_cents)
@@ -136,7 +137,7 @@ class Shopping:
             money_cents = open_cents if wallet.money_cents is None else wallet.money_cents
             request.money_paid_cents = min(money_cents, open_cents - request.coins_paid)
         if request.coins_paid or request.money_paid_cents:
-            priced = await self._services.preview(request)
+            priced = await self._services.checkout.Preview(request)
         return priced
 
     async def _submit(self, visit: Visit) -> Response:
@@ -165,20 +166,19 @@ class Shopping:
         Raises Rejected if the token is unused and was priced with other discounts.
         """
         if visit.text("priced_discounts") == _discounts(visit.form):
-            return await self._services.submit(await self._submission(visit))
+            return (await self._services.checkout.Submit(await self._submission(visit))).order
         # A new preview invalidates an unused token. A used token still returns its order.
         user_id = visit.user.user_id
         problem = "The discounts have changed. Check the new price, and place the order again."
         try:
-            await self._services.preview(
+            await self._services.checkout.Preview(
                 checkout_pb2.PreviewRequest(buyer_user_id=user_id, money_paid_cents=0)
             )
         except AioRpcError as error:
             problem = problem_of(error)
+        request = checkout_pb2.SubmitRequest(buyer_user_id=user_id, token=visit.text("token"))
         try:
-            return await self._services.submit(
-                checkout_pb2.SubmitRequest(buyer_user_id=user_id, token=visit.text("token"))
-            )
+            return (await self._services.checkout.Submit(request)).order
         except AioRpcError as error:
             if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:
                 raise

@@ -20,7 +20,8 @@ async def to_ship(services: Services) -> list[tuple[order_pb2.Order, order_pb2.S
 
 async def to_answer(services: Services, role: str) -> list[return_pb2.Return]:
     """Return the returns that need the answer of a role, oldest first."""
-    return list(await services.returns_in(_UNANSWERED[role]))
+    request = return_pb2.ListReturnsRequest(states=_UNANSWERED[role], oldest_first=True)
+    return list((await services.returns.ListReturns(request)).returns)
 
 
 async def counts(services: Services, role: str) -> dict[str, int]:
