@@ -35,21 +35,18 @@ HOLD = Action("purse.hold", request=Hold)
 
 
 @purse.tcc(HOLD)
-async def hold(call: Call[Hold], connection: AsyncConnection) -> None:
-    if call.request.cents <= 0:
-        raise trypact.Refuse("invalid_amount")
-    if not await move(connection, "free", "held", call.request.cents):
-        raise trypact.Refuse("too_little")
+class HoldMoney:
+    async def try_(self, call: Call[Hold], connection: AsyncConnection) -> None:
+        if call.request.cents <= 0:
+            raise trypact.Refuse("invalid_amount")
+        if not await move(connection, "free", "held", call.request.cents):
+            raise trypact.Refuse("too_little")
 
+    async def confirm(self, call: Call[Hold], connection: AsyncConnection) -> None:
+        await move(connection, "held", "spent", call.request.cents)
 
-@hold.confirm
-async def spend(call: Call[Hold], connection: AsyncConnection) -> None:
-    await move(connection, "held", "spent", call.request.cents)
-
-
-@hold.cancel
-async def release(call: Call[Hold], connection: AsyncConnection) -> None:
-    await move(connection, "held", "free", call.request.cents)
+    async def cancel(self, call: Call[Hold], connection: AsyncConnection) -> None:
+        await move(connection, "held", "free", call.request.cents)
 
 
 async def move(connection: AsyncConnection, source: str, target: str, n: int) -> bool:

@@ -54,13 +54,15 @@ def main(database: str, coordinator: str, listen: str, crash: str = "") -> None:
         contracts.completer(client).run(xid, branch_id, "try", effect)
 
     @contracts.tcc("sign")
-    def start_signing(call: trypact.Call[Any], connection: Connection) -> Any:
-        # SQLite has a single writer, so the thread waits until this local transaction has ended.
-        threading.Thread(target=sign, args=(call.xid, call.branch_id)).start()
-        return trypact.PENDING
+    class Sign:
+        def try_(self, call: trypact.Call[Any], connection: Connection) -> Any:
+            # SQLite has a single writer, so the thread waits for this local transaction.
+            threading.Thread(target=sign, args=(call.xid, call.branch_id)).start()
+            return trypact.PENDING
 
-    start_signing.confirm(lambda call, connection: None)
-    start_signing.cancel(lambda call, connection: None)
+        def confirm(self, call: Any, connection: Any) -> None: ...
+        def cancel(self, call: Any, connection: Any) -> None: ...
+
     contracts.run(listen, coordinator=coordinator)
 
 

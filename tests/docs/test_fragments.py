@@ -388,13 +388,9 @@ async def test_async_handlers_page_log_format_includes_transaction(
 
 
 async def test_participants_page_action_fragments_run(rows: SqlAlchemyFence) -> None:
-    functions, action = fragments(
-        "docs/how-to/participants.md", "Handler functions and typed actions"
-    )
+    (action,) = fragments("docs/how-to/participants.md", "Typed actions")
     loans = trypact.Participant("loans", fence=rows)
-    names = {**NAMES, "loans": loans, "Advice": Held}
-    await run(functions, {**names, "LoanRequest": Reserve})
-    assert loans.actions["advise"] == (trypact.Kind.SAGA,)
+    names = {**NAMES, "loans": loans}
 
     # The page shows no handlers here.
     action = action.replace("class Lend: ...", "class Lend(Handlers): ...")

@@ -1,12 +1,12 @@
-"""Registers the handlers of an action: a class, or one function for each operation."""
+"""Finds the handlers of an action: the methods of a class, or a function for one operation."""
 
 import difflib
 import inspect
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol, TypeVar, overload
+from collections.abc import Mapping
+from typing import Any, Protocol, TypeVar
 
 from trypact.enums import Kind, Operation
-from trypact.participant._handlers import Handler, HandlerT, is_statement
+from trypact.participant._handlers import Handler, is_statement
 
 # The method names of handler classes.
 METHODS: Mapping[Kind, Mapping[Operation, str]] = {
@@ -17,8 +17,6 @@ METHODS: Mapping[Kind, Mapping[Operation, str]] = {
     },
     Kind.SAGA: {Operation.TRY: "try_", Operation.CANCEL: "cancel"},
 }
-# The end of the error for a saga action without a Cancel.
-NO_COMPENSATION = ", or compensation=False"
 
 
 class SagaHandlers(Protocol):
@@ -52,132 +50,37 @@ class TccHandlers(Protocol):
 TccT = TypeVar("TccT", bound="TccHandlers | type[TccHandlers]")
 SagaT = TypeVar("SagaT", bound="SagaHandlers | type[SagaHandlers]")
 
-# Raises TypeError for an object that cannot be a handler.
-CheckHandler = Callable[[Any], None]
-# Registers a complete set of handlers.
-Register = Callable[[Mapping[Operation, Handler]], None]
 
+def find_handlers(
+    action: str, kind: Kind, target: Any, *, compensation: bool
+) -> Mapping[Operation, Handler]:
+    """Return the handler of each operation of a decorated object. A class is instantiated once.
 
-class SagaFunctions:
-    """A saga action of two functions: its Try, and its Cancel, added with `cancel`.
-
-        @orders.saga("ship")
-        def ship(call: Call[Ship], connection: Connection) -> Shipped: ...
-
-        @ship.cancel
-        def take_back(call: Call[Ship], connection: Connection) -> None: ...
-
-    Calling the object calls the Try.
+    Raises TypeError if an operation has no handler, or if a method would never be called.
     """
-
-    kind = Kind.SAGA
-
-    def __init__(self, action: str, try_: Handler, check: CheckHandler, register: Register) -> None:
-        check(try_)
-        self.action = action
-        self._handlers: dict[Operation, Handler] = {Operation.TRY: try_}
-        self._check = check
-        self._register = register
-
-    def __call__(self, call: Any, connection: Any, /) -> Any:
-        """Call the Try handler."""
-        return self._handlers[Operation.TRY](call, connection)
-
-    @property
-    def missing(self) -> str:
-        """The operations without a function, for example "confirm, cancel"."""
-        return ", ".join(each for each in METHODS[self.kind] if each not in self._handlers)
-
-    def cancel(self, handler: HandlerT, /) -> HandlerT:
-        """Add the Cancel handler. Raises ValueError if there is one."""
-        return self._add(Operation.CANCEL, handler)
-
-    def _add(self, operation: Operation, handler: HandlerT) -> HandlerT:
-        if operation in self._handlers:
-            raise ValueError(f"{self.action} already has a {operation}")
-        self._check(handler)
-        self._handlers[operation] = handler
-        if not self.missing:
-            self._register(self._handlers)
-        return handler
-
-
-class TccFunctions(SagaFunctions):
-    """A tcc action of three functions: its Try, and the others, added with their decorators."""
-
-    kind = Kind.TCC
-
-    def confirm(self, handler: HandlerT, /) -> HandlerT:
-        """Add the Confirm handler. Raises ValueError if there is one."""
-        return self._add(Operation.CONFIRM, handler)
-
-
-class TccDecorator(Protocol):
-    """The type of the decorator that `Participant.tcc` returns."""
-
-    @overload
-    def __call__(self, target: TccT, /) -> TccT: ...
-    @overload
-    def __call__(self, target: Handler, /) -> TccFunctions: ...
-
-
-class SagaDecorator(Protocol):
-    """The type of the decorator that `Participant.saga` returns."""
-
-    @overload
-    def __call__(self, target: SagaT, /) -> SagaT: ...
-    @overload
-    def __call__(self, target: Handler, /) -> SagaFunctions: ...
-
-
-_FUNCTIONS: Mapping[Kind, type[SagaFunctions]] = {
-    functions.kind: functions for functions in (SagaFunctions, TccFunctions)
-}
-
-
-def register_handlers(
-    action: str,
-    kind: Kind,
-    target: Any,
-    check: CheckHandler,
-    register: Register,
-    *,
-    compensation: bool = True,
-) -> Any:
-    """Register the decorated object, and return its replacement.
-
-    Raises TypeError for a class that lacks a handler, and for an invalid handler.
-    """
-    is_function = inspect.isroutine(target) or is_statement(target)
     if kind not in METHODS:
-        handlers: Mapping[Operation, Handler] = {Operation.DELIVER: target}
-    elif not compensation:
-        if getattr(target, "cancel", None) is not None:
-            raise TypeError(
-                f"{action}: has a cancel, which would never be called; allowed: no cancel, or no "
-                "compensation=False"
-            )
-        names = {Operation.TRY: "try_"}
-        handlers = {Operation.TRY: target} if is_function else _methods(action, names, target)
-    elif is_function:
-        return _FUNCTIONS[kind](action, target, check, register)
-    else:
-        handlers = _methods(action, METHODS[kind], target)
-    for handler in handlers.values():
-        check(handler)
-    register(handlers)
-    return target
-
-
-def _methods(action: str, names: Mapping[Operation, str], target: Any) -> dict[Operation, Handler]:
-    """Return the handlers of an object, or of a class, which is instantiated once."""
+        return {Operation.DELIVER: target}
+    if not compensation and getattr(target, "cancel", None) is not None:
+        raise TypeError(
+            f"{action}: has a cancel, which would never be called; allowed: no cancel, or no "
+            "compensation=False"
+        )
+    names = METHODS[kind] if compensation else {Operation.TRY: "try_"}
+    allowed = f"allowed: a class with {', '.join(names.values())}"
+    without_cancel = ", or compensation=False" if kind is Kind.SAGA else ""
+    if inspect.isroutine(target) or is_statement(target):
+        if not compensation:
+            return {Operation.TRY: target}
+        raise TypeError(
+            f"{action}: is a single handler, but a {kind} action has several operations; "
+            f"{allowed}{without_cancel}"
+        )
     instance = _instantiate(action, target) if isinstance(target, type) else target
     missing = [name for name in names.values() if getattr(instance, name, None) is None]
     if missing:
-        hint = NO_COMPENSATION if names is METHODS[Kind.SAGA] and missing == ["cancel"] else ""
         raise TypeError(
-            f"{action}: {type(instance).__name__} has no {', '.join(missing)}; allowed: a class "
-            f"with {', '.join(names.values())}, or a function for each{hint}"
+            f"{action}: {type(instance).__name__} has no {', '.join(missing)}; "
+            f"{allowed}{without_cancel if missing == ['cancel'] else ''}"
         )
     _reject_similar_names(action, instance)
     return {operation: getattr(instance, name) for operation, name in names.items()}

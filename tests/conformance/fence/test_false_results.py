@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,9 +35,7 @@ def shop_with(store: StockStore, try_: Any, **options: Any) -> trypact.Participa
 
     shop = trypact.Participant("shop", fence=getattr(store, "asynchronous", store.fence))
     finish = nothing if inspect.iscoroutinefunction(try_) else lambda call, handle: None
-    action = shop.tcc("reserve", **options)(try_)
-    action.confirm(finish)
-    action.cancel(finish)
+    shop.tcc("reserve", **options)(SimpleNamespace(try_=try_, confirm=finish, cancel=finish))
     return shop
 
 

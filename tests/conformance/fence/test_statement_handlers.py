@@ -8,6 +8,7 @@ from dataclasses import dataclass, make_dataclass
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -118,8 +119,8 @@ def test_statements_answer_every_order_of_calls_as_plain_handlers_do(inventory: 
         plain(call, handle)
 
     handler = awaited if inventory.participant.is_async else plain
-    reference = inventory.participant.tcc("plain")(handler)
-    reference.confirm(handler), reference.cancel(handler)
+    reference = SimpleNamespace(try_=handler, confirm=handler, cancel=handler)
+    inventory.participant.tcc("plain")(reference)
     inventory.sql("UPDATE stock SET sellable = 1000")
     orders = [*itertools.product(("try", "confirm", "cancel"), repeat=2)]
     cases = [("a", ("try", *rest)) for rest in orders] + [("a", rest) for rest in orders[3:]]

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -54,8 +55,8 @@ def declare(
     **options: Any,
 ) -> Any:
     """Declare a tcc action, and return a function that answers one of its calls."""
-    action = inventory.participant.tcc(verb, request=request, **options)(try_)
-    action.confirm(confirm), action.cancel(cancel)
+    handlers = SimpleNamespace(try_=try_, confirm=confirm, cancel=cancel)
+    inventory.participant.tcc(verb, request=request, **options)(handlers)
     return lambda operation, xid, payload: inventory.answers(call(operation, xid, payload, verb))[0]
 
 

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
+from types import SimpleNamespace
 from typing import Any
 
 import trypact
@@ -60,9 +61,8 @@ def result_of(call: Call[bytes]) -> Any:
 
 def participant(fence: Any, handler: Callable[..., Any]) -> trypact.Participant:
     fees = trypact.Participant("fees", fence=fence, workers=1)
-    charge = fees.tcc("charge", request=bytes)(handler)
-    charge.confirm(handler)
-    charge.cancel(handler)
+    charge = SimpleNamespace(try_=handler, confirm=handler, cancel=handler)
+    fees.tcc("charge", request=bytes)(charge)
     fees.message("note", request=bytes)(handler)
     fees.notice("count", request=int)(handler)
     return fees

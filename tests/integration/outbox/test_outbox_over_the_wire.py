@@ -98,13 +98,13 @@ async def test_relay_starts_transactions_that_were_committed_with_business_rows(
     stock = trypact.Participant("stock", fence=fence)
 
     @stock.saga("ship")
-    def ship(call: trypact.Call[Any], connection: Connection) -> None:
-        assert call.metadata == {"tenant": "acme"}
-        if call.request > 10:
-            raise trypact.Refuse("out_of_stock")
+    class Ship:
+        def try_(self, call: trypact.Call[Any], connection: Connection) -> None:
+            assert call.metadata == {"tenant": "acme"}
+            if call.request > 10:
+                raise trypact.Refuse("out_of_stock")
 
-    @ship.cancel
-    def take_back(call: trypact.Call[Any], connection: Connection) -> None: ...
+        def cancel(self, call: trypact.Call[Any], connection: Connection) -> None: ...
 
     @stock.notice("note")
     def note(call: trypact.Call[Any], connection: Connection) -> None: ...

@@ -36,19 +36,18 @@ def charge(bank: Bank) -> None:
     """Register an action whose Try always returns PENDING."""
 
     @bank.participant.tcc("charge")
-    def charge(call: Call[Any], connection: Connection) -> Any:
-        bank.note(call)
-        return trypact.PENDING
+    class Charge:
+        def try_(self, call: Call[Any], connection: Connection) -> Any:
+            bank.note(call)
+            return trypact.PENDING
 
-    @charge.confirm
-    def spend(call: Call[Any], connection: Connection) -> None:
-        bank.note(call)
-        move(connection, 0, -30)
+        def confirm(self, call: Call[Any], connection: Connection) -> None:
+            bank.note(call)
+            move(connection, 0, -30)
 
-    @charge.cancel
-    def thaw(call: Call[Any], connection: Connection) -> None:
-        bank.note(call)
-        move(connection, 30, -30)
+        def cancel(self, call: Call[Any], connection: Connection) -> None:
+            bank.note(call)
+            move(connection, 30, -30)
 
 
 @pytest.fixture
@@ -242,13 +241,15 @@ async def test_retry_later_overrides_backoff(tmp_path: Path) -> None:
     called_at: list[float] = []
 
     @world.bank.participant.saga("busy")
-    def busy(call: Call[Any], connection: Connection) -> int:
-        called_at.append(time.monotonic())
-        if call.attempt == 1:
-            raise trypact.RetryLater(0.3, "the printer is warming up")
-        return call.attempt
+    class Busy:
+        def try_(self, call: Call[Any], connection: Connection) -> int:
+            called_at.append(time.monotonic())
+            if call.attempt == 1:
+                raise trypact.RetryLater(0.3, "the printer is warming up")
+            return call.attempt
 
-    busy.cancel(lambda call, connection: None)
+        def cancel(self, call: Any, connection: Any) -> None: ...
+
     await world.start()
     async with (
         world.bank.participant.serve(coordinator=world.endpoint, grace=0.1) as server,
@@ -270,11 +271,13 @@ async def test_reserved_result_shortens_the_deadline(
     world: World, client: trypact.Client, server: ParticipantServer
 ) -> None:
     @world.bank.participant.tcc("seat")
-    def seat(call: Call[Any], connection: Connection) -> trypact.Reserved[int]:
-        return trypact.Reserved(7, expires_in=0.3)
+    class Seat:
+        def try_(self, call: Call[Any], connection: Connection) -> trypact.Reserved[int]:
+            return trypact.Reserved(7, expires_in=0.3)
 
-    seat.confirm(lambda call, connection: None)
-    seat.cancel(lambda call, connection: None)
+        def confirm(self, call: Any, connection: Any) -> None: ...
+        def cancel(self, call: Any, connection: Any) -> None: ...
+
     await server.stop()
     async with world.bank.participant.serve(coordinator=world.endpoint, grace=0.1) as again:
         await again.wait_registered()

@@ -20,7 +20,6 @@ from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.fence.protocols import AsyncHandler
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import HandlerExecutor
-from trypact.participant._handlers import HandlerNotFound
 from trypact.participant.registration import registration_request
 from trypact.participant.server import ParticipantServicer
 from trypact.v1 import participant_pb2
@@ -74,60 +73,26 @@ def incoming(
 # ---------------------------------------------------------------- functions
 
 
-def test_saga_action_can_consist_of_two_functions(shop: trypact.Participant) -> None:
-    ran: list[str] = []
-
-    @shop.saga("reserve")
-    def reserve(call: Call[Reserve], connection: Any) -> str:
-        return call.request.sku
-
-    @reserve.cancel
-    def release(call: Call[Reserve], connection: Any) -> None:
-        ran.append("released")
-
-    assert shop.answer(incoming(kind=Kind.SAGA)) == Ok(b'"a"')
-    assert shop.answer(incoming(CANCEL, Kind.SAGA)) == Ok()
-    assert ran == ["released"]
-    # The decorated functions can still be called directly.
-    call = Call("x", "b", "shop.reserve", Kind.SAGA, TRY, Reserve("b"))
-    assert reserve(call, None) == "b"
-    release(call, None)
-    assert ran == ["released"] * 2
-
-
-def test_tcc_action_of_functions_needs_all_three(
-    shop: trypact.Participant,
+@pytest.mark.parametrize(
+    "handler",
+    [lambda call, connection: None, trypact.statement("DELETE FROM stock")],
+    ids=["function", "statement"],
+)
+def test_action_with_several_operations_must_be_a_class(
+    shop: trypact.Participant, handler: Any
 ) -> None:
-    @shop.tcc("reserve")
-    def reserve(call: Call[Reserve], connection: Any) -> None: ...
+    with pytest.raises(TypeError, match=r"shop\.reserve: .* a class with try_, confirm, cancel$"):
+        shop.tcc("reserve")(handler)
+    with pytest.raises(TypeError, match="a class with try_, cancel, or compensation=False"):
+        shop.saga("reserve")(handler)
 
-    with pytest.raises(TypeError, match=r"shop\.reserve has no confirm, cancel; allowed: a func"):
-        shop.serve()
-    reserve.cancel(lambda call, connection: None)
-    with pytest.raises(TypeError, match=r"shop\.reserve has no confirm; allowed"):
-        _ = shop.actions
-    with pytest.raises(HandlerNotFound):
-        shop.answer(incoming())
-    reserve.confirm(lambda call, connection: None)
-
-    assert shop.actions == {"reserve": ("tcc",)}
-    assert shop.answer(incoming()) == Ok()
-    with pytest.raises(ValueError, match=r"shop\.reserve already has a confirm"):
-        reserve.confirm(lambda call, connection: None)
-    with pytest.raises(ValueError, match="already has a handler for tcc branches"):
-        shop.tcc("reserve")(lambda call, connection: None)
+    assert shop.saga("reserve", compensation=False)(handler) is handler
+    assert shop.actions == {"reserve": ("saga",)}
 
 
-def test_decorators_reject_function_with_wrong_signature(
-    shop: trypact.Participant,
-) -> None:
-    tcc: Any = shop.tcc("reserve")
+def test_decorators_reject_function_with_wrong_signature(shop: trypact.Participant) -> None:
     with pytest.raises(TypeError, match=r"allowed: a plain function of \(call, connection\)"):
-        tcc(lambda call: None)
-    reserve: Any = shop.saga("reserve")(lambda call, connection: None)
-    with pytest.raises(TypeError, match=r"allowed: a plain function of \(call, connection\)"):
-        reserve.cancel(lambda call: None)
-    assert not hasattr(reserve, "confirm")
+        shop.saga("reserve", compensation=False)(lambda call: None)
 
 
 # ---------------------------------------------------------------- async handlers
@@ -149,11 +114,12 @@ async def test_async_handler_runs_with_async_fence(
     seen: list[context.Context | None] = []
 
     @async_shop.saga(RESERVE)
-    async def reserve(call: Call[Reserve], connection: Any) -> str:
-        seen.append(context.current())
-        return call.request.sku
+    class Reserves:
+        async def try_(self, call: Call[Reserve], connection: Any) -> str:
+            seen.append(context.current())
+            return call.request.sku
 
-    reserve.cancel(async_handler)
+        async def cancel(self, call: Any, connection: Any) -> None: ...
 
     assert await async_shop.answer_async(incoming(kind=Kind.SAGA)) == Ok(b'"a"')
     assert seen == [("x", "b", "shop.reserve", "try")]
@@ -304,11 +270,13 @@ def test_reserved_result_keeps_first_expiry(
     shop: trypact.Participant,
 ) -> None:
     @shop.tcc("reserve")
-    def reserve(call: Call[Any], connection: Any) -> trypact.Reserved[int]:
-        return trypact.Reserved(7, expires_in=60)
+    class Reserves:
+        def try_(self, call: Call[Any], connection: Any) -> trypact.Reserved[int]:
+            return trypact.Reserved(7, expires_in=60)
 
-    reserve.confirm(lambda call, connection: None)
-    reserve.cancel(lambda call, connection: None)
+        def confirm(self, call: Any, connection: Any) -> None: ...
+        def cancel(self, call: Any, connection: Any) -> None: ...
+
     before = now_us()
     first, second = shop.answer(incoming()), shop.answer(incoming())
 
@@ -323,11 +291,13 @@ async def test_reserved_result_has_same_expiry_from_instances_with_different_clo
     shop: trypact.Participant,
 ) -> None:
     @shop.tcc("reserve")
-    def reserve(call: Call[Any], connection: Any) -> trypact.Reserved[int]:
-        return trypact.Reserved(7, expires_in=60)
+    class Reserves:
+        def try_(self, call: Call[Any], connection: Any) -> trypact.Reserved[int]:
+            return trypact.Reserved(7, expires_in=60)
 
-    reserve.confirm(lambda call, connection: None)
-    reserve.cancel(lambda call, connection: None)
+        def confirm(self, call: Any, connection: Any) -> None: ...
+        def cancel(self, call: Any, connection: Any) -> None: ...
+
     body = participant_pb2.BranchCall(
         xid="x", branch_id="b", kind=Kind.TCC.wire, action="shop.reserve", payload=b"{}", attempt=1
     )

@@ -213,7 +213,7 @@ def test_handler_can_return_refusal_without_reason(
 ) -> None:
     fence.create_tables()
     participant = trypact.Participant("shop", fence=fence)
-    participant.saga("reserve")(handler).cancel(handler)
+    participant.saga("reserve", compensation=False)(handler)
     fenced = FenceRequest("x", "b", "shop.reserve", Kind.SAGA, Operation.TRY)
 
     assert participant.answer(IncomingCall(fenced, b"1", 1, Decision.UNDECIDED, "")) == answered

@@ -71,10 +71,12 @@ def test_participant_rejects_parameter_that_typed_request_lacks(shop: Participan
 
 
 def test_participant_rejects_parameter_from_try_without_result(shop: Participant) -> None:
+    class Takes:
+        try_ = TAKE
+        cancel = statement("DELETE FROM stock WHERE id = :try_id")
+
     with pytest.raises(TypeError, match="allowed: a Try with RETURNING"):
-        shop.saga("take", request=Take)(TAKE).cancel(
-            statement("DELETE FROM stock WHERE id = :try_id")
-        )
+        shop.saga("take", request=Take)(Takes)
 
 
 def test_participant_rejects_parameter_from_try_in_the_try(shop: Participant) -> None:
@@ -160,8 +162,12 @@ def test_statement_rejects_invalid_declaration(sql: str, options: Any, message: 
 def test_try_fails_when_its_result_lacks_parameter_of_cancel(shop: Participant) -> None:
     with shop.fence.database.engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
-    create = shop.saga("create")(statement("INSERT INTO orders DEFAULT VALUES RETURNING id"))
-    create.cancel(statement("DELETE FROM orders WHERE id = :try_number"))
+
+    @shop.saga("create")
+    class Create:
+        try_ = statement("INSERT INTO orders DEFAULT VALUES RETURNING id")
+        cancel = statement("DELETE FROM orders WHERE id = :try_number")
+
     call = FenceRequest("x", "b", "shop.create", Kind.SAGA, Operation.TRY)
 
     with pytest.raises(ParticipantError, match="has no field number, which its Confirm or Cancel"):

@@ -9,7 +9,6 @@ from typing import Any, assert_type
 import trypact
 from google.protobuf.struct_pb2 import Struct
 from trypact import Action, Branch, Call, tcc
-from trypact.participant._decorators import SagaFunctions
 from trypact.participant.completion import AsyncPendingCompleter, PendingCompleter
 
 
@@ -78,13 +77,11 @@ def participants(shop: trypact.Participant) -> None:
     class Forgets:  # rejected
         def try_(self, call: Call[Reserve], connection: Any) -> None: ...
 
-    @shop.saga(RESERVE)
+    @shop.saga(RESERVE)  # rejected
     async def ship(call: Call[Reserve], connection: Any) -> Held:
         return Held(1)
 
     assert_type(Reserves(), Reserves)
-    assert_type(ship, SagaFunctions)
-    ship.confirm(ship)  # rejected
 
 
 def reporters(
