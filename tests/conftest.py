@@ -66,14 +66,6 @@ def grpc_poller() -> None:
     asyncio.run(add_reference())
 
 
-@pytest.fixture(scope="session", autouse=True)
-def complete_batches() -> Iterator[None]:
-    """Let a batch run all its handlers on a busy machine too."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("trypact.fence.batch.HANDLERS_MAX_S", 60.0)
-        yield
-
-
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[PostgresServer]:
     """A PostgreSQL server for this session, one for each xdist worker."""

@@ -72,7 +72,7 @@ def participant(engine: Engine) -> trypact.Participant:
     fence.create_tables()
     bank = trypact.Participant("bank", fence=fence, fence_retention=3)
 
-    @bank.tcc("pay", batch=True)
+    @bank.tcc("pay")
     class Pay:
         def try_(self, call: Any, connection: Any) -> None: ...
         def confirm(self, call: Any, connection: Any) -> None: ...

@@ -405,17 +405,14 @@ async def test_participants_page_action_fragments_run(rows: SqlAlchemyFence) -> 
 
 async def test_participants_page_subscription_fragments_run(rows: SqlAlchemyFence) -> None:
     (subscribing,) = fragments("docs/how-to/participants.md", "Topics")
-    (alone,) = fragments("docs/how-to/participants.md", "Batches and batch handlers")
     (slow,) = fragments("docs/how-to/participants.md", "Call timeouts")
     points, payments = (trypact.Participant(name, fence=rows) for name in ("points", "payments"))
     names = {**NAMES, "points": points, "payments": payments, "Handlers": Handlers}
     names |= {"Paid": Reserve, "Charge": Reserve}
     await run(subscribing, names)
-    await run(f"{alone}class Charges(Handlers): ...", names)
     await run(f"{slow}class Transfers(Handlers): ...", names)
 
     assert dict(points.topics) == {"order.paid": "add_points"}
-    assert payments.actions["charge"] == (trypact.Kind.TCC,)
     assert payments.call_timeouts == {"transfer": 30}
 
 

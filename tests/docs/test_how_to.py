@@ -103,10 +103,10 @@ async def test_participants_page_approval_example_prints_the_shown_output(
 
 
 def test_participants_page_batch_example_prints_the_shown_output(sandbox: Sandbox) -> None:
-    blocks = sections("docs/how-to/participants.md")["Batches and batch handlers"]
+    blocks = sections("docs/how-to/participants.md")["Batch handlers"]
     sandbox.start_coordinator()
     sandbox.save(blocks)
-    start, rush, said = blocks[3:]
+    start, rush, said = blocks[2:]
     sandbox.terminal(start.text, REGISTERED)
 
     assert sandbox.run(rush.text) == said.text

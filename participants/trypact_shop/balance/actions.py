@@ -58,8 +58,8 @@ def _move(source: Column[int], target: Column[int]) -> Update:
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     balance = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    balance.tcc(FREEZE, batch=True)(Freeze)
-    balance.tcc(FREEZE_COINS, batch=True)(FreezeCoins)
+    balance.tcc(FREEZE)(Freeze)
+    balance.tcc(FREEZE_COINS)(FreezeCoins)
     balance.tcc(REFUND)(Refund)
     balance.tcc(REFUND_COINS)(RefundCoins)
     return balance

@@ -46,7 +46,7 @@ _KEEP = _changing(Use.RETURNING, {"is_used": Use.USED})
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     coupons = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    coupons.tcc(USE, batch=True)(UseCoupon)
+    coupons.tcc(USE)(UseCoupon)
     coupons.tcc(GIVE_BACK)(GiveBack)
     return coupons
 

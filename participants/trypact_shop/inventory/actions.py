@@ -96,9 +96,9 @@ def _move(source: Column[int], target: Column[int]) -> Update:
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     inventory = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    inventory.tcc(RESERVE, batch=True)(Reserve)
-    inventory.tcc(DEDUCT, batch=True)(Deduct)
-    inventory.tcc(RELEASE, batch=True)(Release)
+    inventory.tcc(RESERVE)(Reserve)
+    inventory.tcc(DEDUCT)(Deduct)
+    inventory.tcc(RELEASE)(Release)
     inventory.tcc(RETURN)(Return)
     inventory.tcc(WRITE_OFF)(WriteOff)
     return inventory

@@ -41,7 +41,7 @@ def participant(fence: Fence) -> Participant:
     members = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
     members.tcc(EXTEND)(Extend)
     members.tcc(SHORTEN)(Shorten)
-    members.subscribe(topics.ORDER_PAID, request=AddPointsRequest, batch=True)(add_points)
+    members.subscribe(topics.ORDER_PAID, request=AddPointsRequest)(add_points)
     members.subscribe(topics.ORDER_REFUNDED, request=TakePointsRequest)(take_points)
     return members
 

@@ -3,9 +3,6 @@
 A batch handler locks the rows of all its calls in one order, decides the calls one after another
 in memory, and writes the result. Each decision sees the changes of the calls before it, so two
 orders for the last piece get the same answers in one batch as in two transactions.
-
-The actions that most orders call have `batch=True`. Their handlers allow it, because they change no
-settings of the connection, call no other service, and run at READ COMMITTED.
 """
 
 from collections.abc import Callable, Iterable, Sequence

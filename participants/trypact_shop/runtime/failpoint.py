@@ -15,7 +15,7 @@ from trypact.fence import Fence
 from trypact.fence.protocols import (
     RUN_INDIVIDUALLY,
     BatchCall,
-    BatchFence,
+    BatchHandler,
     CallResult,
     Handler,
     InspectableFence,
@@ -58,13 +58,9 @@ class Failpoint:
             os.kill(os.getpid(), signal.SIGKILL)
         return answer
 
-    def run_many(self, calls: Sequence[BatchCall], /) -> list[CallResult]:
+    def run_many(self, calls: Sequence[BatchCall], handler: BatchHandler, /) -> list[CallResult]:
         """Have the calls of a batch run individually, so that exactly one call is affected."""
         return [RUN_INDIVIDUALLY] * len(calls)
-
-    def isolation_level(self) -> str:
-        """Return the isolation level of the wrapped fence."""
-        return cast("BatchFence", self._fence).isolation_level()
 
     def inspect(self, query: InspectQuery, /) -> Any:
         """Read the rows of the wrapped fence."""

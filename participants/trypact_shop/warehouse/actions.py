@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Row
-from trypact import Call, Participant, Refuse, RetryLater
+from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.clock import now_us
 from trypact.fence import Fence
 
@@ -49,23 +49,25 @@ UNKNOWN_RETRY_S = 0.5
 def participant(fence: Fence) -> Participant:
     """Return the participant with all its actions."""
     warehouse = Participant(NAME, fence=fence, batch_delay=BATCH_DELAY_S)
-    warehouse.message(LOCK, batch=True)(lock)
-    warehouse.message(DEDUCT, batch=True)(deduct)
-    warehouse.message(UNLOCK, batch=True)(unlock)
+    warehouse.message(LOCK)(lock)
+    warehouse.message(DEDUCT)(deduct)
+    warehouse.message(UNLOCK)(unlock)
     warehouse.message(PUT_BACK)(put_back)
     warehouse.message(SHIP)(ship)
     warehouse.tcc(OUTBOUND)(Outbound)
     return warehouse
 
 
-def lock(call: Call[ParcelsRequest], connection: Connection) -> None:
+@batch_handler
+def lock(calls: Sequence[Call[ParcelsRequest]], connection: Connection) -> None:
     """Lock the pieces of unpaid orders."""
-    _record(connection, call.request.parcels, State.LOCKED)
+    _record(connection, _parcels_of(calls), State.LOCKED)
 
 
-def deduct(call: Call[ParcelsRequest], connection: Connection) -> None:
+@batch_handler
+def deduct(calls: Sequence[Call[ParcelsRequest]], connection: Connection) -> None:
     """Deduct the pieces of paid orders, locked or not. Their parcels can be packed then."""
-    known = _record(connection, call.request.parcels, State.OPEN)
+    known = _record(connection, _parcels_of(calls), State.OPEN)
     shipments.deduct(connection, known)
 
 
@@ -83,6 +85,15 @@ def ship(call: Call[ShipParcelsRequest], connection: Connection) -> None:
     _require_decided(parcels)
     present = [parcel for parcel in parcels if parcel.state in (State.OPEN, State.PACKED)]
     shipments.ship(connection, present)
+
+
+def _parcels_of(calls: Sequence[Call[ParcelsRequest]]) -> list[Parcel]:
+    """Return each parcel once, because several messages can name the same order."""
+    parcels: dict[int, Parcel] = {}
+    for call in calls:
+        for parcel in call.request.parcels:
+            parcels.setdefault(parcel.shipment_id, parcel)
+    return list(parcels.values())
 
 
 def _record(connection: Connection, parcels: Sequence[Parcel], state: State) -> list[Row[Any]]:

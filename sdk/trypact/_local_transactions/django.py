@@ -172,7 +172,7 @@ class DjangoTransaction(SqlTransaction):
         # The open block of `begin`.
         self._atomic: Any = None
         self._committed = False
-        # The number of `on_commit` callbacks before the last handler.
+        # The number of `on_commit` callbacks before the handler.
         self._callbacks = 0
 
     def begin(self) -> None:

@@ -92,7 +92,7 @@ class SqlConnection(ABC):
 
 
 class SqlTransaction(SqlConnection):
-    """An open local transaction in which handlers run."""
+    """An open local transaction in which a handler runs."""
 
     def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
         super().__init__(handle, dialect, schemas)
@@ -132,15 +132,12 @@ class SqlTransaction(SqlConnection):
 
     # ------------------------------------------------------------ handlers
 
-    def run(
-        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
-    ) -> ResultT:
+    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         """Run a handler with the connection, and check that the transaction is intact afterwards.
 
         Args:
             handler: writes on the connection.
             subject: names the handler in error messages.
-            undoable: whether `undo` has to succeed, which costs a round trip with psycopg.
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
         transaction, has hidden an error that aborted it, or has returned a result that was never
@@ -148,7 +145,10 @@ class SqlTransaction(SqlConnection):
         """
         self._subject, self._violation = subject, None
         self._hooks_before_handler = len(self._hooks)
-        self._renew_savepoint(needed=undoable or not self._has_status)
+        self._send_deferred()
+        if not self._has_status:
+            self.send(_SAVEPOINT)
+            self._has_savepoint = True
         with self._watched(), self._watched_driver():
             result = handler(self.handle)
         require_finished(result, subject)
@@ -195,16 +195,6 @@ class SqlTransaction(SqlConnection):
         """Reject a handler's statement if it would end the transaction."""
         if words := find_transaction_end(text, implicit_commits=self.dialect.name in MYSQL):
             self.reject_end(words)
-
-    def _renew_savepoint(self, *, needed: bool) -> None:
-        if self._has_savepoint:
-            self._deferred.insert(0, f"RELEASE {_SAVEPOINT}")
-        if needed:
-            self.defer(_SAVEPOINT)
-        # If these statements fail, `undo` must not roll back the previous handler.
-        self._has_savepoint = False
-        self._send_deferred()
-        self._has_savepoint = needed
 
     def _watched_driver(self) -> AbstractContextManager[None]:
         if not self._has_status:
@@ -275,7 +265,7 @@ class SqlTransaction(SqlConnection):
         """Return why the library regards the transaction as lost; "" if it does not."""
 
     def _reset_library(self) -> None:
-        """Restore the state that the library had before the last handler."""
+        """Restore the state that the library had before the handler."""
 
     @abstractmethod
     def _commit(self) -> None: ...

@@ -54,9 +54,7 @@ Sleep = Callable[[float], object]
 class LocalTransaction(Protocol):
     """An open local transaction with access to the fence's rows."""
 
-    def run(
-        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
-    ) -> ResultT:
+    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         """Run a handler with the connection; `subject` names it in error messages.
 
         Raises the handler's exceptions, and ParticipantError if it has damaged the transaction.
@@ -64,10 +62,10 @@ class LocalTransaction(Protocol):
         ...
 
     def undo(self) -> bool:
-        """Roll back the writes of the last handler, which has raised an exception.
+        """Roll back the writes of the handler, which has raised an exception.
 
-        Returns False if only the whole transaction can be rolled back. That can happen unless the
-        handler was `undoable`, and if it has ended the transaction.
+        Returns False if only the whole transaction can be rolled back. That happens if the handler
+        ran without a savepoint, or has ended the transaction.
         """
         ...
 

@@ -23,13 +23,11 @@ class Rerun(Enum):
     """
 
     INDIVIDUALLY = "individually"
-    # The batch has found a locked row, and has committed early to release its own locks.
-    IN_NEXT_BATCH = "in the next batch"
 
 
 RUN_INDIVIDUALLY: Final = Rerun.INDIVIDUALLY
 
-# The result of a call in a batch: its answer, the exception of its handler, or how to run it again.
+# The result of a call in a batch: its answer, the exception of its handler, or RUN_INDIVIDUALLY.
 CallResult = Answer | Exception | Rerun
 
 
@@ -39,11 +37,9 @@ class BatchCall(NamedTuple):
     call: FenceRequest
     # Runs this call only.
     handler: Handler
-    # Runs all calls of the batch that have the same `run_batch`.
-    run_batch: "BatchHandler | None" = None
-    # The participant's own data for `run_batch`; the fence does not use it.
+    # The participant's own data for the batch handler; the fence does not use it.
     request: Any = None
-    # Set by the fence for `run_batch`: the stored result of the Try.
+    # Set by the fence for the batch handler: the stored result of the Try.
     try_result: bytes = b""
 
 
@@ -186,25 +182,20 @@ class CleanableFence(Protocol):
 class BatchFence(Fence, Protocol):
     """A fence that can answer many calls in one local transaction."""
 
-    def isolation_level(self) -> str:
-        """Return the isolation level of local transactions; "" for a single writer. Blocks."""
-        ...
+    def run_many(
+        self, calls: Sequence[BatchCall], handler: BatchHandler, /
+    ) -> Sequence[CallResult]:
+        """Answer calls of different branches as `run` would, in one local transaction.
 
-    def run_many(self, calls: Sequence[BatchCall], /) -> Sequence[CallResult]:
-        """Answer each call as `run` would, in one local transaction for all of them.
+        The batch handler runs once, for the calls that have no stored answer. Returns one result
+        for each call, in the same order, after the transaction has ended.
 
-        Returns one result for each call, in the same order, after the transaction has ended. The
-        refusal or exception of one handler rolls back its own writes only.
+        All results are RUN_INDIVIDUALLY if the handler raises, if the transaction is aborted, or if
+        its COMMIT fails. The caller then runs the calls one by one, so that a failing call does not
+        affect the others. The handler can thus receive a call twice; the writes of its first run
+        are rolled back, or the fence row shows them.
 
-        The result is RUN_INDIVIDUALLY if the transaction is aborted, if its COMMIT fails, if a
-        batch handler fails, or if earlier handlers of the batch took too long. The caller then runs
-        these calls one by one, so that a failing call does not affect the others. Such a handler
-        can run twice; the writes of its first run are rolled back, or the fence row shows them.
-
-        The result is `Rerun.IN_NEXT_BATCH` for a call that has found a locked row while its batch
-        held others, and for the calls after it.
-
-        Calls of one branch run in order, each in its own transaction. Blocks. Does not raise.
+        Blocks. Does not raise.
         """
         ...
 

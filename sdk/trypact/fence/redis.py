@@ -593,9 +593,7 @@ class _Transaction:
     def remove(self, key: Key) -> None:
         self.handle.rows[key] = None
 
-    def run(
-        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
-    ) -> ResultT:
+    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
         self._subject = subject
         result = handler(self.handle)
         require_finished(result, subject)

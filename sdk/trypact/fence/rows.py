@@ -1,7 +1,7 @@
 """Reads and writes fence rows, on every SQL database and through every library."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from sqlalchemy import Table
@@ -30,9 +30,6 @@ ResultT = TypeVar("ResultT")
 
 # A batch waits this long for a lock, because its other calls wait too.
 BATCH_LOCK_TIMEOUT_MS = 100
-# The limit once a batch holds business rows. The batches of two instances lock rows in any order,
-# so a wait may be a deadlock, which PostgreSQL detects only after a second.
-YIELD_AFTER_MS = 5
 # A handler that also writes through a connection of its own can wait for a row that its batch has
 # locked. PostgreSQL cannot detect this deadlock, because the batch's session is only idle.
 BATCH_IDLE_TIMEOUT_MS = 3_000
@@ -41,15 +38,7 @@ SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
 
 _UNDEFINED_TABLE = "42P01"
-_SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = {:d}"
-# MySQL's setting has no transaction scope, and only MariaDB accepts 0.
-_MYSQL_YIELD = (
-    "SET @trypact_lock_wait = @@innodb_lock_wait_timeout,"
-    " innodb_lock_wait_timeout = IF(INSTR(VERSION(), 'MariaDB'), 0, 1)"
-)
-_MYSQL_WAIT_AGAIN = "SET innodb_lock_wait_timeout = @trypact_lock_wait"
 _IS_GALERA = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'"
-_MYSQL_ISOLATION = "SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
 
 
 class FenceTable:
@@ -72,40 +61,16 @@ class FenceTable:
     def begin_batch(self) -> Iterator["SqlRows"]:
         with self.begin() as rows:
             if self._dialect == "postgresql":
-                rows.transaction.defer(_SET_LOCK_TIMEOUT.format(BATCH_LOCK_TIMEOUT_MS))
+                rows.transaction.defer(f"SET LOCAL lock_timeout = {BATCH_LOCK_TIMEOUT_MS}")
                 idle = f"SET LOCAL idle_in_transaction_session_timeout = {BATCH_IDLE_TIMEOUT_MS}"
                 rows.transaction.defer(idle)
-            try:
-                yield rows
-            finally:
-                # This fails only if the connection is lost, and its settings with it.
-                with suppress(Exception):
-                    rows.wait_for_locks_again()
+            yield rows
 
     def join(self, handle: Any) -> "SqlRows":
         return SqlRows(self.database.join(handle), self.sql, self.bulk)
 
     def classify_error(self, error: Exception) -> ErrorClass:
         return self.database.classify_error(error)
-
-    def isolation_level(self) -> str:
-        if self._dialect == "sqlite":
-            return ""
-        text = _MYSQL_ISOLATION if self._dialect in MYSQL else "SHOW transaction_isolation"
-        with self.database.begin(read_only=True) as transaction:
-            return str(transaction.send(text).rows[0][-1]).upper().replace("-", " ")
-
-    def revert_rows(
-        self, inserted_at: int, deleted: Sequence[Key], updated: Sequence[FenceRow]
-    ) -> None:
-        own = {"inserted_at": inserted_at}
-        with self.database.begin(read_committed=True) as transaction:
-            for key in deleted:
-                transaction.execute(self.sql.delete_own, {**key_values(*key), **own})
-            for row in updated:
-                key_and_own = {**key_values(row.xid, row.branch_id), **own}
-                transaction.execute(self.sql.update_own, {**row._asdict(), **key_and_own})
-            transaction.commit()
 
     def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
         values = {"after": after, "before_us": before_us, "limit": limit}
@@ -186,12 +151,9 @@ class SqlRows:
         self._sql = sql
         self._bulk = bulk
         self._is_mysql = transaction.dialect.name in MYSQL
-        self._yields = False
 
-    def run(
-        self, handler: Callable[[Any], ResultT], subject: str, *, undoable: bool = False
-    ) -> ResultT:
-        return self.transaction.run(handler, subject, undoable=undoable)
+    def run(self, handler: Callable[[Any], ResultT], subject: str) -> ResultT:
+        return self.transaction.run(handler, subject)
 
     def undo(self) -> bool:
         return self.transaction.undo()
@@ -289,15 +251,3 @@ class SqlRows:
 
     def remove_many(self, keys: Sequence[Key]) -> None:
         self._bulk.remove(self.transaction, keys)
-
-    def yield_to_locks(self) -> None:
-        if self._is_mysql:
-            self.transaction.send(_MYSQL_YIELD)
-            self._yields = True
-        elif self.transaction.dialect.name == "postgresql":
-            self.transaction.defer(_SET_LOCK_TIMEOUT.format(YIELD_AFTER_MS))
-
-    def wait_for_locks_again(self) -> None:
-        """Restore MySQL's setting after `yield_to_locks`."""
-        if self._yields:
-            self.transaction.send(_MYSQL_WAIT_AGAIN)

@@ -12,17 +12,22 @@ from trypact._local_transactions.guard import MYSQL, SqlDatabase
 from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.clock import now_us
 from trypact.fence import rules
-from trypact.fence.batch import run_in_batches
+from trypact.fence.batch import run_batch
 from trypact.fence.engines import require_file
 from trypact.fence.local import LocalFence, Sleep
 from trypact.fence.one_round_trip import PARAMETER_STYLES, OneRoundTrip
-from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, CallResult, StatementCall
+from trypact.fence.protocols import (
+    RUN_INDIVIDUALLY,
+    BatchCall,
+    BatchHandler,
+    CallResult,
+    StatementCall,
+)
 from trypact.fence.rows import FenceTable
 from trypact.fence.table import fence_table
 
 logger = logging.getLogger("trypact.fence")
 
-READ_COMMITTED = "READ COMMITTED"
 # Shorter than the coordinator's call timeout.
 _SET_LOCK_WAIT_TIMEOUT = (
     "SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, 4) AS UNSIGNED)"
@@ -53,6 +58,7 @@ class SqlFence(LocalFence):
         self.table = table
         self.database = database
         self._one_round_trip = OneRoundTrip(self._rows)
+        # Read before the first group of statements.
         self._isolation_level: str | None = None
 
     def create_tables(self) -> None:
@@ -63,15 +69,6 @@ class SqlFence(LocalFence):
     def dialect(self) -> str:
         """The database: "sqlite", "postgresql", "mysql" or "mariadb"."""
         return self.database.dialect.name
-
-    def isolation_level(self) -> str:
-        """Return the isolation level of local transactions, such as "READ COMMITTED".
-
-        SQLite has a single writer, and "" as its level. Raises FenceUnavailable.
-        """
-        if self._isolation_level is None:
-            self._isolation_level = self.run_with_retries(self._rows.isolation_level)
-        return self._isolation_level
 
     @property
     def groups_statements(self) -> bool:
@@ -84,7 +81,7 @@ class SqlFence(LocalFence):
         return (
             self.dialect == "postgresql"
             and database.dialect.paramstyle in PARAMETER_STYLES
-            and self._isolation_level in (None, READ_COMMITTED)
+            and self._isolation_level in (None, "read committed")
             and not database.has_begin_hooks
         )
 
@@ -97,7 +94,8 @@ class SqlFence(LocalFence):
         if not calls:
             return []
         try:
-            self.isolation_level()
+            if self.groups_statements and self._isolation_level is None:
+                self._isolation_level = self.run_with_retries(self._read_isolation_level)
             now = self.now()
             if self.groups_statements and not any(rules.try_too_late(c.call, now) for c in calls):
                 return self._one_round_trip.run(calls, now)
@@ -107,13 +105,17 @@ class SqlFence(LocalFence):
             logger.info("%d statements run individually: %s", len(calls), driver_message(error))
         return [RUN_INDIVIDUALLY] * len(calls)
 
+    def _read_isolation_level(self) -> str:
+        with self.database.begin(read_only=True) as transaction:
+            return str(transaction.send("SHOW transaction_isolation").rows[0][0])
+
 
 class BatchingSqlFence(SqlFence):
     """A fence in a SQL database whose calls can share a local transaction."""
 
-    def run_many(self, calls: Sequence[BatchCall], /) -> list[CallResult]:
+    def run_many(self, calls: Sequence[BatchCall], handler: BatchHandler, /) -> list[CallResult]:
         """Answer many calls in one local transaction, as described at `BatchFence.run_many`."""
-        return run_in_batches(self, self._rows, calls)
+        return run_batch(self, self._rows, calls, handler)
 
 
 class SqlAlchemyFence(BatchingSqlFence):

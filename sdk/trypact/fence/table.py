@@ -119,10 +119,6 @@ class Statements:
         self.update_with_result = _update(table, by_key, "status", "updated_at", "result")
         self.update_refused = _update(table, by_key, "status", "updated_at", "result", "reason")
         self.delete = delete(table).where(*by_key)
-        # These two match the fence's own insert only, and no later row with the same key.
-        own = (*by_key, columns.created_at == bindparam("inserted_at"))
-        self.delete_own = delete(table).where(*own)
-        self.update_own = _update(table, own, "status", "result", "reason", "updated_at")
         self._define_cleanup(table)
         self.mark_cleanup = _mark_cleanup(table, dialect)
         self._define_inspection(table)

@@ -28,7 +28,7 @@ from trypact._accumulation import Accumulation
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import RetryLater
-from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult, Rerun
+from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.rules import Key, key_of
 
 logger = logging.getLogger("trypact.participant")
@@ -358,15 +358,9 @@ class HandlerExecutor:
             why = repr(results) if isinstance(results, BaseException) else f"{len(results)} results"
             logger.error("a batch of %d calls failed; they run individually: %s", len(queued), why)
             results = [RUN_INDIVIDUALLY] * len(queued)
-        returned = [
-            one
-            for one, result in zip(queued, results, strict=True)
-            if result is Rerun.IN_NEXT_BATCH
-        ]
-        queue.calls.extendleft(reversed(returned))
         if queue.blocking is batch:
             queue.blocking = None
-            accumulates = self._handler.batch_delay and not returned and not self._closed
+            accumulates = self._handler.batch_delay and not self._closed
             # With concurrent transactions, more calls arrive soon.
             if accumulates and len({one.call.fenced.xid for one in queued}) > 1:
                 queue.accumulation.begin(self._loop, self._loop.time() - started_at)
@@ -383,7 +377,7 @@ class HandlerExecutor:
         for queued, result in results:
             if result is RUN_INDIVIDUALLY:
                 self._individual.append(queued)
-            elif not isinstance(result, Rerun):
+            else:
                 answers += [(answered, result) for answered in self._end(queued, result)]
         # The next calls run while the answers are sent.
         self._start()

@@ -73,8 +73,7 @@ def batch_handler(handler: MarkedT) -> MarkedT:
     call, in the same order: the result, `Refuse(...)`, `RetryLater(...)` or PENDING. None means
     that all calls succeeded without a result.
 
-    Its calls share a local transaction with each other. They share it with the calls of other
-    handlers only if the action has `batch=True`.
+    Its calls share a local transaction with each other, and never with another handler.
 
     The handler must not write anything for a call that it refuses or postpones. If it raises, all
     its writes are rolled back, and it runs again for each call individually.
@@ -209,7 +208,6 @@ class BoundHandler:
         request: the type to which payloads are decoded.
         handler: a function of (call, connection), or a batch handler of (calls, connection).
         running: surrounds the handler while it runs.
-        batch: whether its calls may share a local transaction with those of other handlers.
         strict: whether unknown fields of payloads are rejected.
         checks: of the request and the result, for a Try or Deliver in an action with statements.
         statement: the statement that the handler runs, if it is a statement handler.
@@ -221,7 +219,6 @@ class BoundHandler:
         handler: Handler,
         running: RunningHandlers,
         *,
-        batch: bool = False,
         strict: bool = False,
         checks: "TryChecks | None" = None,
         statement: "Statement | None" = None,
@@ -231,18 +228,16 @@ class BoundHandler:
         self._handler: Handler = handler if statement is None else statement.run
         self._running = running
         self._checks = checks
-        self.batch = batch
         self.is_batch_handler = is_batch_handler(handler)
         self.statement = statement
 
     def bind(self, call: IncomingCall) -> BatchCall:
         """Return a call with its handler, for `Fence.run` and `BatchFence.run_many`."""
-        return BatchCall(
-            self._observed(call),
-            partial(self._run_one, call),
-            self._run_batch if self.is_batch_handler else None,
-            call,
-        )
+        return BatchCall(self._observed(call), partial(self._run_one, call), call)
+
+    def run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
+        """Run the batch handler for calls that `bind` has returned."""
+        return self._run_many([(one.request, one.try_result) for one in calls], connection)
 
     def bind_async(self, call: IncomingCall) -> tuple[FenceRequest, AsyncHandler]:
         """Return the arguments of `AsyncFence.run` for a call."""
@@ -289,9 +284,6 @@ class BoundHandler:
         call = self._decode(incoming, try_result, connection)
         with self._running.context((call,), incoming.fenced.timeout_ms):
             return self._encode(call, self._handler(call, connection), incoming, connection)
-
-    def _run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
-        return self._run_many([(one.request, one.try_result) for one in calls], connection)
 
     def _run_many(
         self, calls: Sequence[tuple[IncomingCall, bytes]], connection: Any

@@ -11,7 +11,6 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
@@ -27,7 +26,6 @@ from trypact.client._routes import split_endpoint
 from trypact.enums import Decision, Kind, Operation, from_wire
 from trypact.errors import (
     EndpointTaken,
-    FenceUnavailable,
     InvalidRequest,
     ParticipantError,
 )
@@ -79,10 +77,6 @@ class ServedParticipant(CallHandler, Protocol):
     fence: Any
     # Minimum age of removable fence rows in seconds; None disables fence cleanup.
     fence_retention: float | None
-
-    def check_batches(self) -> None:
-        """Raise ParticipantError if the database does not allow its batches. Blocks."""
-        ...
 
     @property
     def actions(self) -> Mapping[str, tuple[Kind, ...]]:
@@ -181,10 +175,7 @@ class ParticipantServer:
         await self.stop()
 
     async def start(self) -> None:
-        """Listen, serve and register. Raises EndpointTaken, and ParticipantError for batches."""
-        # A participant starts even if its database is down. Each batch repeats the check.
-        with suppress(FenceUnavailable):
-            await asyncio.to_thread(self._participant.check_batches)
+        """Listen, serve and register. Raises EndpointTaken."""
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
         self._executor = HandlerExecutor(self._participant, self._participant.name, loop)

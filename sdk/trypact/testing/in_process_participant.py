@@ -32,7 +32,6 @@ class InProcessParticipant:
     """
 
     def __init__(self, participant: Participant, instances: int = 1) -> None:
-        participant.check_batches()
         self.participant = participant
         loop = asyncio.get_running_loop()
         # A virtual loop cannot wait for threads.

@@ -7,6 +7,7 @@ With a port, it is called over HTTP.
 
 import logging
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import trypact
@@ -22,6 +23,9 @@ from tests.bench.transfer.accounts import SQL
 class Amount:
     id: int
     n: int
+
+
+Calls = Sequence[trypact.Call[Amount]]
 
 
 def statement_move(sql: dict[str, str]) -> type:
@@ -48,6 +52,30 @@ def plain_move(sql: dict[str, str]) -> type:
     return Move
 
 
+def batch_move(sql: dict[str, str]) -> type:
+    def move_all(operation: str, calls: Calls, connection: Connection) -> int:
+        # Sorted, so that the batches of two instances lock accounts in the same order.
+        amounts = sorted((call.request for call in calls), key=lambda amount: amount.id)
+        return connection.execute(text(sql[operation]), list(map(vars, amounts))).rowcount
+
+    class Move:
+        @trypact.batch_handler
+        def try_(self, calls: Calls, connection: Connection) -> None:
+            if move_all("try", calls, connection) < len(calls):
+                # The calls then run individually, and only those without money are refused.
+                raise trypact.Refuse("no_money")
+
+        @trypact.batch_handler
+        def confirm(self, calls: Calls, connection: Connection) -> None:
+            move_all("confirm", calls, connection)
+
+        @trypact.batch_handler
+        def cancel(self, calls: Calls, connection: Connection) -> None:
+            move_all("cancel", calls, connection)
+
+    return Move
+
+
 def async_move(sql: dict[str, str]) -> type:
     class Move:
         async def try_(self, call: trypact.Call[Amount], connection: AsyncConnection) -> None:
@@ -63,7 +91,7 @@ def async_move(sql: dict[str, str]) -> type:
     return Move
 
 
-MOVES = {"statement": statement_move, "plain": plain_move, "batch": plain_move, "async": async_move}
+MOVES = {"statement": statement_move, "plain": plain_move, "batch": batch_move, "async": async_move}
 
 
 def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: str = "") -> None:
@@ -75,7 +103,7 @@ def main(handler: str, bank: str, name: str, url: str, coordinator: str, port: s
         participant = trypact.Participant(name, fence=AsyncSqlAlchemyFence(engine))
     else:
         participant = trypact.Participant(name, fence=SqlAlchemyFence(postgresql_engine(url)))
-    participant.tcc("move", request=Amount, batch=handler == "batch")(MOVES[handler](SQL[bank]))
+    participant.tcc("move", request=Amount)(MOVES[handler](SQL[bank]))
     if port:
         uvicorn.run(participant.asgi(), port=int(port), lifespan="off", access_log=False)
     else:

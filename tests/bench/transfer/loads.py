@@ -9,7 +9,7 @@ from tests.bench.transfer.accounts import ACCOUNTS
 HANDLERS = {
     "statement": "statement",
     "plain": "plain",
-    "batch": "plain, `batch=True`",
+    "batch": "batch handler",
     "async": "plain, async",
 }
 WITH_REFERENCE = ("statement", "plain")

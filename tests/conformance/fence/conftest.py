@@ -1,7 +1,6 @@
-"""A small stock behind each kind of fence, with calls in three modes.
+"""A small stock behind each kind of fence, with calls in two modes.
 
-Every rule holds for a call that runs individually, for one in a batch with other calls, and for one
-in a batch handler.
+Every rule holds for a call that runs individually, and for one in a batch with other calls.
 """
 
 import itertools
@@ -19,9 +18,16 @@ from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, event, 
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.enums import Kind, Operation
-from trypact.errors import Refuse
+from trypact.errors import Refuse, RetryLater
 from trypact.fence import async_sqlite_engine, sqlite_engine
-from trypact.fence.protocols import BatchCall, CallResult, Handler, HandlerResult, Rerun
+from trypact.fence.protocols import (
+    BatchCall,
+    BatchHandler,
+    CallResult,
+    Handler,
+    HandlerResult,
+    Rerun,
+)
 
 from tests.conformance.fence.databases import (
     AsyncExternalStock,
@@ -39,11 +45,7 @@ from tests.conformance.fence.django_stock import DjangoStock
 from tests.servers.postgres import PostgresServer
 from tests.servers.redis import DEPLOYMENTS
 
-INDIVIDUALLY, IN_BATCH, IN_BATCH_HANDLER = MODES = (
-    "individually",
-    "in a batch",
-    "in a batch handler",
-)
+INDIVIDUALLY, IN_BATCH = MODES = ("individually", "in a batch")
 SQLITE = ("sqlite", "sqlite with an ordinary engine", "sqlite with a begin hook")
 ENGINES = (*SQLITE, "postgresql", "mariadb", "mysql")
 PSYCOPG = ("psycopg", "psycopg pool")
@@ -71,7 +73,7 @@ def in_all_modes(stores: Sequence[str]) -> list[Any]:
 class Shop:
     """One sku with a stock of 10 behind a fence; records which handlers have run.
 
-    In the batch modes, each call has two neighbours. One must always succeed and one must always be
+    In a batch, each call has two neighbours. One must always succeed and one must always be
     refused, independently of the call.
     """
 
@@ -137,9 +139,11 @@ class Shop:
 
         return run
 
-    def run_many(self, calls: Sequence[BatchCall]) -> list[CallResult]:
-        """Run a batch, then its unanswered calls one by one."""
-        results = self.fence.run_many(calls)
+    def run_many(
+        self, calls: Sequence[BatchCall], handler: BatchHandler | None = None
+    ) -> list[CallResult]:
+        """Run a batch, by default with `run_each`, then its unanswered calls one by one."""
+        results = self.fence.run_many(calls, handler or run_each)
         return [
             self._run_individually(one) if isinstance(result, Rerun) else result
             for one, result in zip(calls, results, strict=True)
@@ -159,8 +163,6 @@ class Shop:
             one,
             neighbour(f"~ {number}", refuse),
         ]
-        if self.mode == IN_BATCH_HANDLER:
-            calls = [each._replace(run_batch=run_each) for each in calls]
         before, result, after = self.run_many(calls)
         assert before == Ok(b"done")
         assert isinstance(after, Refused)
@@ -208,15 +210,20 @@ def refuse(connection: Connection) -> bytes:
     raise Refuse("a neighbour's no")
 
 
+def run_all(calls: Sequence[BatchCall], connection: Connection) -> list[HandlerResult]:
+    """A batch handler that runs the plain handler of each call, and catches nothing."""
+    return [one.handler(connection, one.try_result) for one in calls]
+
+
 def run_each(calls: Sequence[BatchCall], connection: Connection) -> list[HandlerResult]:
-    """A batch handler that runs the plain handler of each call."""
+    """A batch handler that runs the plain handler of each call, and returns its refusal."""
     results: list[HandlerResult] = []
     for one in calls:
         try:
             with savepoint(connection):
                 what: bytes | PendingType = one.handler(connection, one.try_result)
             results.append(what)
-        except Refuse as refusal:
+        except (Refuse, RetryLater) as refusal:
             results.append(refusal)
     return results
 

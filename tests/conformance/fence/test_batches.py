@@ -1,4 +1,4 @@
-"""`run_many`: many calls in one local transaction, on every database."""
+"""`run_many`: the calls of a batch handler in one local transaction, on every database."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -9,7 +9,7 @@ from trypact._local_transactions.guard import SqlConnection
 from trypact.call import PENDING, FenceRequest, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse, RetryLater, TryTooLate
-from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, HandlerResult, Rerun
+from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, HandlerResult
 
 from tests.conformance.fence.conftest import (
     BATCHING,
@@ -19,7 +19,7 @@ from tests.conformance.fence.conftest import (
     Gate,
     Shop,
     neighbour,
-    refuse,
+    run_all,
     run_each,
 )
 from tests.conformance.fence.databases import execute
@@ -73,17 +73,22 @@ def test_batch_uses_one_statement_for_each_step(shop: Shop, seen: list[str]) -> 
     xids = [str(number) for number in range(64)]
     seen.clear()
 
-    first = shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids])
+    first = shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids], run_all)
     # MySQL's INSERT does not return the inserted keys, which takes a SELECT.
     assert seen in (["INSERT", "INSERT"], ["INSERT", "SELECT", "INSERT"])
     seen.clear()
-    again = shop.fence.run_many([batch_call(shop, "confirm", xid, nothing) for xid in xids])
+    again = shop.fence.run_many(
+        [batch_call(shop, "confirm", xid, nothing) for xid in xids], run_all
+    )
 
     assert (first, again) == ([Ok(b"r")] * 64, [Ok()] * 64)
     assert len(seen) == 2
     assert set(statuses(shop).values()) == {"CONFIRMED"}
     # The result of the Try is still stored.
-    assert shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids]) == first
+    assert (
+        shop.fence.run_many([batch_call(shop, "try", xid, nothing) for xid in xids], run_all)
+        == first
+    )
 
 
 @every_fence
@@ -93,7 +98,7 @@ def test_single_call_uses_minimal_number_of_statements(shop: Shop, seen: list[st
 
     def statements_of(operation: str, xid: str = "x") -> list[str]:
         seen.clear()
-        shop.fence.run_many([batch_call(shop, operation, xid, no_result)])
+        shop.fence.run_many([batch_call(shop, operation, xid, no_result)], run_all)
         return seen
 
     # MySQL's UPDATE cannot return the result of the Try.
@@ -114,7 +119,7 @@ def test_batch_returns_each_kind_of_answer_side_by_side(shop: Shop) -> None:
 
         return handler
 
-    shop.run_many([batch_call(shop, "try", xid, lambda c: b"") for xid in ("c", "d", "e", "f")])
+    shop.run_many([batch_call(shop, "try", xid, lambda c: b"") for xid in "cdefn"])
     late = shop.clock_us - 1
     calls = [
         batch_call(shop, "try", "a"),
@@ -123,22 +128,22 @@ def test_batch_returns_each_kind_of_answer_side_by_side(shop: Shop) -> None:
         batch_call(shop, "confirm", "d", raises(RetryLater(1.0))),
         batch_call(shop, "confirm", "e", lambda connection: PENDING),
         batch_call(shop, "cancel", "f", lambda connection: b"ignored"),
-        batch_call(shop, "try", "g", raises(ZeroDivisionError())),
+        batch_call(shop, "try", "g", raises(RetryLater(1.0))),
         batch_call(shop, "try", "h", not_after_us=late),
         batch_call(shop, "cancel", "i"),
         batch_call(shop, "confirm", "j"),
         batch_call(shop, "try", "k", lambda connection: PENDING),
         batch_call(shop, "deliver", "l", kind=Kind.MESSAGE),
         batch_call(shop, "deliver", "m", raises(Refuse("closed")), kind=Kind.MESSAGE),
-        batch_call(shop, "try", "c", kind=Kind.SAGA),
+        batch_call(shop, "try", "n", kind=Kind.SAGA),
     ]
 
-    results = shop.fence.run_many(calls)
+    results = shop.fence.run_many(calls, run_each)
 
     assert results[:3] == [Ok(b"result of run 1"), Refused("no"), Refused("not today")]
     assert isinstance(results[3], RetryLater)
     assert results[4:6] == [Pending(), Ok()]
-    assert isinstance(results[6], ZeroDivisionError)
+    assert isinstance(results[6], RetryLater)
     assert isinstance(results[7], TryTooLate)
     assert results[8] == Ok()
     assert isinstance(results[9], Refused)
@@ -148,7 +153,7 @@ def test_batch_returns_each_kind_of_answer_side_by_side(shop: Shop) -> None:
     assert shop.stock == (8, 2, 2)
     assert statuses(shop) == {
         "a": "TRIED", "b": "REFUSED", "c": "TRIED", "d": "TRIED", "e": "CONFIRM_PENDING",
-        "f": "CANCELLED", "i": "CANCELLED", "k": "TRY_PENDING", "l": "DELIVERED",
+        "f": "CANCELLED", "i": "CANCELLED", "k": "TRY_PENDING", "l": "DELIVERED", "n": "TRIED",
     }  # fmt: skip
 
 
@@ -156,7 +161,7 @@ def test_batch_returns_each_kind_of_answer_side_by_side(shop: Shop) -> None:
 def test_batch_runs_calls_of_one_branch_in_order(shop: Shop) -> None:
     operations = ("try", "try", "confirm", "cancel", "try", "confirm")
 
-    results = shop.fence.run_many([batch_call(shop, operation) for operation in operations])
+    results = shop.run_many([batch_call(shop, operation) for operation in operations])
 
     first = Ok(b"result of run 1")
     refused = results[3]
@@ -165,16 +170,6 @@ def test_batch_runs_calls_of_one_branch_in_order(shop: Shop) -> None:
     assert refused.reason.startswith("ALREADY_CONFIRMED")
     assert shop.ran == [TRY, CONFIRM]
     assert shop.stock == (8, 0, 2)
-
-
-@every_fence
-def test_batch_with_cancel_before_its_try_has_no_effect(shop: Shop) -> None:
-    cancelled, late = shop.fence.run_many([batch_call(shop, "cancel"), batch_call(shop, "try")])
-
-    assert cancelled == Ok()
-    assert isinstance(late, Refused)
-    assert late.reason.startswith("ALREADY_CANCELLED")
-    assert (shop.ran, shop.stock) == ([], (10, 0, 0))
 
 
 @every_fence
@@ -187,7 +182,7 @@ def test_batch_fails_only_the_call_whose_handler_ends_transaction(shop: Shop, en
 
     calls = [batch_call(shop, "try", xid, end if xid == "b" else None) for xid in ("a", "b", "c")]
 
-    assert [type(each) for each in shop.run_many(calls)] == [Ok, ParticipantError, Ok]
+    assert [type(each) for each in shop.run_many(calls, run_all)] == [Ok, ParticipantError, Ok]
     assert (statuses(shop), shop.stock) == ({"a": "TRIED", "c": "TRIED"}, (6, 4, 0))
 
 
@@ -211,57 +206,28 @@ def test_batch_rejects_statements_that_end_the_transaction(shop: Shop, ending: s
 
     handlers = {"b": end, "c": end_by_driver}
     calls = [batch_call(shop, "try", xid, handlers.get(xid)) for xid in ("a", "b", "c", "d")]
-    results = shop.fence.run_many(calls)
+    results = shop.run_many(calls, run_all)
 
     assert [type(each) for each in results] == [Ok, ParticipantError, ParticipantError, Ok]
     assert (statuses(shop), shop.stock) == ({"a": "TRIED", "d": "TRIED"}, (6, 4, 0))
-    # The neighbours ran once, even after a retry.
+    # The neighbours took effect once, even after a retry.
     assert shop.run_many([calls[0], calls[3]]) == [results[0], results[3]]
-    assert shop.ran == [TRY, TRY]
+    assert shop.stock == (6, 4, 0)
 
 
 @every_fence
-@pytest.mark.parametrize("goes_on", [False, True])
-def test_batch_reverts_rows_when_handler_commits_through_driver(shop: Shop, goes_on: bool) -> None:
-    def commit(connection: Any) -> bytes:
+def test_batch_leaves_no_row_of_late_try_when_handler_commits_through_driver(shop: Shop) -> None:
+    def commit(calls: Sequence[BatchCall], connection: Any) -> list[HandlerResult]:
+        results = run_all(calls, connection)
         driver = getattr(getattr(connection, "connection", None), "driver_connection", connection)
         driver.pgconn.exec_(b"COMMIT") if hasattr(driver, "pgconn") else driver.commit()
-        if goes_on:
-            execute(connection, "UPDATE stock SET sold = sold")
-        return b""
+        return results
 
-    handlers = {"b": commit, "r": refuse}
-    calls = [batch_call(shop, "try", xid, handlers.get(xid)) for xid in ("r", "a", "b", "c")]
-    results = shop.run_many(calls)
+    late = batch_call(shop, "try", "late", not_after_us=shop.clock_us - 1)
+    results = shop.run_many([batch_call(shop, "try", "a"), late], commit)
 
-    assert results == [Refused("a neighbour's no"), Ok(b"result of run 1"), Ok(), results[3]]
-    assert isinstance(results[3], Ok)
-    assert (shop.ran, shop.stock) == ([TRY, TRY], (6, 4, 0))
-
-
-@every_fence
-@pytest.mark.parametrize("operation", ["try", "confirm", "cancel"])
-def test_batch_returns_calls_after_slow_handler(
-    shop: Shop, operation: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    xids = ("a", "b", "c")
-    before = {} if operation == "try" else dict.fromkeys(xids, "TRIED")
-    if before:
-        shop.run_many([batch_call(shop, "try", xid) for xid in xids])
-        shop.ran.clear()
-    monkeypatch.setattr("trypact.fence.batch.HANDLERS_MAX_S", 0.0)
-    calls = [batch_call(shop, operation, xid) for xid in xids]
-
-    first, *others = shop.fence.run_many(calls)
-
-    # The first handler's writes are committed; nothing is left of the others.
-    assert isinstance(first, Ok)
-    assert others == [RUN_INDIVIDUALLY] * 2
-    assert shop.ran == [Operation(operation)]
-    after = {"try": "TRIED", "confirm": "CONFIRMED", "cancel": "CANCELLED"}[operation]
-    assert statuses(shop) == {**before, "a": after}
-    assert [type(each) for each in shop.run_many(calls)] == [Ok] * 3
-    assert shop.ran == [Operation(operation)] * 3
+    assert [type(each) for each in results] == [Ok, TryTooLate]
+    assert (statuses(shop), shop.stock) == ({"a": "TRIED"}, (8, 2, 0))
 
 
 @every_engine
@@ -277,7 +243,7 @@ def test_batch_handler_may_use_own_savepoints(shop: Shop) -> None:
         return shop.move_try(connection)
 
     results = shop.fence.run_many(
-        [batch_call(shop, "try", "a"), batch_call(shop, "try", "b", protect)]
+        [batch_call(shop, "try", "a"), batch_call(shop, "try", "b", protect)], run_all
     )
 
     assert [type(each) for each in results] == [Ok, Ok]
@@ -290,17 +256,11 @@ def test_batch_handler_failure_makes_its_calls_run_individually(shop: Shop) -> N
         run_each(calls, connection)
         raise LookupError("a bug")
 
-    calls = [batch_call(shop, "try", xid)._replace(run_batch=fail) for xid in ("a", "b")]
-    plain = batch_call(shop, "try", "c", lambda connection: b"plain")
+    calls = [batch_call(shop, "try", xid) for xid in ("a", "b")]
 
-    assert shop.fence.run_many([*calls, plain]) == [
-        RUN_INDIVIDUALLY,
-        RUN_INDIVIDUALLY,
-        Ok(b"plain"),
-    ]
-    assert (statuses(shop), shop.stock) == ({"c": "TRIED"}, (10, 0, 0))
-    assert shop.fence.run_many(calls) == [RUN_INDIVIDUALLY, RUN_INDIVIDUALLY]
-    assert all(isinstance(each, Ok) for each in shop.run_many(calls))
+    assert shop.fence.run_many(calls, fail) == [RUN_INDIVIDUALLY] * 2
+    assert (statuses(shop), shop.stock) == ({}, (10, 0, 0))
+    assert all(isinstance(each, Ok) for each in shop.run_many(calls, fail))
     assert shop.stock == (6, 4, 0)
 
 
@@ -319,9 +279,7 @@ def test_batch_handler_runs_once_for_calls_without_stored_answer(shop: Shop) -> 
 
     shop.run_many([batch_call(shop, "try", "done"), batch_call(shop, "cancel", "cancelled")])
     xids = ["no", "done", "later", "b", "cancelled", "pending", "a"]
-    results = shop.fence.run_many(
-        [batch_call(shop, "try", xid)._replace(run_batch=together) for xid in xids]
-    )
+    results = shop.fence.run_many([batch_call(shop, "try", xid) for xid in xids], together)
 
     assert sets == [["no", "later", "b", "pending", "a"]]
     assert results[:2] == [Refused("no"), Ok(b"result of run 1")]
@@ -357,11 +315,10 @@ def test_batch_commits_writes_of_handler_that_leaves_savepoint_open(shop: Shop) 
         connection.begin_nested()
         return shop.move_try(connection)
 
-    handlers = {"b": leave, "c": refuse}
-    calls = [batch_call(shop, "try", xid, handlers.get(xid)) for xid in "abcd"]
+    calls = [batch_call(shop, "try", "a", leave), batch_call(shop, "try", "b")]
 
-    assert [type(each) for each in shop.fence.run_many(calls)] == [Ok, Ok, Refused, Ok]
-    assert shop.stock == (4, 6, 0)
+    assert [type(each) for each in shop.fence.run_many(calls, run_all)] == [Ok, Ok]
+    assert shop.stock == (6, 4, 0)
 
 
 @every_fence
@@ -393,7 +350,7 @@ def test_batch_handler_may_use_psycopg_savepoints(shop: Shop) -> None:
             return shop.move_try(connection)
 
     results = shop.fence.run_many(
-        [batch_call(shop, "try", "a"), batch_call(shop, "try", "b", protect)]
+        [batch_call(shop, "try", "a"), batch_call(shop, "try", "b", protect)], run_all
     )
 
     assert [type(each) for each in results] == [Ok, Ok]
@@ -413,37 +370,20 @@ def sell(*skus: str) -> Any:
 
 
 @with_stores([name for name in BATCHING if name not in SQLITE])
-@pytest.mark.parametrize("run_batch", [None, run_each], ids=["plain", "batch handler"])
-def test_batch_that_holds_rows_commits_instead_of_waiting_for_a_lock(
-    shop: Shop, run_batch: Any
-) -> None:
+def test_batch_releases_its_rows_when_it_does_not_get_a_lock(shop: Shop) -> None:
+    def impatient(calls: Sequence[BatchCall], connection: Any) -> list[HandlerResult]:
+        if shop.fence.dialect == "mysql":
+            execute(connection, "SET innodb_lock_wait_timeout = 1")
+        return run_all(calls, connection)
+
     waits: list[FenceRequest] = []
-    calls = [
-        batch_call(shop, "try", "holds a", sell("a")),
-        batch_call(shop, "try", "needs b", sell("b"), on_lock_wait=waits.append)._replace(
-            run_batch=run_batch
-        ),
-        batch_call(shop, "try", "behind", sell("a")),
-    ]
-    # The batch of another instance, which has locked the same rows in the other order.
+    calls = [batch_call(shop, "try", sku, sell(sku), on_lock_wait=waits.append) for sku in "ab"]
+    # The batch of another instance, which locks the same rows in the other order.
     with shop.store.observer.begin() as other:
         sell("b")(other)
-        assert shop.fence.run_many(calls) == [Ok(), Rerun.IN_NEXT_BATCH, Rerun.IN_NEXT_BATCH]
+        assert shop.fence.run_many(calls, impatient) == [RUN_INDIVIDUALLY] * 2
         sell("a")(other)
 
-    assert [call.xid for call in waits] == ["needs b"]
-    assert statuses(shop) == {"holds a": "TRIED"}
-    assert shop.run_many(calls[1:]) == [Ok(), Ok()]
-    assert shop.stock == (10, 0, 3)
-
-
-@with_stores(["mariadb", "mysql"])
-def test_batch_restores_lock_wait_timeout_of_its_connection(shop: Shop) -> None:
-    def timeout(connection: Connection) -> bytes:
-        return b"%d" % connection.execute(text("SELECT @@innodb_lock_wait_timeout")).scalar_one()
-
-    shop.engine.dispose()
-    first, second = shop.fence.run_many([batch_call(shop, "try", xid, timeout) for xid in "ab"])
-
-    shortest = b"0" if getattr(shop.engine.dialect, "is_mariadb", False) else b"1"
-    assert (first, second, shop.run("try", timeout)) == (Ok(b"4"), Ok(shortest), Ok(b"4"))
+    assert (len(waits), statuses(shop)) == (1, {})
+    assert shop.run_many(calls) == [Ok(), Ok()]
+    assert shop.stock == (10, 0, 2)

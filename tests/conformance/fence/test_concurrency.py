@@ -8,7 +8,7 @@ from trypact.call import Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import Refuse
 
-from tests.conformance.fence.conftest import IN_BATCH_HANDLER, LOCKING, Gate, Shop, in_all_modes
+from tests.conformance.fence.conftest import IN_BATCH, LOCKING, Gate, Shop, in_all_modes
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
@@ -71,7 +71,7 @@ def test_fence_runs_waiting_try_when_first_one_fails(shop: Shop, gate: Gate) -> 
     assert waiting.wait(10)
     gate.open()
 
-    if shop.mode == IN_BATCH_HANDLER:
+    if shop.mode == IN_BATCH:
         # After the batch handler's failure, the second call can run first and store its result.
         assert first.exception(10) is None or isinstance(first.exception(), RuntimeError)
     else:

@@ -24,10 +24,10 @@ from trypact.fence import (
     fence_table,
     sqlite_engine,
 )
-from trypact.fence.protocols import RUN_INDIVIDUALLY, Rerun
+from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.protocol.limits import RESULT_BYTES_MAX
 
-from tests.conformance.fence.conftest import IN_BATCH_HANDLER, INDIVIDUALLY, Gate, Shop, neighbour
+from tests.conformance.fence.conftest import INDIVIDUALLY, Gate, Shop, neighbour, run_all
 from tests.conformance.fence.databases import PsycopgStock, SqlAlchemyStock, execute
 
 # ---------------------------------------------------------------- PostgreSQL
@@ -146,7 +146,9 @@ def test_postgres_fence_raises_unavailable_when_pool_is_exhausted(
     with pytest.raises(FenceUnavailable, match="QueuePool limit"):
         shop.run("try", xid="y")
     # The calls of a batch fail together, without another wait.
-    results = shop.fence.run_many([neighbour("y", shop.move_try), neighbour("z", shop.move_try)])
+    results = shop.fence.run_many(
+        [neighbour("y", shop.move_try), neighbour("z", shop.move_try)], run_all
+    )
     assert [type(result) for result in results] == [FenceUnavailable] * 2
     gate.open()
     assert isinstance(first.result(10), Ok)
@@ -203,7 +205,7 @@ def test_postgres_batch_that_waits_for_itself_runs_individually(
     handler = _count_through_own_connection(postgres_engine())
     calls = [neighbour(xid, handler) for xid in "abc"]
 
-    assert shop.fence.run_many(calls) == [RUN_INDIVIDUALLY] * 3
+    assert shop.fence.run_many(calls, run_all) == [RUN_INDIVIDUALLY] * 3
     assert shop.run_many([calls[0]]) == [Ok()]
     assert [shop.fence.run(one.call, one.handler) for one in calls] == [Ok()] * 3
     assert shop.stock[0] == 7
@@ -298,8 +300,6 @@ def test_mysql_fence_retries_after_deadlock(mysql: Engine) -> None:
 
 
 @pytest.mark.parametrize("operation", ["try", "confirm"])
-# A plain handler that is not the first of its batch does not wait for locks.
-@pytest.mark.parametrize("mode", [INDIVIDUALLY, IN_BATCH_HANDLER])
 def test_mysql_fence_detects_deadlock_hidden_by_handler(
     mysql: Engine, mode: str, operation: str
 ) -> None:
@@ -362,7 +362,7 @@ def test_mysql_batch_rejects_statement_with_implicit_commit(mysql: Engine) -> No
         connection.execute(text("CREATE TABLE shelves (number INTEGER)"))
         return b""
 
-    results = shop.fence.run_many([neighbour("y", shop.move_try), neighbour("z", commit)])
+    results = shop.run_many([neighbour("y", shop.move_try), neighbour("z", commit)], run_all)
 
     assert isinstance(results[0], Ok)
     assert isinstance(results[1], ParticipantError)
@@ -371,7 +371,7 @@ def test_mysql_batch_rejects_statement_with_implicit_commit(mysql: Engine) -> No
     shop.close()
 
 
-def test_mysql_batch_returns_call_that_waits_for_its_own_batch(mysql: Engine) -> None:
+def test_mysql_batch_that_waits_for_itself_runs_individually(mysql: Engine) -> None:
     shop = Shop(SqlAlchemyStock(mysql))
     mysql.dispose()  # connections that are older than the fence have other settings
     with mysql.connect() as connection:
@@ -384,8 +384,8 @@ def test_mysql_batch_returns_call_that_waits_for_its_own_batch(mysql: Engine) ->
     handler = _count_through_own_connection(mysql)
     calls = [neighbour(xid, handler) for xid in "ab"]
 
-    assert shop.fence.run_many(calls) == [Ok(), Rerun.IN_NEXT_BATCH]
-    assert shop.fence.run(calls[1].call, calls[1].handler) == Ok()
+    assert shop.fence.run_many(calls, run_all) == [RUN_INDIVIDUALLY] * 2
+    assert [shop.fence.run(one.call, one.handler) for one in calls] == [Ok()] * 2
     assert shop.stock[0] == 8
     shop.close()
 
@@ -432,9 +432,9 @@ def test_mysql_batch_identifies_own_rows_when_clock_jumps(mysql: Engine, step_us
         return shop.move_try(connection)
 
     calls = [neighbour(xid, move) for xid in ("y", "z")]
-    first = shop.fence.run_many(calls)
+    first = shop.fence.run_many(calls, run_all)
 
-    assert shop.fence.run_many(calls) == first
+    assert shop.fence.run_many(calls, run_all) == first
     assert len(shop.ran) == 2
     shop.close()
 

@@ -30,12 +30,12 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StockStore
         yield opened
 
 
-def shop_with(store: StockStore, try_: Any, **options: Any) -> trypact.Participant:
+def shop_with(store: StockStore, try_: Any) -> trypact.Participant:
     async def nothing(call: Any, handle: Any) -> None: ...
 
     shop = trypact.Participant("shop", fence=getattr(store, "asynchronous", store.fence))
     finish = nothing if inspect.iscoroutinefunction(try_) else lambda call, handle: None
-    shop.tcc("reserve", **options)(SimpleNamespace(try_=try_, confirm=finish, cancel=finish))
+    shop.tcc("reserve")(SimpleNamespace(try_=try_, confirm=finish, cancel=finish))
     return shop
 
 
@@ -66,7 +66,7 @@ def test_fence_rolls_back_a_try_whose_result_is_false(store: StockStore) -> None
 
 @pytest.mark.parametrize(
     ("store", "form"),
-    [("sqlite", "plain"), ("sqlite", "batch"), ("sqlite", "batch handler"), ("external", "empty")],
+    [("sqlite", "plain"), ("sqlite", "batch handler"), ("external", "empty")],
     indirect=["store"],
 )
 async def test_initiator_gets_the_remedy_when_a_try_returns_false(
@@ -76,7 +76,7 @@ async def test_initiator_gets_the_remedy_when_a_try_returns_false(
         "batch handler": trypact.batch_handler(reserving(store, [False])),
         "empty": lambda call, effect: False,
     }
-    shop = shop_with(store, handlers.get(form, reserving(store, False)), batch=form == "batch")
+    shop = shop_with(store, handlers.get(form, reserving(store, False)))
     async with Environment([shop]) as env:
         with pytest.raises(trypact.TransactionFailed, match=REMEDY):
             await env.execute("order", RESERVE)

@@ -21,6 +21,7 @@ from trypact import Call, Participant
 from trypact.call import PENDING, FenceRequest, IncomingCall, Ok, Refused
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, Refuse
+from trypact.fence.protocols import BatchCall
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message
 
@@ -29,11 +30,11 @@ from tests.conformance.fence.conftest import (
     BATCHING,
     DJANGO,
     ENGINES,
-    IN_BATCH,
-    INDIVIDUALLY,
     LOCKING,
     Shop,
+    neighbour,
     open_store,
+    run_all,
 )
 from tests.conformance.fence.databases import execute, update
 from tests.conformance.fence.django_stock import add_database
@@ -79,6 +80,8 @@ class Runner:
 
         if self.component == "completer":
             return self.shop.fence.run_and_complete("x", "b", Operation.TRY, selling)
+        if self.component == "batch":
+            return self.run_in_batch(selling)
         if self.component != "inbox":
             return self.shop.run("confirm" if self.component == "confirm" else "try", selling)
         if self.store not in ASYNC:
@@ -88,6 +91,16 @@ class Runner:
             return await connection.run_sync(selling)
 
         return self.consume(awaited)
+
+    def run_in_batch(self, handler: Callable[[Any], Any]) -> Any:
+        call = FenceRequest("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
+        calls = [neighbour("y", lambda handle: b""), BatchCall(call, self.shop.for_fence(handler))]
+        # Without savepoints, which would reveal the damage before the guard does.
+        other, result = self.shop.run_many(calls, run_all)
+        assert other == Ok()
+        if isinstance(result, Exception):
+            raise result
+        return result
 
     def consume(self, handler: Any) -> None:
         store: Any = self.shop.store
@@ -121,8 +134,7 @@ def on(stores: tuple[str, ...], *components: str) -> pytest.MarkDecorator:
 @pytest.fixture
 def runner(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Runner]:
     store, component = request.param
-    mode = IN_BATCH if component == "batch" else INDIVIDUALLY
-    shop = Shop(open_store(store, request, tmp_path), mode)
+    shop = Shop(open_store(store, request, tmp_path))
     yield Runner(shop, store, component)
     shop.close()
 

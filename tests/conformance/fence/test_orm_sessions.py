@@ -82,9 +82,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
         engine = create_engine(url.set(drivername="postgresql+psycopg"))
     else:
         url = make_url(request.getfixturevalue(f"{request.param}_url"))
-        engine = create_engine(
-            url.set(drivername="mysql+pymysql"), isolation_level="READ COMMITTED"
-        )
+        engine = create_engine(url.set(drivername="mysql+pymysql"))
     Base.metadata.create_all(engine)
     yield engine
     engine.dispose()
@@ -100,7 +98,7 @@ def hall(engine: Engine) -> Participant:
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
     hall = Participant("hall", fence=fence)
-    hall.tcc("book", batch=True)(Book)
+    hall.tcc("book")(Book)
     return hall
 
 
@@ -116,14 +114,12 @@ def test_session_of_handler_writes_in_transaction_of_fence(
     assert seats(engine) == {1: "confirmed"}
 
 
-def test_session_of_handler_rolls_back_only_its_call_in_batch(
-    hall: Participant, engine: Engine
-) -> None:
-    calls = [incoming("a", "1"), incoming("b", "1"), incoming("c", "100"), incoming("d", "3")]
-
-    first, taken, failed, last = hall.answer_many(calls)
-    assert (first, taken, last) == (Ok(b'{"guest":"a"}'), Refused("taken"), Ok(b'{"guest":"d"}'))
-    assert isinstance(failed, DBAPIError)
+def test_session_of_handler_rolls_back_only_its_call(hall: Participant, engine: Engine) -> None:
+    assert hall.answer(incoming("a", "1")) == Ok(b'{"guest":"a"}')
+    assert hall.answer(incoming("b", "1")) == Refused("taken")
+    with pytest.raises(DBAPIError):
+        hall.answer(incoming("c", "100"))
+    assert hall.answer(incoming("d", "3")) == Ok(b'{"guest":"d"}')
     assert seats(engine) == {1: "a", 3: "d"}
 
     cancelled = hall.answer_many([incoming(xid, n, Operation.CANCEL) for xid, n in ("a1", "d3")])

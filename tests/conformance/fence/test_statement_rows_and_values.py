@@ -52,11 +52,10 @@ def declare(
     try_: Any = NOTHING,
     confirm: Any = NOTHING,
     cancel: Any = NOTHING,
-    **options: Any,
 ) -> Any:
     """Declare a tcc action, and return a function that answers one of its calls."""
     handlers = SimpleNamespace(try_=try_, confirm=confirm, cancel=cancel)
-    inventory.participant.tcc(verb, request=request, **options)(handlers)
+    inventory.participant.tcc(verb, request=request)(handlers)
     return lambda operation, xid, payload: inventory.answers(call(operation, xid, payload, verb))[0]
 
 
@@ -68,7 +67,7 @@ def decimals(text: str) -> list[Decimal]:
     return list(map(Decimal, text.split()))
 
 
-def declare_sale(inventory: Inventory, **options: Any) -> Any:
+def declare_sale(inventory: Inventory) -> Any:
     inventory.sql(
         "CREATE TABLE item (sku VARCHAR(8) PRIMARY KEY, free INT, due NUMERIC(12, 2),"
         " paid NUMERIC(12, 2))"
@@ -85,7 +84,7 @@ def declare_sale(inventory: Inventory, **options: Any) -> Any:
         statement(f"UPDATE item SET {change} sku = :sku", each="lines", refuse="no")
         for change in changes
     )
-    return declare(inventory, "sell", Order, *handlers, **options)
+    return declare(inventory, "sell", Order, *handlers)
 
 
 ITEMS = "SELECT free, due, paid FROM item ORDER BY sku"
@@ -137,17 +136,6 @@ def test_cancel_of_inserted_lines_must_declare_its_rows(inventory: Inventory) ->
     assert inventory.sql("SELECT * FROM line") == []
     with pytest.raises(TypeError, match="its cancel expects one row"):
         declare(inventory, "undeclared", Order, insert, cancel=statement(delete))
-
-
-@on(("sqlite", "postgresql"))
-def test_refused_order_leaves_the_others_of_its_batch(inventory: Inventory) -> None:
-    declare_sale(inventory, batch=True)
-    orders = {"x": order(CUP), "y": order(CUP, ("tea", 10, "1")), "z": order(TEA)}
-
-    answers = inventory.together(*(call("try", *each, "sell") for each in orders.items()))
-
-    assert answers == [Ok(), Refused("no: lines[1] (sku=tea)"), Ok()]
-    assert numbers(inventory, ITEMS) == decimals("7 39.98 0  9 0 0  6 0.30 0")
 
 
 @on((*SERVERS, "psycopg", "django postgresql"))

@@ -29,6 +29,8 @@ from trypact.fence import PsycopgFence, SqlAlchemyFence, fence_table, sqlite_eng
 from trypact.fence import psycopg as psycopg_fence
 from trypact.fence.protocols import BatchCall
 
+from tests.conformance.fence.conftest import run_all
+
 ENVIRONMENT = """
 from alembic import context
 from sqlalchemy import MetaData
@@ -166,7 +168,7 @@ def test_fence_table_upgrade_keeps_rows(
     # Instances of the earlier version still work, individually and in batches.
     others = [CALL._replace(xid=xid) for xid in ("y", "z")]
     calls = [BatchCall(call, lambda *_: b"earlier") for call in others]
-    assert earlier.run_many(calls) == [Ok(b"earlier")] * 2
+    assert earlier.run_many(calls, run_all) == [Ok(b"earlier")] * 2
     assert earlier.run(CALL, must_not_run) == Ok(b"first")
     assert [later.run(call, must_not_run) for call in others] == [Ok(b"earlier")] * 2
     migrated, indexes = describe(engine), inspect(engine).get_indexes("trypact_fence")

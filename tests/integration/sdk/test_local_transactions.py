@@ -11,7 +11,6 @@ import pytest
 import sqlalchemy as sa
 import trypact
 from trypact import Call, Participant, Refuse, Reserved, saga, statement, tcc
-from trypact.errors import ParticipantError
 from trypact.fence import (
     AsyncSqlAlchemyFence,
     SqlAlchemyFence,
@@ -67,16 +66,21 @@ def engine(request: pytest.FixtureRequest, database: str) -> Iterator[sa.Engine]
 
 
 @pytest.mark.parametrize("batch", [False, True])
-async def test_concurrent_calls_share_a_transaction_only_with_batch(
+async def test_concurrent_calls_share_a_transaction_only_in_a_batch_handler(
     world: World, postgres: sa.Engine, batch: bool
 ) -> None:
     sql(postgres, "CREATE TABLE seen (transaction bigint)")
     bank = participant(postgres)
 
-    @bank.saga("see", compensation=False, batch=batch)
     def see(call: Call[Any], connection: sa.Connection) -> None:
         connection.execute(sa.text("INSERT INTO seen VALUES (txid_current())"))
 
+    @trypact.batch_handler
+    def see_all(calls: Sequence[Call[Any]], connection: sa.Connection) -> None:
+        for call in calls:
+            see(call, connection)
+
+    bank.saga("see", compensation=False)(see_all if batch else see)
     # The Tries of one transaction arrive in one message.
     await execute_all(world, [bank], [[saga("ledger.see", id=str(n)) for n in range(20)]])
 
@@ -88,28 +92,7 @@ async def test_concurrent_calls_share_a_transaction_only_with_batch(
 
 
 @pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
-async def test_participant_with_batch_does_not_start_above_read_committed(
-    engine: sa.Engine,
-) -> None:
-    def bank(level: str) -> Participant:
-        made = participant(engine.execution_options(isolation_level=level))
-        made.message("pay", batch=True)(lambda call, connection: None)
-        return made
-
-    expected = (
-        r"ledger\.pay: batch=True with the isolation level REPEATABLE READ.* allowed: READ COMM"
-    )
-    with pytest.raises(ParticipantError, match=expected):
-        await bank("REPEATABLE READ").serve().start()
-    with pytest.raises(ParticipantError, match=expected):
-        async with Environment([bank("REPEATABLE READ")]):
-            pass
-    async with bank("READ COMMITTED").serve():
-        pass
-
-
-@pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
-@pytest.mark.parametrize("form", ["plain", "batch=True", "batch handler", "statement"])
+@pytest.mark.parametrize("form", ["plain", "batch handler", "statement"])
 async def test_two_instances_apply_each_call_once_to_the_same_rows(
     world: World, engine: sa.Engine, form: str
 ) -> None:
@@ -134,7 +117,7 @@ async def test_two_instances_apply_each_call_once_to_the_same_rows(
         moves = type(
             "Move", (), dict.fromkeys(("try_", "confirm", "cancel"), staticmethod(handler))
         )
-        bank.tcc("move", request=Account, batch=form == "batch=True")(moves)
+        bank.tcc("move", request=Account)(moves)
 
     await execute_all(world, instances, [[tcc("ledger.move", {"id": n**3 % 5})] for n in range(40)])
 
@@ -146,11 +129,10 @@ class Held:
     price: int
 
 
-@pytest.mark.parametrize("batch", [False, True])
-async def test_confirm_and_cancel_read_the_result_of_their_try(tmp_path: Path, batch: bool) -> None:
+async def test_confirm_and_cancel_read_the_result_of_their_try(tmp_path: Path) -> None:
     bank, seen = participant(sqlite_engine(tmp_path / "bank.db")), []
 
-    @bank.tcc("hold", batch=batch)
+    @bank.tcc("hold")
     class Hold:
         def try_(self, call: Call[int], connection: Any) -> Any:
             if not call.request:

@@ -95,6 +95,19 @@ def test_warehouse_locks_the_pieces_of_unpaid_orders(
         shipments.pack(connection, 8)
 
 
+def test_warehouse_counts_a_parcel_once_when_several_messages_of_a_batch_name_it(
+    harness_of: Callable[[Fixture], ParticipantHarness],
+) -> None:
+    warehouse = harness_of(harnesses.WAREHOUSE)
+    first = {"parcels": PARCELS["parcels"][:1]}
+    for verb, requests in {"lock": [first, first], "deduct": [first, PARCELS, PARCELS]}.items():
+        messages = {new_xid(): request for request in requests}
+        answers = warehouse.call_batch("deliver", verb, messages, Kind.MESSAGE)
+        assert answers == dict.fromkeys(messages, Ok())
+    assert states(warehouse) == {8: State.OPEN, 9: State.OPEN}
+    assert pieces(warehouse) == {(1, 1): (0, 4, 0), (1, 2): (0, 4, 0), (2, 1): (0, 1, 0)}
+
+
 @pytest.mark.parametrize("order", [*permutations(("lock", "lock", "deduct")), ("deduct",) * 2])
 def test_warehouse_deducts_the_pieces_of_paid_orders_once_in_any_order_of_messages(
     harness_of: Callable[[Fixture], ParticipantHarness], order: Sequence[str]
@@ -135,7 +148,7 @@ def test_warehouse_handles_concurrent_messages_of_the_same_parcels(
         while True:
             try:
                 with warehouse.engine.begin() as connection:
-                    getattr(actions, verb)(request, connection)
+                    getattr(actions, verb)([request] if verb == "lock" else request, connection)
             except DBAPIError:
                 continue
             return

@@ -9,7 +9,7 @@ import pytest
 from trypact.call import Answer, FenceRequest, IncomingCall, Ok
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import RetryLater
-from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult, Rerun
+from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.participant import _executor
 from trypact.participant._executor import HandlerExecutor
 
@@ -66,15 +66,10 @@ class FakeParticipant:
         if any(one.fenced.xid.startswith("exit") for one in calls):
             raise SystemExit
         return [
-            self._result(one.fenced.xid, position)
-            for position, one in enumerate(calls)
+            RUN_INDIVIDUALLY if one.fenced.xid.startswith("reject") else Ok(b"in a batch")
+            for one in calls
             if not one.fenced.xid.startswith("missing")
         ]
-
-    def _result(self, xid: str, position: int) -> CallResult:
-        if xid.startswith("locked") and position:
-            return Rerun.IN_NEXT_BATCH
-        return RUN_INDIVIDUALLY if xid.startswith("reject") else Ok(b"in a batch")
 
     async def answer_many_async(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
         return self.answer_many(calls)
@@ -180,15 +175,6 @@ async def test_executor_keeps_calls_with_different_keys_apart(
     await asyncio.gather(*map(submit, ("a", "other 1", "b", "other 2")))
 
     assert sorted(participant.ran) == [["a", "b"], ["other 1", "other 2"]]
-
-
-async def test_executor_starts_next_batch_with_calls_that_found_a_row_locked(
-    participant: FakeParticipant, submit: Submit
-) -> None:
-    answers = await asyncio.gather(*map(submit, ("a", "b", "c", "locked", "d")))
-
-    assert answers == [Ok(b"in a batch")] * 5
-    assert participant.ran == [["a", "b", "c", "locked"], ["locked", "d"]]
 
 
 async def test_executor_runs_rejected_batch_calls_individually(

@@ -11,7 +11,7 @@ import trypact
 from trypact import Participant, errors
 from trypact.call import FenceRequest, IncomingCall, Ok, Pending, Refused
 from trypact.enums import Decision, Kind, Operation
-from trypact.fence import ExternalFence, SqlAlchemyFence, sqlite_engine
+from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.participant.registration import registration_request
 
@@ -331,10 +331,10 @@ def test_batch_handler_with_missing_result_raises(
         participant.answer(incoming(payload=b"7"))
 
 
-def test_calls_share_a_transaction_only_if_their_action_opts_in(fence: SqlAlchemyFence) -> None:
+def test_calls_share_a_transaction_only_within_one_batch_handler(fence: SqlAlchemyFence) -> None:
     shop = trypact.Participant("shop", fence=fence)
-    for verb in ("plain", "first", "second"):
-        shop.tcc(verb, batch=verb != "plain")(Handlers)
+    shop.tcc("plain")(Handlers)
+    shop.tcc("first")(BatchHandlers)
     shop.tcc("many")(BatchHandlers)
 
     def key(verb: str, operation: Operation = Operation.TRY) -> object:
@@ -342,18 +342,10 @@ def test_calls_share_a_transaction_only_if_their_action_opts_in(fence: SqlAlchem
         return shop.batch_key(call._replace(fenced=call.fenced._replace(action=f"shop.{verb}")))
 
     assert key("plain") is key("many", Operation.CANCEL) is key("unknown") is None
-    assert key("first") == key("second", Operation.CONFIRM)
-    # Without batch=True, a batch handler shares a transaction only with its own calls.
+    assert key("many") == key("many")
     assert len({None, key("first"), key("many"), key("many", Operation.CONFIRM)}) == 4
     shop.batch_size = 1
     assert key("first") is key("many") is None
-
-
-def test_participant_rejects_batch_for_fence_without_batches(fence: SqlAlchemyFence) -> None:
-    shop = trypact.Participant("shop", fence=ExternalFence(fence))
-
-    with pytest.raises(TypeError, match="ExternalFence runs one call at a time; allowed: an act"):
-        shop.tcc("reserve", batch=True)
 
 
 @pytest.mark.parametrize("delay", [-0.001, 1.001, "1"])
