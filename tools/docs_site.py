@@ -93,7 +93,7 @@ def source_page(path: Path) -> str:
 def navigation() -> Iterator[str]:
     """Yield the headings and links of the index as a nested list, for the plugin literate-nav.
 
-    The pages of a folder, such as `errors/`, are listed below the page of its name, `errors.md`.
+    The pages of a folder, such as `sdk/`, are listed below the page of its name, `sdk.md`.
     """
     yield "* [Home](README.md)"
     listed, indent = {INDEX}, ""

@@ -28,7 +28,8 @@ HEAD = f"""\
 # Wire protocol
 
 The gRPC services of coordinators and participants, from the files in
-[`proto/{PACKAGE}`](../../proto/{PACKAGE}). See also the [errors](errors.md), the
+[`proto/{PACKAGE}`](../../proto/{PACKAGE}). See also the
+[errors](../../coordinator/trypact_coordinator/cli/error_help.md), the
 [limits](limits.md), and [a participant in another language](../how-to/another-language.md).
 """
 

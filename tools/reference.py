@@ -1,8 +1,7 @@
 """Generate reference pages from the code.
 
-The sources are `cli/error_help` for `errors.md` and the page of each error, `protocol/limits.py`
-for `limits.md`, `settings.py` for `configuration.md`, and `metric_definitions.py` for `metrics.md`.
-An error without help or a limit without a description below fails the build.
+The sources are `protocol/limits.py` for `limits.md`, `settings.py` for `configuration.md`, and
+`metric_definitions.py` for `metrics.md`. A limit without a description below fails the build.
 """
 
 import sys
@@ -10,45 +9,7 @@ import sys
 from trypact.protocol import limits
 from trypact.protocol.durations import write_ms
 from trypact_coordinator import settings
-from trypact_coordinator.cli.error_help.catalog import ErrorEntry, ErrorSource, entries
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS
-
-ERRORS_HEAD = """\
-# Errors
-
-The coordinator returns every error as a gRPC status with a `google.rpc.ErrorInfo`, whose `domain`
-is `trypact` and whose `reason` is one of the names below. Match on the reason: reasons are stable,
-messages are not. `trypact explain REASON` prints the page of a reason.
-
-| category | meaning |
-| --- | --- |
-| caller | change the request |
-| transient | retry |
-| operator | repair the coordinator or its journal |
-| participant | repair the participant |
-| business | a participant refused; nothing has to be repaired |
-| bug | report a bug in trypact |
-
-## Errors of the coordinator
-
-"""
-
-SERVICES_HEAD = """
-## Errors of services
-
-A service can [join its caller's transaction](../how-to/existing-services.md). It reports an error
-as a gRPC status whose details start with a reason, either one from above or one of these.
-
-"""
-
-FENCES_HEAD = """
-## Errors of fences
-
-A participant's fence refuses a call that contradicts the branch's state. The reason of such a
-refusal starts with `ALREADY_CONFIRMED`, `ALREADY_CANCELLED` or one of these. All other refusals
-come from the participant's handlers.
-
-"""
 
 LIMITS_HEAD = """\
 # Limits
@@ -155,30 +116,6 @@ LIMIT_DESCRIPTIONS = {
 }
 
 
-def errors_page() -> str:
-    coordinator, services, fences = (errors_table(source) for source in ErrorSource)
-    page = ERRORS_HEAD + coordinator + SERVICES_HEAD + services
-    return page + FENCES_HEAD + fences
-
-
-def errors_table(source: ErrorSource) -> str:
-    status = "answer" if source is ErrorSource.FENCE else "gRPC status"
-    head = f"| reason | {status} | category | meaning |\n| --- | --- | --- | --- |\n"
-    rows = [
-        f"| [`{entry.reason}`](errors/{entry.reason}.md) | `{entry.status}` "
-        f"| {entry.help.category} | {entry.summary} |"
-        for entry in entries().values()
-        if entry.source is source
-    ]
-    return head + "\n".join(rows) + "\n"
-
-
-def error_page(entry: ErrorEntry) -> str:
-    text = "\n\n".join(f"**{title}.** {text}" for title, text in entry.paragraphs())
-    head = f"# {entry.reason}\n\n{entry.summary}\n\n"
-    return f"{head}{text}\n\n[All errors](../errors.md)\n"
-
-
 def limit_description(name: str) -> str:
     if name not in LIMIT_DESCRIPTIONS:
         sys.exit(f"{name} has no description: add it to LIMIT_DESCRIPTIONS in tools/reference.py")
@@ -256,12 +193,8 @@ def metrics_page() -> str:
 
 
 def pages() -> dict[str, str]:
-    written = {
-        "errors.md": errors_page(),
+    return {
         "limits.md": limits_page(),
         "configuration.md": configuration_page(),
         "metrics.md": metrics_page(),
-    }
-    return written | {
-        f"errors/{entry.reason}.md": error_page(entry) for entry in entries().values()
     }

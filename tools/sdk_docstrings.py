@@ -10,6 +10,8 @@ import griffe
 
 # A doctest after an empty line, with all further examples of the same indentation.
 EXAMPLE = re.compile(r"(?<=\n\n)( *)>>> .*(?:\n.+|\n\n\1>>> .*)*")
+# Relative to the pages in docs/reference/sdk.
+ERROR_HELP = "../../../coordinator/trypact_coordinator/cli/error_help.md"
 
 
 class Conventions(griffe.Extension):
@@ -28,11 +30,11 @@ class Conventions(griffe.Extension):
             attr.docstring = griffe.Docstring("\n".join(reversed(comment)), parent=attr)
 
     def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
-        """Link an error to the page of its code, and omit members that add nothing."""
+        """Link an error to the help for its code, and omit members that add nothing."""
         if cls.parent.path == "trypact.errors" and "code" in cls.members:
             code = ast.literal_eval(str(cls["code"].value))
             if code:
-                cls.docstring.value += f"\n\nIts `code` is [`{code}`](../errors/{code}.md)."
+                cls.docstring.value += f"\n\nIts `code` is [`{code}`]({ERROR_HELP}#{code.lower()})."
         for name, member in list(cls.members.items()):
             # The signature or the docstring of the class shows these fields.
             is_field = "dataclass" in cls.labels or member.labels == {"instance-attribute"}

@@ -1,4 +1,4 @@
-"""Each error code has a reference page, and `trypact explain` shows the same text."""
+"""The help for errors matches the real codes, statuses and messages."""
 
 import pkgutil
 from collections.abc import AsyncIterator, Iterator
@@ -15,9 +15,8 @@ from trypact.fence.rules import Row, Status, resolve
 from trypact.joining import status_of
 from trypact.participant._answers import _error
 from trypact.v1 import admin_pb2, initiator_pb2
-from trypact_coordinator.cli.error_help.catalog import entries
-from trypact_coordinator.cli.error_help.coordinator_errors import COORDINATOR_ERRORS
-from trypact_coordinator.cli.errors import from_error_code
+from trypact_coordinator.cli.error_help import entries
+from trypact_coordinator.cli.errors import exit_code_of, from_error_code
 from trypact_coordinator.cli.main import main
 from trypact_coordinator.core import errors
 from trypact_coordinator.core.errors import (
@@ -33,7 +32,6 @@ from trypact_coordinator.transport import wire
 from tests.integration.server.harness import MESSAGE, Harness, branch, refused, run_harness
 from tests.repo_rules.repository import ROOT
 
-PAGES = ROOT / "docs/reference/errors"
 # Errors that services return to their callers.
 SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {
     "TRANSACTION_CANCELLED": sdk_errors.TransactionCancelled(
@@ -84,35 +82,54 @@ def fence_refusals() -> dict[str, set[str]]:
     return messages
 
 
+def example(reason: str) -> str:
+    return entries()[reason].paragraphs["Example"].strip("“”")
+
+
 def descendants(of: type[CoordinatorError]) -> Iterator[type[CoordinatorError]]:
     yield of
     for child in of.__subclasses__():
         yield from descendants(child)
 
 
-def test_error_codes_have_help_and_a_page() -> None:
+# The gRPC status by reason. Only subclasses of CallerError reach a caller.
+STATUSES = {
+    error.reason: error.status
+    for error in descendants(CoordinatorError)
+    if error not in (CallerError, NothingToChange)
+}
+
+
+def test_error_codes_have_help() -> None:
     for module in pkgutil.walk_packages(trypact_coordinator.__path__, "trypact_coordinator."):
         if not module.name.endswith("__main__"):
             import_module(module.name)
-    # The catalogue finds the errors without importing any other module.
+    # All errors are in one file.
     assert {error.__module__ for error in descendants(CoordinatorError)} == {CallerError.__module__}
-    # Only subclasses of CallerError are raised.
-    raised = set(descendants(CoordinatorError)) - {CallerError, NothingToChange}
-    reasons = {error.reason for error in raised}
+    reasons = set(STATUSES)
 
     assert {JournalError.reason, "INTERNAL"} < reasons
-    assert reasons == set(COORDINATOR_ERRORS)
     others = {"HANDLER_FAILED", *SERVICE_ERRORS, *fence_refusals()}
     assert reasons | others == set(entries())
-    assert set(entries()) == {path.stem for path in PAGES.iterdir()}
+
+
+@pytest.mark.parametrize("reason", list(STATUSES))
+def test_coordinator_error_help_has_real_status_and_exit_code(reason: str) -> None:
+    entry, status = entries()[reason], STATUSES[reason]
+
+    assert entry.paragraphs["Command line"] == f"Exit code {exit_code_of(status, reason)}."
+    # The other errors end the start of a coordinator, so no call returns them.
+    if entry.paragraphs.keys() & {"gRPC", "Python"} or entry.category == "caller":
+        assert entry.paragraphs["gRPC"] == f"Status `{status}`, ErrorInfo reason `{reason}`."
 
 
 @pytest.mark.parametrize("reason", list(SERVICE_ERRORS))
-def test_service_error_has_help_and_a_page(reason: str) -> None:
+def test_service_error_has_help(reason: str) -> None:
     entry = entries()[reason]
     code, details = status_of(SERVICE_ERRORS[reason])
 
-    assert (code.name, details) == (entry.status, f"{reason}: {entry.help.example}")
+    assert details == f"{reason}: {example(reason)}"
+    assert entry.paragraphs["gRPC"] == f"Status `{code.name}`, details `{reason}: ...`."
     assert entry.summary == (type(SERVICE_ERRORS[reason]).__doc__ or "").partition("\n\n")[0]
     page = (ROOT / "docs/how-to/existing-services.md").read_text()
     assert f"`{reason}: ...`" in page
@@ -120,21 +137,20 @@ def test_service_error_has_help_and_a_page(reason: str) -> None:
 
 @pytest.mark.parametrize("reason", list(fence_refusals()))
 def test_fence_refusal_has_help(reason: str) -> None:
-    help_ = entries()[reason].help
+    help_ = entries()[reason]
 
     if help_.category == "participant":
-        assert help_.example in fence_refusals()[reason]
+        assert example(reason) in fence_refusals()[reason]
     else:
-        assert "A fence refuses" in help_.when
+        assert "A fence refuses" in help_.paragraphs["When"]
 
 
 def test_handler_failure_has_help() -> None:
     call = FenceRequest("order-17", "charge", "wallet.charge", Kind.TCC, Operation.CANCEL)
     incoming = IncomingCall(call, b"", 1, Decision.UNDECIDED, "")
     answer = wire.decode(_error(KeyError("amount"), incoming))
-    entry = entries()["HANDLER_FAILED"]
 
-    assert answer == Unknown(f"HANDLER_FAILED: {entry.help.example}", Failure.HANDLER_FAILED)
+    assert answer == Unknown(f"HANDLER_FAILED: {example('HANDLER_FAILED')}", Failure.HANDLER_FAILED)
 
 
 @pytest.mark.parametrize(
@@ -146,32 +162,34 @@ def test_handler_failure_has_help() -> None:
     ],
 )
 def test_error_help_starts_with_most_common_case(reason: str, first: str) -> None:
-    assert entries()[reason].help.when.startswith(first)
+    assert entries()[reason].paragraphs["When"].startswith(first)
 
 
 @pytest.mark.parametrize("reason", list(entries()))
-def test_error_help_is_complete_and_matches_page(
+def test_error_help_is_complete_and_printed(
     reason: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    help_ = entries()[reason].help
+    help_ = entries()[reason]
 
     assert help_.category in (
         "bug", "business", "caller", "operator", "participant", "transient",
     )  # fmt: skip
-    assert help_.when.endswith(".")
-    assert help_.fix.endswith(".")
+    assert help_.paragraphs["When"].endswith(".")
+    assert help_.paragraphs["Fix"].endswith(".")
     raised = (
         type(SERVICE_ERRORS[reason]) if reason in SERVICE_ERRORS else sdk_errors.by_code(reason)
     )
-    assert help_.raises == (raised.__name__ if raised else "")
+    assert help_.paragraphs.get("Python") == (raised and f"`trypact.errors.{raised.__name__}`.")
+    assert example(reason)
 
     assert main(["explain", reason]) == 0
     output = " ".join(capsys.readouterr().out.split())
-    page = (PAGES / f"{reason}.md").read_text()
     assert output.startswith(f"{reason}: {entries()[reason].summary}")
-    for title, text in entries()[reason].paragraphs():
+    for title, text in entries()[reason].paragraphs.items():
         assert f"{title}: {text}" in output
-        assert f"**{title}.** {text}\n" in page
+    # Markdown that a terminal would show as it is.
+    assert "**" not in output
+    assert "](" not in output
 
 
 @pytest.mark.parametrize("typed", ["XID_CONFLICT", "xid_conflict", "xid-conflict", "Xid Conflict"])
@@ -290,12 +308,12 @@ async def _provoke(reason: str, harness: Harness) -> None:
     ],
 )  # fmt: skip
 async def test_error_example_matches_real_message(reason: str, harness: Harness) -> None:
-    with refused(entries()[reason].status, reason) as found:
+    with refused(STATUSES[reason], reason) as found:
         await _provoke(reason, harness)
 
-    assert found[0].message == COORDINATOR_ERRORS[reason].example
+    assert found[0].message == example(reason)
 
 
 def test_error_example_matches_default_message() -> None:
     for error in (errors.TryUnsettled, errors.PivotSent, errors.ShuttingDown):
-        assert COORDINATOR_ERRORS[error.reason].example == str(error())
+        assert example(error.reason) == str(error())

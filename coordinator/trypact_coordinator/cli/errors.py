@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from trypact.protocol.connection_faults import Fault
 from trypact.protocol.metadata import reason_of
 
-from trypact_coordinator.cli.error_help.coordinator_errors import fix_for
+from trypact_coordinator.cli.error_help import fix_for
 from trypact_coordinator.text import one_line
 
 if TYPE_CHECKING:

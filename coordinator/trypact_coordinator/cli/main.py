@@ -31,7 +31,7 @@ _COMMANDS = {
     "audit": ("audit", "audit", "List and verify the audit log."),
     "certificates": ("certificates", "certificates", "Create certificates for development."),
     "journal": ("journal", "journal", "Migrate, prune and verify a journal; test its server."),
-    "explain": ("error_help.command", "explain", "Explain an error and how to fix it."),
+    "explain": ("explain", "explain", "Explain an error and how to fix it."),
 }
 # The help lines of the SDK's plugins. `--help` imports no plugin, because its extra may be missing.
 _SDK_HELP = {

@@ -4,6 +4,7 @@ from difflib import get_close_matches
 
 import click
 
+from trypact_coordinator.cli.error_help import entries
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import print_prose, print_table
 
@@ -15,18 +16,16 @@ def explain(reason: str | None) -> None:
 
     `trypact tx explain XID` explains a transaction.
     """
-    from trypact_coordinator.cli.error_help.catalog import entries
-
     known = entries()
     if reason is None:
-        rows = [(entry.reason, entry.help.category, entry.summary) for entry in known.values()]
+        rows = [(name, entry.category, entry.summary) for name, entry in known.items()]
         print_table(("REASON", "CATEGORY", "MEANING"), rows)
         return
     entry = known.get(_normalized(reason))
     if entry is None:
         raise _unknown_reason(reason, list(known))
-    print_prose(f"{entry.reason}: {entry.summary}")
-    for title, text in entry.paragraphs():
+    print_prose(f"{_normalized(reason)}: {entry.summary}")
+    for title, text in entry.paragraphs.items():
         click.echo()
         print_prose(f"{title}: {text}")
 
