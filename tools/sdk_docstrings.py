@@ -34,7 +34,9 @@ class Conventions(griffe.Extension):
         if cls.parent.path == "trypact.errors" and "code" in cls.members:
             code = ast.literal_eval(str(cls["code"].value))
             if code:
-                cls.docstring.value += f"\n\nIts `code` is [`{code}`]({ERROR_HELP}#{code.lower()})."
+                cls.docstring.value += (
+                    f"\n\nIts default `code` is [`{code}`]({ERROR_HELP}#{code.lower()})."
+                )
         for name, member in list(cls.members.items()):
             # The signature or the docstring of the class shows these fields.
             is_field = "dataclass" in cls.labels or member.labels == {"instance-attribute"}

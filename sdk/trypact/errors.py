@@ -7,13 +7,9 @@
     ├── OutcomeUnknown                  retry with the same xid to get the outcome
     ├── Overloaded                      the transaction was not started; retry later
     ├── CoordinatorUnavailable          no coordinator answers; retry later
-    │   ├── Starting
-    │   ├── ShuttingDown
-    │   ├── NotReady
     │   ├── OtherInstallation
     │   └── JournalUnavailable
-    │       ├── HeldElsewhere
-    │       └── OwnershipLost
+    │       └── HeldElsewhere
     ├── RequestRefused                  nothing changed; the caller must correct the request
     │   ├── InvalidRequest
     │   │   └── LimitExceeded
@@ -35,10 +31,6 @@
     │   ├── TryUnsettled
     │   └── PivotSent
     ├── CoordinatorFault                the coordinator's operator must fix it
-    │   ├── RecordRejected
-    │   ├── UnreadableRow
-    │   ├── TransactionFrozen
-    │   └── InvariantViolated
     ├── PayloadError                    a payload cannot be encoded or decoded
     ├── ParticipantError                raised inside a participant
     │   ├── EndpointTaken
@@ -52,12 +44,12 @@
         ├── Refuse
         └── RetryLater
 
-The first paragraph of a class's docstring is its default message. The SDK raises a class with a
-`code` for that google.rpc.ErrorInfo reason.
+The first paragraph of a class's docstring is its default message. The `code` of an error is its
+google.rpc.ErrorInfo reason. Codes that callers handle in the same way share a class.
 """
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trypact.protocol.limits import RETRY_AFTER_MS_MAX
 from trypact.protocol.text import shorten
@@ -77,7 +69,7 @@ class TrypactError(Exception):
     """
 
     # The stable google.rpc.ErrorInfo reason; empty for errors that coordinators do not send.
-    code: ClassVar[str] = ""
+    code: str = ""
 
     def __init__(self, message: str = "") -> None:
         summary = (type(self).__doc__ or "").partition("\n\n")[0]
@@ -224,6 +216,7 @@ class CoordinatorUnavailable(TrypactError):
 
     Attributes:
         sent: False if the request certainly never left this process.
+        code: why a coordinator rejected it, such as STARTING, SHUTTING_DOWN or NOT_READY.
 
     >>> async with Client("127.0.0.1:1", request_timeout=0.1) as disconnected:
     ...     try:
@@ -234,24 +227,6 @@ class CoordinatorUnavailable(TrypactError):
     """
 
     sent = True
-
-
-class Starting(CoordinatorUnavailable):
-    """The coordinator is starting and accepts no requests yet; retry later."""
-
-    code = "STARTING"
-
-
-class ShuttingDown(CoordinatorUnavailable):
-    """The coordinator is shutting down and accepts no new transactions; retry later."""
-
-    code = "SHUTTING_DOWN"
-
-
-class NotReady(CoordinatorUnavailable):
-    """The coordinator leaves its work to other coordinators; retry at another one."""
-
-    code = "NOT_READY"
 
 
 class OtherInstallation(CoordinatorUnavailable):
@@ -270,12 +245,6 @@ class HeldElsewhere(JournalUnavailable):
     """The coordinator that drives the transaction cannot be reached; retry later."""
 
     code = "HELD_ELSEWHERE"
-
-
-class OwnershipLost(JournalUnavailable):
-    """A newer coordinator owns the journal."""
-
-    code = "OWNERSHIP_LOST"
 
 
 # ---------------------------------------------------------------- rejected requests
@@ -516,30 +485,6 @@ class CoordinatorFault(TrypactError):
     code = "INTERNAL"
 
 
-class RecordRejected(CoordinatorFault):
-    """The journal's database rejects the record of this transaction."""
-
-    code = "RECORD_REJECTED"
-
-
-class UnreadableRow(CoordinatorFault):
-    """The journal's row of this transaction is damaged; an operator must repair it."""
-
-    code = "UNREADABLE_ROW"
-
-
-class TransactionFrozen(CoordinatorFault):
-    """The transaction is frozen after a violated invariant; an operator must resolve it."""
-
-    code = "TRANSACTION_FROZEN"
-
-
-class InvariantViolated(CoordinatorFault):
-    """An invariant was violated, a bug in the coordinator; the transaction is frozen."""
-
-    code = "INVARIANT_VIOLATED"
-
-
 # ---------------------------------------------------------------- payloads
 
 
@@ -730,7 +675,7 @@ class RetryLater(HandlerAnswer):
 
 
 def by_code(code: str) -> type[TrypactError] | None:
-    """Return the class with this code; None for the code of a newer coordinator.
+    """Return the class that is raised for a code; None for the code of a newer coordinator.
 
     >>> errors.by_code("XID_CONFLICT")
     <class 'trypact.errors.XidConflict'>
@@ -745,4 +690,13 @@ def _with_code(root: type[TrypactError]) -> dict[str, type[TrypactError]]:
     return classes
 
 
-_BY_CODE = _with_code(TrypactError)
+_BY_CODE = _with_code(TrypactError) | {
+    "STARTING": CoordinatorUnavailable,
+    "SHUTTING_DOWN": CoordinatorUnavailable,
+    "NOT_READY": CoordinatorUnavailable,
+    "OWNERSHIP_LOST": JournalUnavailable,
+    "RECORD_REJECTED": CoordinatorFault,
+    "UNREADABLE_ROW": CoordinatorFault,
+    "TRANSACTION_FROZEN": CoordinatorFault,
+    "INVARIANT_VIOLATED": CoordinatorFault,
+}

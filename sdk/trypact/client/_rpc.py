@@ -359,15 +359,19 @@ class RpcClient:
     def error(self, failure: RpcFailure) -> errors.TrypactError:
         """Return the exception for a failure."""
         error_class = errors.by_code(failure.code)
+        if error_class is None:
+            return self._error_of_status(failure)
+        error: errors.TrypactError
         if error_class is errors.Overloaded:
-            return errors.Overloaded(failure.message, failure.retry_after or BACKOFF_BASE_S)
-        if error_class is not None and issubclass(error_class, errors.InvalidRequest):
-            return error_class(failure.message, failure.violations)
-        if error_class is not None and issubclass(error_class, errors.CoordinatorUnavailable):
-            return _unavailable_error(failure.message, failure, error_class)
-        if error_class is not None:
-            return error_class(failure.message)
-        return self._error_of_status(failure)
+            error = errors.Overloaded(failure.message, failure.retry_after or BACKOFF_BASE_S)
+        elif issubclass(error_class, errors.InvalidRequest):
+            error = error_class(failure.message, failure.violations)
+        elif issubclass(error_class, errors.CoordinatorUnavailable):
+            error = _unavailable_error(failure.message, failure, error_class)
+        else:
+            error = error_class(failure.message)
+        error.code = failure.code
+        return error
 
     def _error_of_status(self, failure: RpcFailure) -> errors.TrypactError:
         status = f"{failure.status}: {failure.message}" if failure.message else failure.status

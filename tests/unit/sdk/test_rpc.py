@@ -1,5 +1,7 @@
 """RpcClient: retries, deadlines and errors, without I/O and in virtual time."""
 
+import pickle
+
 import pytest
 from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.duration_pb2 import Duration
@@ -145,6 +147,26 @@ def test_rpc_maps_failures_without_known_code_by_status(
 
     assert type(found) is error
     assert message in str(found)
+
+
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [
+        ("STARTING", errors.CoordinatorUnavailable),
+        ("SHUTTING_DOWN", errors.CoordinatorUnavailable),
+        ("NOT_READY", errors.CoordinatorUnavailable),
+        ("OWNERSHIP_LOST", errors.JournalUnavailable),
+        ("RECORD_REJECTED", errors.CoordinatorFault),
+        ("UNREADABLE_ROW", errors.CoordinatorFault),
+        ("TRANSACTION_FROZEN", errors.CoordinatorFault),
+        ("INVARIANT_VIOLATED", errors.CoordinatorFault),
+    ],
+)
+def test_rpc_error_keeps_its_code_when_codes_share_a_class(code: str, error: type) -> None:
+    raised = Script([]).rpc_client().error(RpcFailure("UNKNOWN", "why", code))
+
+    for found in (raised, pickle.loads(pickle.dumps(raised))):
+        assert (type(found), found.code, str(found)) == (error, code, "why")
 
 
 # ---------------------------------------------------------------- google.rpc details
