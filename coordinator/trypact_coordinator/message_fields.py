@@ -1,9 +1,45 @@
-"""Reads timestamps and enums of protobuf messages, for the command line and the console."""
+"""Reads the fields of protobuf messages, for the command line and the console."""
 
+from collections.abc import Mapping, MutableSequence
 from typing import Any
 
+from google.protobuf.timestamp_pb2 import Timestamp
 from trypact.protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2, participant_pb2, transaction_pb2
+
+
+def as_json(message: Any) -> dict[str, Any]:
+    """Return all fields of a message for `-o json`, as docs/reference/cli.md describes them.
+
+    Protobuf's own JSON would omit unset fields, quote 64-bit numbers and print payloads in base64.
+    """
+    fields: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.has_presence and not message.HasField(field.name):
+            fields[field.name] = None
+        elif isinstance(value, Mapping):
+            of_values = field.message_type.fields_by_name["value"]
+            fields[field.name] = {key: _json_value(of_values, value[key]) for key in sorted(value)}
+        elif isinstance(value, MutableSequence):
+            fields[field.name] = [_json_value(field, each) for each in value]
+        else:
+            fields[field.name] = _json_value(field, value)
+    return fields
+
+
+def _json_value(field: Any, value: Any) -> Any:
+    if isinstance(value, Timestamp):
+        return value.ToDatetime().isoformat(timespec="microseconds") + "Z"
+    if field.message_type:
+        return as_json(value)
+    if enum := field.enum_type:
+        # The value 0 of each enum is PREFIX_UNSPECIFIED.
+        prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
+        known = enum.values_by_number.get(value)
+        name = known.name.removeprefix(prefix) if known else str(value)
+        return name if value else None
+    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
 
 
 def micros(message: Any, field: str) -> int:

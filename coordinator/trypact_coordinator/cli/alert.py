@@ -2,6 +2,7 @@
 
 import click
 from trypact.protocol.admin_socket import local_socket
+from trypact.v1 import admin_pb2
 
 from trypact_coordinator.cli.connection import connected, remote_options
 from trypact_coordinator.cli.errors import CommandError
@@ -25,8 +26,6 @@ def send_test(server: str, timeout: int) -> None:
     The exit code is 1 if the status is other than 2xx. The command needs the scope admin, or
     the Unix socket on the coordinator's host.
     """
-    from trypact.v1 import admin_pb2
-
     request = admin_pb2.SendTestAlertRequest(actor=user_name())
     with connected(local_socket(server), max(timeout, _TIMEOUT_MS_MIN)) as remote:
         sent = remote.call(remote.admin().SendTestAlert, request, "the test alert was not sent")

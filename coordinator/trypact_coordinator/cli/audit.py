@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 from trypact.protocol.admin_socket import local_socket
+from trypact.v1 import access_pb2
 
 from trypact_coordinator.cli.connection import connected, remote_options
 from trypact_coordinator.cli.errors import CommandError
@@ -20,6 +21,10 @@ from trypact_coordinator.cli.output import (
     print_rows,
 )
 from trypact_coordinator.cli.token import access_stub
+from trypact_coordinator.message_fields import (
+    audit_row_name,
+    micros,
+)
 
 _PAGE_SIZE = 500
 
@@ -45,10 +50,6 @@ def list_(
     output: Format, server: str, timeout: int, limit: int, day: datetime | None, **fields: str
 ) -> None:
     """List the rows that match all given conditions, newest first."""
-    from trypact.v1 import access_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     request = access_pb2.ListAuditRequest(
         actor=fields["actor"], command=fields["command"], target=fields["xid"]
     )
@@ -67,9 +68,9 @@ def list_(
             request.page_token = page.next_page_token
             if not page.next_page_token or len(rows) >= limit:
                 break
-    now = views.micros(page, "now")
+    now = micros(page, "now")
     columns: list[Column] = [
-        ("WHEN", lambda row: ago(views.micros(row, "at"), now)),
+        ("WHEN", lambda row: ago(micros(row, "at"), now)),
         ("ACTOR", lambda row: row.actor),
         ("COMMAND", lambda row: row.command),
         ("TARGET", lambda row: " ".join(filter(None, [row.target, row.branch_id])) or "-"),
@@ -79,16 +80,15 @@ def list_(
     wide: list[Column] = [
         ("CLIENT", lambda row: row.client),
         ("PEER", lambda row: row.peer),
-        ("ROW", views.audit_row_name),
+        ("ROW", audit_row_name),
         ("HASH", lambda row: row.hash),
     ]
     print_rows(
         output,
         rows,
-        views.audit_view,
         columns,
         wide,
-        id_of=views.audit_row_name,
+        id_of=audit_row_name,
         empty="The audit log has no such row.",
     )
     print_remaining(page.remaining, limit)
@@ -106,10 +106,6 @@ def list_(
 @remote_options
 def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
     """Check that no row was changed, moved or deleted. Exits with 1 otherwise."""
-    from trypact.v1 import access_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     with connected(local_socket(server), timeout) as remote:
         response = remote.call(
             access_stub(remote).VerifyAudit,
@@ -117,7 +113,7 @@ def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
             "the audit log could not be verified",
         )
     if response.problems:
-        found = [f"row {views.audit_row_name(each)} {each.why}" for each in response.problems]
+        found = [f"row {audit_row_name(each)} {each.why}" for each in response.problems]
         if further := response.problems_total - len(found):
             found.append(f"{further} further rows have problems")
         raise CommandError(
@@ -130,7 +126,7 @@ def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
         click.echo(f"The head {head} proves nothing, because its retention has ended.", err=True)
     if response.HasField("last"):
         last = response.last
-        click.echo(f"{response.rows} rows verified, up to row {views.audit_row_name(last)}")
+        click.echo(f"{response.rows} rows verified, up to row {audit_row_name(last)}")
         click.echo(last.hash)
     else:
         click.echo("The audit log is empty.")

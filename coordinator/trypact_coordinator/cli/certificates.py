@@ -3,15 +3,16 @@
 import datetime
 import ipaddress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import NameOID
 
 from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.server.access import URI_KINDS, certificate_token
-
-if TYPE_CHECKING:
-    from cryptography import x509
 
 _DAYS = 365
 
@@ -52,9 +53,6 @@ def certificates(folder: Path, hosts: tuple[str, ...], clients: tuple[str, ...])
 
 def write_certificates(folder: Path, hosts: tuple[str, ...], clients: tuple[str, ...] = ()) -> None:
     """Write the files of the command."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import serialization
-
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     ca_file, ca_key_file = folder / "ca.pem", folder / "ca.key"
     if ca_file.exists() and ca_key_file.exists():
@@ -72,11 +70,6 @@ def write_certificates(folder: Path, hosts: tuple[str, ...], clients: tuple[str,
 
 def _write(folder: Path, name: str, signer: Any, names: "list[x509.GeneralName]") -> Any:
     """Write a certificate and its key; return its name and key."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import NameOID
-
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"trypact development {name}")])
     issuer, issuer_key = signer or (subject, key)
@@ -131,8 +124,6 @@ def _write(folder: Path, name: str, signer: Any, names: "list[x509.GeneralName]"
 
 
 def _host_name(host: str) -> "x509.GeneralName":
-    from cryptography import x509
-
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

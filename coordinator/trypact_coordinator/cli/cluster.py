@@ -3,6 +3,7 @@
 from typing import Any
 
 import click
+from trypact.v1 import admin_pb2
 
 from trypact_coordinator.cli.connection import connected, remote_options
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
@@ -21,8 +22,6 @@ def cluster(output: Format, server: str, timeout: int) -> None:
 
     The problems that the console shows on its first page are printed to stderr.
     """
-    from trypact.v1 import admin_pb2
-
     with connected(server, timeout) as remote:
         response = remote.call(
             remote.admin().ListCoordinators,
@@ -42,7 +41,7 @@ def cluster(output: Format, server: str, timeout: int) -> None:
         ),
         ("STATE", _state),
     ]
-    print_rows(output, response.coordinators, _view, columns, id_of=lambda row: str(row.name))
+    print_rows(output, response.coordinators, columns, id_of=lambda row: str(row.name))
     for finding in response.findings:
         level = "problem" if finding.urgent else "warning"
         click.echo(one_line(f"{level}: {finding.summary}. {finding.advice}"), err=True)
@@ -56,18 +55,3 @@ def _state(row: Any) -> str:
     if row.problem:
         return f"not ready: {row.problem}"
     return "ready" if row.release else "-"
-
-
-def _view(row: Any) -> dict[str, Any]:
-    return {
-        "name": row.name,
-        "address": row.address,
-        "release": row.release,
-        "heartbeat_age_ms": row.heartbeat_age_ms,
-        "shards": row.shards,
-        "open_transactions": row.open_transactions if _is_counted(row) else None,
-        "unreachable": list(row.unreachable),
-        "unreachable_participants": list(row.unreachable_participants),
-        "reached_participants": list(row.reached_participants),
-        "problem": row.problem,
-    }

@@ -4,18 +4,20 @@ import contextlib
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
+import grpc
+from grpc_health.v1 import health_pb2
+from trypact.protocol.channels import Channel, Connector, connect_timeout
 from trypact.protocol.connection_faults import NO_RESPONSE
 from trypact.protocol.durations import parse_ms
 from trypact.protocol.metadata import token_metadata
 from trypact.protocol.urls import has_secret, hide_secrets
+from trypact.v1.admin_pb2_grpc import AdminServiceStub
+from trypact.v1.registry_pb2_grpc import RegistryServiceStub
 
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error
-
-if TYPE_CHECKING:
-    from trypact.protocol.channels import Channel
 
 DEFAULT_SERVER = "127.0.0.1:7000"
 SERVER_HELP = (
@@ -54,8 +56,6 @@ class Remote:
     """
 
     def __init__(self, server: str, timeout_ms: int, log: logging.Logger | None = None) -> None:
-        from trypact.protocol.channels import Connector, connect_timeout
-
         self._addresses = split_servers(server)
         self.server = server
         self._timeout = timeout_ms / 1_000
@@ -81,8 +81,6 @@ class Remote:
         return self._open(self._addresses[-1])
 
     def _open(self, address: str) -> "Channel":
-        from trypact.protocol.channels import Channel
-
         try:
             return Channel(self._connector, address)
         except OSError as error:
@@ -91,20 +89,14 @@ class Remote:
 
     def admin(self) -> Any:
         """Return a stub of AdminService."""
-        from trypact.v1.admin_pb2_grpc import AdminServiceStub
-
         return AdminServiceStub(self.channel)
 
     def registry(self) -> Any:
         """Return a stub of RegistryService."""
-        from trypact.v1.registry_pb2_grpc import RegistryServiceStub
-
         return RegistryServiceStub(self.channel)
 
     def call(self, method: Callable[..., Any], request: Any, error_message: str) -> Any:
         """Call a method. Raises CommandError with `error_message` if the call fails."""
-        import grpc
-
         try:
             return method(request, timeout=self._timeout, metadata=token_metadata())
         except grpc.RpcError as error:
@@ -170,9 +162,6 @@ def read_xids(xids: Iterable[str]) -> list[str]:
 
 
 def _is_serving(channel: Any, timeout_s: float) -> bool:
-    import grpc
-    from grpc_health.v1 import health_pb2
-
     check = channel.unary_unary(
         "/grpc.health.v1.Health/Check", None, health_pb2.HealthCheckResponse.FromString
     )

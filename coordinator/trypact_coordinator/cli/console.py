@@ -8,6 +8,10 @@ import click
 
 from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP, split_servers
 from trypact_coordinator.cli.tx.actions import user_name
+from trypact_coordinator.console.server import serve
+from trypact_coordinator.server.listen_address import bind_socket, bracketed
+from trypact_coordinator.server.supervisor import check_console_address, with_watchdog
+from trypact_coordinator.settings import check_public_url
 
 DEFAULT_LISTEN = "127.0.0.1:7090"
 _NICENESS = 10
@@ -47,11 +51,6 @@ def console(server: str, listen: str, actor: str, public_url: str, listen_fd: in
     `trypact dev` and `trypact serve --console-listen` start it too. It has no TLS, so it listens on
     loopback addresses only.
     """
-    from trypact_coordinator.console.server import serve
-    from trypact_coordinator.server.listen_address import bind_socket, bracketed
-    from trypact_coordinator.server.supervisor import check_console_address, with_watchdog
-    from trypact_coordinator.settings import check_public_url
-
     split_servers(server)
     try:
         public_url = public_url and check_public_url(public_url)

@@ -1,9 +1,10 @@
 """`trypact journal`: migrate, copy, prune and verify a journal, without a coordinator."""
 
+import asyncio
 import os
 import signal
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from typing import Any
 
@@ -19,6 +20,8 @@ from trypact_coordinator.cli.output import (
     print_rows,
     print_table,
 )
+from trypact_coordinator.journal import copying, maintenance
+from trypact_coordinator.journal.url import sqlite_path
 from trypact_coordinator.settings import DEV_JOURNAL, FIELDS, variable_of
 from trypact_coordinator.text import csv_text
 
@@ -51,9 +54,7 @@ def migrate(url: str) -> None:
     Coordinators of the previous version can run meanwhile on PostgreSQL and MySQL. If this version
     needs a stop of all coordinators, the command fails while one runs.
     """
-    from trypact_coordinator.journal import maintenance
-
-    result = _run(maintenance.migrate(url))
+    result = asyncio.run(maintenance.migrate(url))
     before, after = result.version_before, result.version_after
     if before == after:
         click.echo(f"The schema already has version {after}.", err=True)
@@ -76,10 +77,8 @@ def prune(url: str, older_than: int) -> None:
     Fails while a coordinator runs on the journal: it prunes by itself. The outcomes are kept, so
     that the xids are not executed again.
     """
-    from trypact_coordinator.journal import maintenance
-
     owner = f"trypact journal prune, process {os.getpid()}"
-    deleted = _run(maintenance.prune(url, owner, older_than * 1_000))
+    deleted = asyncio.run(maintenance.prune(url, owner, older_than * 1_000))
     noun = "transaction" if deleted == 1 else "transactions"
     click.echo(f"{deleted} {noun} deleted.", err=True)
 
@@ -94,9 +93,9 @@ def copy(source: str, target: str) -> None:
     Fails while a coordinator runs on either. Then start the coordinator with TO. It does not start
     on FROM any more, unless it is started with --journal-moved.
     """
-    from trypact_coordinator.journal import copying
-
-    copied = _run(copying.copy(source, target, f"trypact journal copy, process {os.getpid()}"))
+    copied = asyncio.run(
+        copying.copy(source, target, f"trypact journal copy, process {os.getpid()}")
+    )
     click.echo(
         f"Copied: transactions {copied.transactions} (open {copied.open}), outcomes "
         f"{copied.outcomes}, instances {copied.instances}, tokens {copied.tokens}, rows of the "
@@ -114,9 +113,9 @@ def mark_restored(url: str) -> None:
     The journal also accepts its new location, and gets a new key for its positions. Fails while a
     coordinator runs on the journal.
     """
-    from trypact_coordinator.journal import maintenance
-
-    _run(maintenance.mark_restored(url, f"trypact journal mark-restored, process {os.getpid()}"))
+    asyncio.run(
+        maintenance.mark_restored(url, f"trypact journal mark-restored, process {os.getpid()}")
+    )
     click.echo(
         "The journal is marked. It lacks all commands since the backup:\n"
         "- Before you start a coordinator, set the fence row of each branch that was corrected by "
@@ -137,10 +136,8 @@ def verify(url: str, output: Format) -> None:
 
     Exits with 1 if there are problems. Can run beside a coordinator.
     """
-    from trypact_coordinator.journal import maintenance
-
     _require_existing_default(url)
-    report = _run(maintenance.verify(url))
+    report = asyncio.run(maintenance.verify(url))
     if output in (Format.JSON, Format.JSONL):
         print_json(_view(report))
     elif output is Format.CSV:
@@ -190,6 +187,7 @@ def run_conformance_suite(urls: tuple[str, ...], output: Format) -> None:
     if missing := [name for name in ("pytest", "pytest_asyncio") if not find_spec(name)]:
         cause = f"it needs {' and '.join(missing)}"
         raise CommandError("the test is not installed", cause, "pip install 'trypact[testing]'")
+    # These modules need the extra `testing`, unlike the other commands.
     from trypact_coordinator.journal_conformance.database import ScratchDatabase, UnsuitableDatabase
     from trypact_coordinator.journal_conformance.runner import run_suite
 
@@ -221,10 +219,10 @@ def _print_results(results: Sequence[Any], version: str, output: Format) -> None
     print_rows(
         output,
         results,
-        lambda row: {**row._asdict(), "server": version},
         columns,
         wide,
         id_of=lambda row: str(row.case),
+        view=lambda row: {**row._asdict(), "server": version},
     )
     if output not in (Format.TABLE, Format.WIDE):
         return
@@ -238,16 +236,8 @@ def _print_results(results: Sequence[Any], version: str, output: Format) -> None
     click.echo(f"\n{version}: {', '.join(summary)}")
 
 
-def _run(main: Coroutine[Any, Any, Any]) -> Any:
-    import asyncio
-
-    return asyncio.run(main)
-
-
 def _require_existing_default(url: str) -> None:
     """Raise CommandError if the URL is the default and its file does not exist."""
-    from trypact_coordinator.journal.url import sqlite_path
-
     default = str(FIELDS["journal"].default)
     if url == default and url.startswith("sqlite:") and not sqlite_path(url).exists():
         raise CommandError(

@@ -10,8 +10,15 @@ from enum import Enum
 from typing import Any, TypeVar
 
 import click
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
 
 from trypact_coordinator.durations import briefly
+from trypact_coordinator.message_fields import (
+    as_json,
+    remaining_text,
+)
 from trypact_coordinator.text import csv_text, one_line
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])
@@ -64,24 +71,24 @@ Column = tuple[str, Callable[[Any], str]]
 def print_rows(
     output: Format,
     rows: Sequence[Any],
-    view: Callable[[Any], dict[str, Any]],
     columns: Sequence[Column],
     wide: Sequence[Column] = (),
     id_of: Callable[[Any], str] = lambda row: str(row.xid),
     empty: str = "Nothing found.",
     under: Callable[[Any], str] | None = None,
+    view: Callable[[Any], dict[str, Any]] = as_json,
 ) -> None:
     """Print rows in the format of `-o`.
 
     Args:
         output: the format.
-        rows: protobuf messages.
-        view: returns the JSON of a row.
+        rows: protobuf messages, or other objects with a `view`.
         columns: of a table.
         wide: further columns of a wide table.
         id_of: returns the id of a row, for `-o ids`.
         empty: printed to stderr instead of an empty table.
         under: returns a line to print below a row, for text too long for a column.
+        view: returns the JSON of a row.
     """
     if output is Format.JSON:
         print_json([view(row) for row in rows])
@@ -122,9 +129,6 @@ def _print_table_with_lines_under(
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Any:
-    from rich.table import Table
-    from rich.text import Text
-
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     last = len(titles) - 1
     for index, title in enumerate(titles):
@@ -142,8 +146,6 @@ def print_rich(renderable: Any) -> None:
 
 def rich_lines(renderable: Any, width: int | None = None) -> list[str]:
     """Return rich text as lines without trailing spaces."""
-    from rich.console import Console
-
     console = Console(file=sys.stdout, highlight=False, width=width)
     with console.capture() as capture:
         console.print(renderable)
@@ -198,8 +200,6 @@ def ahead(at: int, now: int) -> str:
 
 def print_remaining(remaining: int, limit: int) -> None:
     """Report on stderr how many matches a list omits because of its --limit, if any."""
-    from trypact_coordinator.message_fields import remaining_text
-
     if remaining:
         advice = f"Use --limit {limit + remaining} to list them."
         click.echo(f"Not listed: {remaining_text(remaining)}. {advice}", err=True)

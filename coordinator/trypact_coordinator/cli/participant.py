@@ -6,11 +6,18 @@ from typing import Any
 import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.protocol.durations import write_ms
+from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
 from trypact_coordinator.cli.connection import connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
 from trypact_coordinator.cli.token import access_stub
+from trypact_coordinator.message_fields import (
+    as_json,
+    kind_name,
+    micros,
+)
+from trypact_coordinator.settings import http_instance
 from trypact_coordinator.text import one_line
 
 _secret_file = click.option(
@@ -63,10 +70,6 @@ def add(
     If the participant is registered, this replaces its URL, actions, topics and call timeouts. It
     then keeps its secret, unless --secret-file has another one.
     """
-    from trypact.v1 import registry_pb2
-
-    from trypact_coordinator.settings import http_instance
-
     try:
         instance = http_instance(name, url, **lists)
     except ValueError as error:
@@ -109,8 +112,6 @@ def rotate_secret(
 
     No call fails if the service receives the new secret within the overlap.
     """
-    from trypact.v1 import registry_pb2
-
     request = registry_pb2.RotateSecretRequest(
         participant=name, overlap_ms=overlap, secret=_read_secret(secret_file)
     )
@@ -139,21 +140,17 @@ def _print_secret(secret: str) -> None:
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
     """List participants with their live instances, circuit breaker, calls and actions."""
-    from trypact.v1 import registry_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     with connected(server, timeout) as remote:
         response = remote.call(
             remote.registry().ListParticipants,
             registry_pb2.ListParticipantsRequest(),
             "the participants could not be listed",
         )
-    now = views.micros(response, "now")
+    now = micros(response, "now")
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
         ("LIVE", lambda row: _live(row, now)),
-        ("BREAKER", lambda row: views.participant_view(row)["breaker"]),
+        ("BREAKER", lambda row: as_json(row)["breaker"]),
         ("CALLS", lambda row: f"{row.calls_in_flight} in flight, {row.calls_queued} queued"),
         ("ACTIONS", _actions),
     ]
@@ -161,7 +158,6 @@ def list_(output: Format, server: str, timeout: int) -> None:
     print_rows(
         output,
         response.participants,
-        views.participant_view,
         columns,
         wide,
         id_of=lambda row: str(row.name),
@@ -170,10 +166,6 @@ def list_(output: Format, server: str, timeout: int) -> None:
 
 
 def _live(row: Any, now: int) -> str:
-    from trypact.v1 import registry_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     states = [one.state for one in row.instances]
     if live := states.count(registry_pb2.INSTANCE_STATE_LIVE):
         return str(live)
@@ -182,21 +174,17 @@ def _live(row: Any, now: int) -> str:
         why = "deregistered"
     elif set(states) == {registry_pb2.INSTANCE_STATE_REVOKED}:
         why = "revoked"
-    last = max((views.micros(one, "renewed_at") for one in row.instances), default=0)
+    last = max((micros(one, "renewed_at") for one in row.instances), default=0)
     return f"0, {why}" + (f", last heartbeat {ago(last, now)}" if last else "")
 
 
 def _lapsed(row: Any) -> str:
-    from trypact.v1 import registry_pb2
-
     return str(sum(one.state != registry_pb2.INSTANCE_STATE_LIVE for one in row.instances))
 
 
 def _actions(row: Any) -> str:
-    from trypact_coordinator.cli import json_output as views
-
     return ", ".join(
-        f"{action.verb} ({'/'.join(views.kind_name(kind) for kind in action.kinds)})"
+        f"{action.verb} ({'/'.join(kind_name(kind) for kind in action.kinds)})"
         + (f" within {write_ms(action.call_timeout_ms)}" if action.call_timeout_ms else "")
         + "".join(f" on {topic}" for topic in action.topics)
         for action in row.actions
@@ -204,12 +192,10 @@ def _actions(row: Any) -> str:
 
 
 def _instances(row: Any, now: int) -> str:
-    from trypact_coordinator.cli import json_output as views
-
     return ", ".join(
         f"{one.instance} at {one.endpoint}"
         + (f" by {one.registered_by}" if one.registered_by else "")
-        + (f", renewed {ago(at, now)}" if (at := views.micros(one, "renewed_at")) else "")
+        + (f", renewed {ago(at, now)}" if (at := micros(one, "renewed_at")) else "")
         for one in row.instances
     )
 
@@ -223,10 +209,6 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
 
     A URL gets a request without a signature instead, to which it must respond with 401.
     """
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     with connected(server, timeout) as remote:
         response = remote.call(
             remote.admin().PingParticipant,
@@ -240,7 +222,7 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
         ("STATUS", lambda row: row.status),
     ]
     pings = response.pings
-    print_rows(output, pings, views.ping_view, columns, id_of=lambda row: str(row.instance))
+    print_rows(output, pings, columns, id_of=lambda row: str(row.instance))
     failing = [row.instance for row in pings if row.failure]
     if failing:
         raise CommandError(
@@ -261,8 +243,6 @@ def orphans(name: str, server: str, timeout: int) -> None:
     reservations that are older than the participant's `fence_retention`. At most 100 are listed,
     and the others are counted.
     """
-    from trypact.v1 import registry_pb2
-
     with connected(server, timeout) as remote:
         response = remote.call(
             remote.registry().ListParticipants,
@@ -304,8 +284,6 @@ def remove(name: str, instance: str, server: str, timeout: int) -> None:
     still runs, it registers again, unless its token is revoked. `trypact participant list -o wide`
     shows the instances.
     """
-    from trypact.v1 import admin_pb2
-
     removed = f"{name}, instance {instance}" if instance else name
     with connected(server, timeout) as remote:
         remote.call(
@@ -325,8 +303,6 @@ def rotate_key(name: str, server: str, timeout: int) -> None:
     Needed if a copy of the journal was stolen, which contains the key. The participant receives the
     new key with its first heartbeat after 5 s, and no call fails.
     """
-    from trypact.v1 import access_pb2
-
     with connected(local_socket(server), timeout) as remote:
         remote.call(
             access_stub(remote).RotateCallKey,

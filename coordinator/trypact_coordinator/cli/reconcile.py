@@ -3,20 +3,33 @@
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+from rich.console import Console
+from rich.progress import Progress
 from trypact.protocol.limits import BRANCHES_MAX
+from trypact.v1 import admin_pb2
+from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
+from trypact.v1.registry_pb2 import ListParticipantsRequest
+from trypact.v1.transaction_pb2 import FAILURE_NO_HANDLER
 
 from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows, print_table
 from trypact_coordinator.cli.tx.actions import user_name
+from trypact_coordinator.core.reconciliation import is_half_done
+from trypact_coordinator.core.transaction import FenceStatus, Kind
 from trypact_coordinator.journal.wall_clock import wall_clock_us
+from trypact_coordinator.message_fields import (
+    branch_state_name,
+    enum_name,
+    fence_name,
+    kind_name,
+    micros,
+    operation_name,
+)
 from trypact_coordinator.text import plural
-
-if TYPE_CHECKING:
-    from rich.progress import Progress
 
 # A request may wait for two instances of a participant, or for a slow handler.
 _TIMEOUT_MS_MIN = 60_000
@@ -111,8 +124,6 @@ class _Run:
 
     def compare(self, progress: "Progress") -> None:
         """Compare the journal with the fences, and then each fence with the journal."""
-        from trypact_coordinator.message_fields import micros
-
         names, began_at = self._participants(), wall_clock_us()
         task = progress.add_task("journal", total=began_at - self._since)
         for page in self._pages(participant=self.participant):
@@ -129,8 +140,6 @@ class _Run:
         self._mark_complete_transactions()
 
     def _compare_fence(self, name: str) -> None:
-        from trypact.v1.admin_pb2 import UncheckedFence
-
         # The participant chooses its rows and cursors, so their memory needs a limit.
         found: dict[tuple[str, str], dict[str, Any]] = {}
         cursors: set[int] = set()
@@ -141,18 +150,16 @@ class _Run:
                     f"its fence has more than {self._differences_max} differences; if that is "
                     "plausible, raise --differences-max"
                 )
-                self.unchecked[name] = UncheckedFence(participant=name, error=error)
+                self.unchecked[name] = admin_pb2.UncheckedFence(participant=name, error=error)
                 return
             if hash(page.next_cursor) in cursors or len(cursors) == _FENCE_PAGES_MAX:
                 error = f"Inspect has repeated a cursor, or has more than {_FENCE_PAGES_MAX} pages"
-                self.unchecked[name] = UncheckedFence(participant=name, error=error)
+                self.unchecked[name] = admin_pb2.UncheckedFence(participant=name, error=error)
                 break
             cursors.add(hash(page.next_cursor))
         self.differences |= found
 
     def _participants(self) -> list[str]:
-        from trypact.v1.registry_pb2 import ListParticipantsRequest
-
         method, failure = self._remote.registry().ListParticipants, "nothing was compared"
         listed = self._remote.call(method, ListParticipantsRequest(), failure).participants
         names = [each.name for each in listed]
@@ -163,8 +170,6 @@ class _Run:
         return [self.participant] if self.participant else names
 
     def _pages(self, **fields: Any) -> Iterator[Any]:
-        from trypact.v1 import admin_pb2
-
         request = admin_pb2.CompareFencesRequest(**fields)
         request.since.FromMicroseconds(self._since)
         while True:
@@ -181,9 +186,6 @@ class _Run:
             request.cursor = page.next_cursor
 
     def _mark_complete_transactions(self) -> None:
-        from trypact_coordinator.core.reconciliation import is_half_done
-        from trypact_coordinator.core.transaction import FenceStatus, Kind
-
         for rows in _by_xid(self.differences.values(), "LOST_TRANSACTION").values():
             found = [(Kind[row["branch_kind"].upper()], FenceStatus[row["fence"]]) for row in rows]
             if not is_half_done(found):
@@ -196,8 +198,6 @@ class _Run:
 
     def unanswered(self) -> list[str]:
         """Return the participants that were not checked, although they may have Inspect."""
-        from trypact.v1.transaction_pb2 import FAILURE_NO_HANDLER
-
         return [name for name, why in self.unchecked.items() if why.failure != FAILURE_NO_HANDLER]
 
     def misses_loss(self) -> bool:
@@ -206,10 +206,6 @@ class _Run:
 
     def repair(self, reason: str, progress: "Progress") -> int:
         """Repair all differences, and print the outcomes; return the number that is left."""
-        from trypact.v1 import admin_pb2
-
-        from trypact_coordinator.message_fields import enum_name
-
         admin = self._remote.admin()
         signed: dict[str, Any] = {"reason": reason, "actor": user_name()}
         # By unit and outcome.
@@ -247,8 +243,6 @@ class _Run:
         return left + totals["STUCK"]
 
     def _send(self, request: Any, is_lost: bool) -> Any:
-        from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
-
         if len(request.lost_branches) > BRANCHES_MAX:
             # The coordinator would reject the request, which would end the other repairs too.
             why = f"the fences have more than {BRANCHES_MAX} branches of it"
@@ -291,30 +285,23 @@ def _views(page: Any) -> dict[tuple[str, str], dict[str, Any]]:
 
 
 def _view(difference: Any) -> dict[str, Any]:
-    from trypact.v1 import admin_pb2, participant_pb2
-
-    from trypact_coordinator import message_fields as names
-
     return {
-        "kind": names.enum_name(admin_pb2.DifferenceKind, difference.kind, "DIFFERENCE_KIND_"),
+        "kind": enum_name(admin_pb2.DifferenceKind, difference.kind, "DIFFERENCE_KIND_"),
         "xid": difference.xid,
         "branch_id": difference.branch_id,
-        "branch_kind": names.kind_name(difference.branch_kind),
+        "branch_kind": kind_name(difference.branch_kind),
         "participant": difference.action.partition(".")[0],
         "action": difference.action,
-        "journal": names.branch_state_name(difference.state) if difference.state else None,
-        "fence": names.enum_name(participant_pb2.FenceStatus, difference.fence, "FENCE_STATUS_"),
+        "journal": branch_state_name(difference.state) if difference.state else None,
+        "fence": fence_name(difference.fence),
         "replays": [
-            {"operation": names.operation_name(each.operation), "at_us": names.micros(each, "at")}
+            {"operation": operation_name(each.operation), "at_us": micros(each, "at")}
             for each in difference.replays
         ],
     }
 
 
 def _progress() -> "Progress":
-    from rich.console import Console
-    from rich.progress import Progress
-
     console = Console(stderr=True)
     return Progress(console=console, transient=True, disable=not console.is_terminal)
 
@@ -323,7 +310,7 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
     rows = sorted(run.differences.values(), key=lambda row: (row["kind"], row["xid"]))
     if output is not Format.TABLE:
         columns = [*map(_column, ("xid", "branch_id", "action", "kind", "journal", "fence"))]
-        print_rows(output, rows, dict, columns, id_of=lambda row: row["xid"], empty="")
+        print_rows(output, rows, columns, id_of=lambda row: row["xid"], empty="", view=dict)
     elif rows:
         _print_summary(rows, is_applied)
     label = "Differences before the repair" if is_applied else "Differences"

@@ -114,6 +114,7 @@ def dev(config: Path | None, **flags: object) -> None:
 
 
 def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:
+    # The poller must be selected before the first import of gRPC.
     use_classic_poller()
     from trypact_coordinator.bootstrap import configure_logging, run
     from trypact_coordinator.bootstrap import serve as serve_until_stopped

@@ -8,10 +8,15 @@ from typing import Any
 
 import click
 from trypact.protocol.admin_socket import local_socket
+from trypact.v1 import access_pb2
+from trypact.v1.access_pb2_grpc import AccessServiceStub
 
 from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
 from trypact_coordinator.cli.output import Column, Format, ago, ahead, output_option, print_rows
 from trypact_coordinator.core.scopes import SCOPES
+from trypact_coordinator.message_fields import (
+    micros,
+)
 
 _secret_file = click.option(
     "--secret-file",
@@ -53,8 +58,6 @@ def create(
 
     Tokens are required from the moment that one with the scope admin exists.
     """
-    from trypact.v1 import access_pb2
-
     request = access_pb2.CreateTokenRequest(
         name=name, scopes=scopes, lifetime_ms=lifetime, secret=_read(secret_file)
     )
@@ -76,30 +79,25 @@ def create(
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
     """List tokens with their scopes and last use, including revoked and expired ones."""
-    from trypact.v1 import access_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     with connected(local_socket(server), timeout) as remote:
         response = remote.call(
             access_stub(remote).ListTokens,
             access_pb2.ListTokensRequest(),
             "the tokens could not be listed",
         )
-    now = views.micros(response, "now")
+    now = micros(response, "now")
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
         ("ID", lambda row: row.id),
         ("SCOPES", lambda row: ", ".join(row.scopes)),
-        ("CREATED", lambda row: ago(views.micros(row, "created_at"), now)),
-        ("LAST USED", lambda row: ago(views.micros(row, "last_used_at"), now)),
+        ("CREATED", lambda row: ago(micros(row, "created_at"), now)),
+        ("LAST USED", lambda row: ago(micros(row, "last_used_at"), now)),
         ("VALID", lambda row: _validity(row, now)),
     ]
     wide: list[Column] = [("CREATED BY", lambda row: row.created_by)]
     print_rows(
         output,
         response.tokens,
-        views.token_view,
         columns,
         wide,
         id_of=lambda row: str(row.id),
@@ -118,8 +116,6 @@ def update(
     name: str, add: tuple[str, ...], remove: tuple[str, ...], server: str, timeout: int
 ) -> None:
     """Change the scopes of a token. Its services need no new token and no restart."""
-    from trypact.v1 import access_pb2
-
     if not add and not remove:
         raise click.UsageError("give --add-scope or --remove-scope")
     request = access_pb2.UpdateTokenRequest(name=name, add_scopes=add, remove_scopes=remove)
@@ -151,8 +147,6 @@ def rotate(
     name: str, overlap: int, lifetime: int, secret_file: Path | None, server: str, timeout: int
 ) -> None:
     """Create a new token with the same name and scopes, and print it."""
-    from trypact.v1 import access_pb2
-
     request = access_pb2.RotateTokenRequest(
         name=name, overlap_ms=overlap, lifetime_ms=lifetime, secret=_read(secret_file)
     )
@@ -180,8 +174,6 @@ def revoke(name: str, server: str, timeout: int) -> None:
     The instances that they have registered are removed, and so are their subscriptions. To keep
     the messages of a service that stays, use `trypact token rotate NAME --overlap 0s` instead.
     """
-    from trypact.v1 import access_pb2
-
     with connected(local_socket(server), timeout) as remote:
         remote.call(
             access_stub(remote).RevokeToken,
@@ -193,8 +185,6 @@ def revoke(name: str, server: str, timeout: int) -> None:
 
 def access_stub(remote: Remote) -> Any:
     """Return a stub of AccessService."""
-    from trypact.v1.access_pb2_grpc import AccessServiceStub
-
     return AccessServiceStub(remote.channel)
 
 
@@ -209,11 +199,9 @@ def _print_secret(secret: str, secret_file: Path | None) -> None:
 
 
 def _validity(row: Any, now: int) -> str:
-    from trypact_coordinator.cli import json_output as views
-
     if row.HasField("revoked_at"):
-        return f"revoked {ago(views.micros(row, 'revoked_at'), now)}"
-    expires_at = views.micros(row, "expires_at")
+        return f"revoked {ago(micros(row, 'revoked_at'), now)}"
+    expires_at = micros(row, "expires_at")
     if expires_at and expires_at <= now:
         return f"expired {ago(expires_at, now)}"
     return f"ends {ahead(expires_at, now)}" if expires_at else "yes"

@@ -363,7 +363,7 @@ class Demo:
         """Return the transaction whose decision the killed coordinator wrote."""
         xids = [future.result().xid for _, future in pending]
         shown = self._cluster.transactions("show", *xids)
-        return str(min(shown, key=lambda row: row["decided_at"])["xid"])
+        return str(min(shown, key=lambda row: row["decided_at"])["summary"]["xid"])
 
     def _stuck(self, participant: str) -> str:
         """Return a stuck transaction that waits for the participant."""

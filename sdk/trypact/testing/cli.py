@@ -185,7 +185,7 @@ def _print(report: Report, output: Format) -> None:
         ("DESCRIPTION", lambda row: row.description),
     ]
     wide: list[Column] = [("MESSAGE", lambda row: row.message)]
-    print_rows(output, report.results, _view, columns, wide, id_of=lambda row: str(row.name))
+    print_rows(output, report.results, columns, wide, id_of=lambda row: str(row.name), view=_view)
     if output not in (Format.TABLE, Format.WIDE):
         return
     for result in report.results:

@@ -49,7 +49,7 @@ async def test_serve_stops_on_sigterm_and_keeps_transactions(tmp_path: Path) -> 
 
     async with serving(tmp_path / "journal.db", "--shutdown-grace", "1ms") as again:
         shown = await run("tx", "show", "kept", "-o", "json", server=again.address)
-        assert json.loads(shown.out)["state"] == "TRYING"
+        assert json.loads(shown.out)["summary"]["state"] == "TRYING"
         await again.stop()
 
 

@@ -110,16 +110,20 @@ async def test_tx_commands_list_show_and_explain_transactions(harness: Harness) 
     assert ids.out.split() == ["stuck", "cancelled"]
 
     delayed = {row["xid"]: row for row in json.loads(stuck.out)}
+    table = (await run("tx", "stuck", server=server)).out.splitlines()
+    assert dict(line.split()[:2] for line in table[1::2]) == {
+        "stuck": "investigate",
+        "failing": "wait",
+    }
     assert set(delayed) == {"stuck", "failing"}
-    assert delayed["stuck"]["action"] == "investigate"
     assert delayed["stuck"]["stuck_reason"] == "inventory: Confirm of bad: no such reservation"
-    assert delayed["failing"]["action"] == "wait"
-    blocked_by = delayed["failing"]["blocked_by"]
-    assert blocked_by["participant"] == "inventory"
-    assert "UNAVAILABLE: gone" in blocked_by["reason"]
-    assert blocked_by["failure"] == "UNREACHABLE"
-    assert blocked_by["attempts"] >= 2
-    assert blocked_by["first_failure_at"]
+    assert (delayed["failing"]["stuck_reason"], delayed["failing"]["paused"]) == ("", False)
+    waiting_for = delayed["failing"]["waiting_for"]
+    assert waiting_for["action"] == "inventory.reserve"
+    assert "UNAVAILABLE: gone" in waiting_for["reason"]
+    assert waiting_for["failure"] == "UNREACHABLE"
+    assert waiting_for["attempts"] >= 2
+    assert waiting_for["first_failure_at"]
 
     for expected in ("● stock", "UNDELIVERED", "decided confirm", "no such number", "order=17"):
         assert expected in shown.out
@@ -151,7 +155,7 @@ async def test_tx_commands_retry_skip_and_decide_transactions(harness: Harness) 
         "-o", "json", server=server,
     )  # fmt: skip
     [view] = json.loads(skipped.out)
-    assert view["state"] == "CONFIRMED"
+    assert view["summary"]["state"] == "CONFIRMED"
     [entry] = [entry for entry in view["timeline"] if entry["kind"] == "SKIPPED"]
     assert (entry["actor"], entry["detail"]) == ("ann", "ann: booked by hand")
 
@@ -308,7 +312,10 @@ async def test_participant_list_and_ping(harness: Harness) -> None:
     assert "LAPSED" not in table.out
     assert "LAPSED" in wide.out
     [view] = json.loads(listed.out)
-    assert view["actions"] == {"reserve": ["tcc", "saga"], "tell": ["message", "notice"]}
+    assert {action["verb"]: action["kinds"] for action in view["actions"]} == {
+        "reserve": ["TCC", "SAGA"],
+        "tell": ["MESSAGE", "NOTICE"],
+    }
     assert view["instances"][0]["state"] == "LIVE"
     instance = view["instances"][0]["instance"]
     assert (pinged.code, "SERVING" in pinged.out) == (0, True)
@@ -374,7 +381,7 @@ async def test_tx_show_prints_pivot_retry_limits_and_topic(
     assert cancelled.code
     assert "only its answer can decide" in cancelled.err
     crew, _ = json.loads(participants.out)
-    assert crew["call_timeouts_ms"] == {"hear": 30_000}
+    assert ("hear", 30_000) in [(each["verb"], each["call_timeout_ms"]) for each in crew["actions"]]
     assert "hear (message) within 30s on rocket.launched" in table.out
     assert retried.code == 0
     assert outcome.state == transaction_pb2.TRANSACTION_STATE_CONFIRMED

@@ -226,11 +226,10 @@ async def test_settings_file_registers_once_and_rotates_a_changed_secret(
             assert [row["actor"] for row in await deployment.json("audit list")] == [
                 "settings file"
             ]
-    assert listed["actions"] == {"use": ["tcc", "saga"], "tell": ["message"]}
-    assert (listed["topics"], listed["call_timeouts_ms"]) == (
-        {"order.paid": "tell"},
-        {"use": 20000},
-    )
+    assert sorted(listed["actions"], key=lambda action: action["verb"]) == [
+        {"verb": "tell", "kinds": ["MESSAGE"], "topics": ["order.paid"], "call_timeout_ms": 0},
+        {"verb": "use", "kinds": ["TCC", "SAGA"], "topics": [], "call_timeout_ms": 20000},
+    ]
 
     changed = f'secret-file = "{deployment.secret_file(secret_of("second"))}"'
     async with deployed(tmp_path, config(tmp_path, service.url, changed), journal=journal) as later:

@@ -9,10 +9,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
+from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.cli.connection import connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Format, output_option, print_rows
+from trypact_coordinator.message_fields import (
+    state_name,
+)
 
 
 def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -50,8 +54,6 @@ def _simple(
     @click.argument("xids", metavar="XID...", nargs=-1, required=True)
     @_action_options
     def command(xids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
-        from trypact.v1 import admin_pb2
-
         request = getattr(admin_pb2, f"{method}Request")
         requests = [
             (xid, request(xid=xid, reason=reason, actor=actor, **fields)) for xid in read_xids(xids)
@@ -72,8 +74,6 @@ def confirm(xid: str, branch_ids: tuple[str, ...], reason: str, actor: str, **op
     because the initiator may have stopped before it added the last one. Every Try must have
     returned OK.
     """
-    from trypact.v1 import admin_pb2, transaction_pb2
-
     decision = transaction_pb2.DECISION_CONFIRM
     request = admin_pb2.DecideTransactionRequest(
         xid=xid, decision=decision, branch_ids=branch_ids, reason=reason, actor=actor
@@ -91,8 +91,6 @@ def skip_branch(xid: str, branch_id: str, reason: str, actor: str, **options: An
     Possible only after the decision. Correct the branch's effect by hand first, and set the status
     of its fence row as `tx explain` describes, so that no call repeats the effect after a restore.
     """
-    from trypact.v1 import admin_pb2
-
     request = admin_pb2.SkipBranchRequest(xid=xid, branch_id=branch_id, reason=reason, actor=actor)
     _call_each("SkipBranch", [(xid, request)], _always("branch skipped"), **options)
 
@@ -114,8 +112,6 @@ def _call_each(
     server: str,
     timeout: int,
 ) -> None:
-    from trypact_coordinator.cli import json_output as views
-
     changed, errors = [], []
     with connected(server, timeout) as remote:
         call = getattr(remote.admin(), method)
@@ -129,12 +125,10 @@ def _call_each(
     columns = [
         ("XID", lambda tx: tx.summary.xid),
         ("RESULT", result),
-        ("STATE", lambda tx: views.state_name(tx.summary.state)),
+        ("STATE", lambda tx: state_name(tx.summary.state)),
     ]
     if changed:
-        print_rows(
-            output, changed, views.detail_view, columns, id_of=lambda tx: str(tx.summary.xid)
-        )
+        print_rows(output, changed, columns, id_of=lambda tx: str(tx.summary.xid))
     raise_combined(errors, len(requests), "changed")
 
 

@@ -1,20 +1,25 @@
 """`trypact tx bulk`: one operator command for many transactions, after a preview."""
 
+import asyncio
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
+from trypact.v1 import admin_pb2
 
 from trypact_coordinator.cli.connection import Remote, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, USAGE, CommandError
 from trypact_coordinator.cli.output import print_table
 from trypact_coordinator.cli.tx.actions import reason_options
 from trypact_coordinator.cli.tx.search import quoted, search
+from trypact_coordinator.console.admin_api import AdminApiError, command_request
+from trypact_coordinator.console.bulk import Plan, Run, scope_of
+from trypact_coordinator.console.model.commands import find_command_kind
+from trypact_coordinator.message_fields import (
+    remaining_text,
+)
 from trypact_coordinator.text import one_line
-
-if TYPE_CHECKING:
-    from trypact_coordinator.console.bulk import Plan, Run
 
 _NAMES = ("retry", "pause", "resume", "cancel", "skip-branch")
 _NOTHING_CHANGED = "no transaction was changed"
@@ -45,10 +50,6 @@ def bulk(
     Shows their number and the effects first, and then changes exactly these transactions.
     skip-branch skips the branches with a transaction's cause, unless it has changed meanwhile.
     """
-    import asyncio
-
-    from trypact_coordinator.console.bulk import Run
-
     terms = [term for term in (filter_, cause and f"cause={quoted(cause)}") if term]
     if bool(xids) == bool(terms):
         fix = "Give either xids, or --cause or --filter."
@@ -71,11 +72,6 @@ def bulk(
 
 
 def _plan(remote: Remote, name: str, xids: list[str], terms: list[str]) -> "Plan":
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.console.bulk import Plan, scope_of
-    from trypact_coordinator.console.model.commands import find_command_kind
-
     plan = Plan(find_command_kind(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED)
     if terms:
         filter_ = " AND ".join([*terms, scope_of(plan.kind)])
@@ -90,8 +86,6 @@ def _plan(remote: Remote, name: str, xids: list[str], terms: list[str]) -> "Plan
 
 
 def _print_preview(name: str, plan: "Plan") -> None:
-    from trypact_coordinator.message_fields import remaining_text
-
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
     if plan.excluded:
         click.echo(f"Not included, because their state does not allow it now: {plan.excluded}")
@@ -114,12 +108,6 @@ def _confirm() -> None:
 
 
 async def _execute(remote: Remote, run: "Run", actor: str, reason: str, rate: int) -> None:
-    import asyncio
-
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.console.admin_api import AdminApiError, command_request
-
     admin = remote.admin()
 
     async def call(method: str, request: Any) -> Any:

@@ -1,11 +1,14 @@
 """`trypact tx`: lists and shows transactions. `actions` has the commands that change them."""
 
+import logging
 from collections.abc import Callable
+from threading import Event
 from typing import Any
 
 import click
 from trypact.protocol.durations import write_ms
 from trypact.protocol.limits import PAGE_SIZE_MAX
+from trypact.v1 import admin_pb2, transaction_pb2
 
 from trypact_coordinator.cli.connection import (
     Remote,
@@ -29,13 +32,22 @@ from trypact_coordinator.cli.output import (
 from trypact_coordinator.cli.tx.actions import COMMANDS, raise_combined
 from trypact_coordinator.cli.tx.bulk import bulk
 from trypact_coordinator.cli.tx.search import quoted, search
+from trypact_coordinator.cli.tx.show import is_closed, print_new_entries, print_transaction
 from trypact_coordinator.durations import briefly
+from trypact_coordinator.message_fields import (
+    as_json,
+    mark_name,
+    micros,
+    remaining_text,
+    state_name,
+)
 from trypact_coordinator.text import as_example
 
 # The rows of a table of `tx stuck` without --limit.
 _TABLE_ROWS = 100
 # `tx stuck` searches at most this number of transactions with calls for failing ones.
 _CALLED_SCAN_MAX = 5_000
+_OPERATIONS = {"TRYING": "Try", "CONFIRMING": "Confirm", "CANCELLING": "Cancel"}
 
 
 @click.group()
@@ -136,24 +148,22 @@ def _filter(
 
 
 def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
-    from trypact_coordinator.cli import json_output as views
-
     def state(row: Any) -> str:
-        state, mark = views.state_name(row.state), views.mark_name(row.mark)
+        state, mark = state_name(row.state), mark_name(row.mark)
         return state if mark in (state, "IN_PROGRESS") else f"{mark} {state.lower()}"
 
     columns: list[Column] = [
         ("XID", lambda row: row.xid),
         ("NAME", lambda row: row.name or "-"),
         ("STATE", state),
-        ("STARTED", lambda row: ago(views.micros(row, "created_at"), now)),
+        ("STARTED", lambda row: ago(micros(row, "created_at"), now)),
         ("SUMMARY", lambda row: row.headline),
     ]
     wide: list[Column] = [
         ("BRANCHES", lambda row: str(row.branches)),
         ("LABELS", lambda row: ", ".join(f"{k}={v}" for k, v in sorted(row.labels.items()))),
     ]
-    print_rows(output, rows, views.summary_view, columns, wide, empty="No transactions found.")
+    print_rows(output, rows, columns, wide, empty="No transactions found.")
 
 
 # ---------------------------------------------------------------- stuck
@@ -183,8 +193,6 @@ def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
         advice = f"Use --limit {len(found)} to list all, or `trypact tx causes` for a summary."
         click.echo(f"{omitted} more are not shown. {advice}", err=True)
     if called.remaining:
-        from trypact_coordinator.message_fields import remaining_text
-
         click.echo(
             f"Of the transactions that are neither stuck nor paused, only the newest "
             f"{_CALLED_SCAN_MAX} with calls were searched for failures; "
@@ -194,41 +202,48 @@ def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
 
 
 def _print_stuck(output: Format, rows: list[Any], now: int) -> None:
-    from trypact_coordinator.cli import json_output as views
-
     def since(row: Any) -> str:
-        failing = views.micros(row.waiting_for, "first_failure_at")
-        return briefly(now - (failing or views.micros(row, "created_at")))
+        failing = micros(row.waiting_for, "first_failure_at")
+        return briefly(now - (failing or micros(row, "created_at")))
 
     def next_attempt(row: Any) -> str:
-        return ahead(views.micros(row.waiting_for, "next_attempt_at"), now).removeprefix("in ")
+        return ahead(micros(row.waiting_for, "next_attempt_at"), now).removeprefix("in ")
 
     columns: list[Column] = [
         ("XID", lambda row: row.xid),
         ("ACTION", _operator_action),
-        ("BLOCKED BY", lambda row: views.blocked_by(row) or "-"),
+        ("BLOCKED BY", lambda row: _blocked_by(row) or "-"),
         ("SINCE", since),
         ("ATTEMPTS", lambda row: str(row.waiting_for.attempts or "-")),
         ("NEXT", next_attempt),
     ]
     wide: list[Column] = [
-        ("STATE", lambda row: views.state_name(row.state)),
+        ("STATE", lambda row: state_name(row.state)),
         ("BRANCH ACTION", lambda row: row.waiting_for.action or "-"),
         ("NAME", lambda row: row.name or "-"),
     ]
 
-    def view(row: Any) -> dict[str, Any]:
-        return views.summary_view(row) | {"action": _operator_action(row)}
-
     print_rows(
         output,
         rows,
-        view,
         columns,
         wide,
         empty="No transaction is stuck, paused or failing.",
         under=lambda row: row.waiting_for.reason or row.stuck_reason or "no error",
     )
+
+
+def _blocked_by(tx: admin_pb2.TransactionSummary) -> str:
+    """Return the call that blocks a transaction: `balance: Confirm money`; "" if there is none."""
+    if not tx.HasField("waiting_for"):
+        return ""
+    branch = tx.waiting_for
+    delivery = branch.kind in (
+        transaction_pb2.BRANCH_KIND_MESSAGE,
+        transaction_pb2.BRANCH_KIND_NOTICE,
+    )
+    operation = "Deliver" if delivery else _OPERATIONS.get(state_name(tx.state), "")
+    return f"{branch.action.partition('.')[0]}: {operation} {branch.id}"
 
 
 def _operator_action(row: Any) -> str:
@@ -253,23 +268,19 @@ def _urgency(row: Any) -> tuple[bool, int]:
 @remote_options
 def causes(output: Format, server: str, timeout: int, limit: int) -> None:
     """Count all stuck transactions by the call that fails and its error."""
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.cli import json_output as views
-
     request = admin_pb2.ListCausesRequest(page_size=limit)
     with connected(server, timeout) as remote:
         found = remote.call(remote.admin().ListCauses, request, "the causes could not be listed")
     columns: list[Column] = [
         ("CAUSE", lambda row: row.id),
         ("TRANSACTIONS", lambda row: str(row.transactions)),
-        ("SINCE", lambda row: briefly(views.micros(found, "now") - views.micros(row, "since"))),
+        ("SINCE", lambda row: briefly(micros(found, "now") - micros(row, "since"))),
         ("CALL", lambda row: f"{row.operation} {row.action}" if row.action else "-"),
         ("ERROR", lambda row: as_example(row.reason, row.transactions) or "-"),
     ]
     wide: list[Column] = [("NEWEST", lambda row: ", ".join(row.xids))]
     empty = "No transaction is stuck."
-    print_rows(output, found.causes, views.cause_view, columns, wide, lambda row: row.id, empty)
+    print_rows(output, found.causes, columns, wide, lambda row: row.id, empty)
     if found.omitted_causes:
         omitted = f"causes: {found.omitted_causes}, transactions: {found.omitted_transactions}"
         click.echo(f"Rarer causes are not shown ({omitted}).", err=True)
@@ -289,19 +300,16 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
 @remote_options
 def show(xids: tuple[str, ...], payloads: bool, output: Format, server: str, timeout: int) -> None:
     """Show transactions with their branches, timeline and an explanation."""
-    from trypact_coordinator.cli import json_output as views
-    from trypact_coordinator.cli.tx.show import print_transaction
-
     with connected(server, timeout) as remote:
         responses, raise_errors = _show_each(remote, xids, with_payloads=payloads)
 
     def view(response: Any) -> dict[str, Any]:
-        return views.detail_view(response.transaction, response.explanation)
+        return as_json(response.transaction) | {"explanation": response.explanation}
 
     if output is Format.JSON and len(xids) == 1 and len(responses) == 1 and xids != ("-",):
         print_json(view(responses[0]))
     elif output not in (Format.TABLE, Format.WIDE):
-        print_rows(output, responses, view, [], id_of=lambda row: row.transaction.summary.xid)
+        print_rows(output, responses, [], id_of=lambda row: row.transaction.summary.xid, view=view)
     else:
         for index, response in enumerate(responses):
             if index:
@@ -328,8 +336,6 @@ def _show_each(
     remote: Remote, xids: tuple[str, ...], *, with_payloads: bool = False
 ) -> tuple[list[Any], Callable[[], None]]:
     """Return the responses for all xids, and a function that raises the errors of the others."""
-    from trypact.v1 import admin_pb2
-
     admin = remote.admin()
     unique_xids = read_xids(xids)
     responses, errors = [], []
@@ -358,13 +364,6 @@ def watch(xid: str, every: int, server: str, timeout: int) -> None:
 
     After the first response, it waits for a coordinator that cannot be reached.
     """
-    import logging
-    from threading import Event
-
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.cli.tx.show import is_closed, print_new_entries
-
     request = admin_pb2.ShowTransactionRequest(xid=xid)
     never, last = Event(), None
     failed = f"transaction {xid} could not be watched"

@@ -5,8 +5,12 @@ import sys
 from typing import Any, NamedTuple
 
 import click
+from trypact.v1 import admin_pb2
 
 from trypact_coordinator.cli.connection import Remote
+from trypact_coordinator.message_fields import (
+    micros,
+)
 
 _PAGE_SIZE = 500
 
@@ -25,10 +29,6 @@ def search(
     remote: Remote, filter_: str, limit: int = sys.maxsize, *, command_kind: Any = None
 ) -> Found:
     """Return the newest `limit` transactions that match a filter."""
-    from trypact.v1 import admin_pb2
-
-    from trypact_coordinator.cli.json_output import micros
-
     if re.search(r"(^|\s)text\s*=", filter_):
         click.echo(
             "A search by text compares only the labels that recent transactions have. "

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import click
+from rich.table import Table
+from rich.text import Text
 
-from trypact_coordinator.cli import json_output as views
 from trypact_coordinator.cli.output import (
     ago,
     ahead,
@@ -15,7 +16,17 @@ from trypact_coordinator.cli.output import (
     style_of,
 )
 from trypact_coordinator.durations import briefly
-from trypact_coordinator.message_fields import answer_name, entry_kind_name, event_text, fence_name
+from trypact_coordinator.message_fields import (
+    answer_name,
+    branch_state_name,
+    entry_kind_name,
+    event_text,
+    fence_name,
+    kind_name,
+    mark_name,
+    micros,
+    state_name,
+)
 from trypact_coordinator.text import one_line
 from trypact_coordinator.timeline import combine_repeated
 
@@ -35,7 +46,7 @@ _ENTRY_STYLES = {
 
 def print_transaction(response: Any, *, wide: bool) -> None:
     """Print a ShowTransactionResponse; `wide` adds order and sizes to the branches."""
-    tx, now = response.transaction, views.micros(response, "now")
+    tx, now = response.transaction, micros(response, "now")
     _print_headline(tx, now)
     click.echo()
     _print_branches(tx, now, wide=wide)
@@ -55,31 +66,29 @@ def print_transaction(response: Any, *, wide: bool) -> None:
 
 
 def _print_headline(tx: Any, now: int) -> None:
-    from rich.text import Text
-
     summary = tx.summary
-    state = views.state_name(summary.state)
+    state = state_name(summary.state)
     line = Text.assemble((summary.xid, "bold"), ("  " + summary.name if summary.name else ""))
     line.append(f"  {state}", style_of(state))
     flags = {
         "STUCK": bool(summary.stuck_reason),
         "PAUSED": summary.paused,
-        "SCHEDULED": views.mark_name(summary.mark) == "SCHEDULED",
+        "SCHEDULED": mark_name(summary.mark) == "SCHEDULED",
     }
     for flag, is_set in flags.items():
         if is_set:
             line.append(f"  {flag}", style_of(flag))
     print_rich(line)
-    started = views.micros(summary, "created_at")
+    started = micros(summary, "created_at")
     if tx.lost:
         print_rich(Text(f"found in the fences {ago(started, now)}", "dim"))
         return
     by = f" by {summary.initiator}" if summary.initiator else ""
     facts = [f"started {ago(started, now)}{by}"]
     if summary.HasField("settled_at"):
-        facts.append(f"settled after {briefly(views.micros(summary, 'settled_at') - started)}")
+        facts.append(f"settled after {briefly(micros(summary, 'settled_at') - started)}")
     elif tx.HasField("deadline_at") and not tx.HasField("decided_at"):
-        facts.append(f"deadline {ahead(views.micros(tx, 'deadline_at'), now)}")
+        facts.append(f"deadline {ahead(micros(tx, 'deadline_at'), now)}")
     elif not tx.HasField("decided_at"):
         facts.append("decided by its pivot")
     facts.append("interactive" if tx.interactive else "one-shot")
@@ -92,9 +101,7 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
         print_rich("No branches.")
         return
     if tx.lost:
-        found = [
-            [b.id, views.kind_name(b.kind), b.action, fence_name(b.fence)] for b in tx.branches
-        ]
+        found = [[b.id, kind_name(b.kind), b.action, fence_name(b.fence)] for b in tx.branches]
         print_table(["BRANCH", "KIND", "ACTION", "FENCE"], found)
         return
     titles = ["BRANCH", "KIND", "ACTION", "STATE", "ATTEMPTS", "NEXT", "REASON"]
@@ -102,14 +109,14 @@ def _print_branches(tx: Any, now: int, *, wide: bool) -> None:
         titles[3:3] = ["AFTER", "PAYLOAD"]
     rows = []
     for branch in tx.branches:
-        state = views.branch_state_name(branch.state)
+        state = branch_state_name(branch.state)
         cells = [
             f"{_SIGNS.get(state, _IN_PROGRESS)} {branch.id}",
-            views.kind_name(branch.kind) + (", pivot" if branch.pivot else ""),
+            kind_name(branch.kind) + (", pivot" if branch.pivot else ""),
             branch.action + (f" on {branch.topic}" if branch.topic else ""),
             state,
             _attempts(branch),
-            ahead(views.micros(branch, "next_attempt_at"), now),
+            ahead(micros(branch, "next_attempt_at"), now),
             branch.reason or "-",
         ]
         if wide:
@@ -129,10 +136,7 @@ def _attempts(branch: Any) -> str:
 
 def _print_timeline(tx: Any) -> None:
     """Print the timeline, with times relative to the start of the transaction."""
-    from rich.table import Table
-    from rich.text import Text
-
-    started = views.micros(tx.summary, "created_at")
+    started = micros(tx.summary, "created_at")
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("AT", justify="right", no_wrap=True)
     table.add_column("EVENT", no_wrap=True)
@@ -167,16 +171,14 @@ def entries_after(timeline: Sequence[Any], last: Any) -> list[Any]:
         return entries
     if last in entries:
         return entries[len(entries) - entries[::-1].index(last) :]
-    return [each for each in entries if views.micros(each, "at") >= views.micros(last, "at")]
+    return [each for each in entries if micros(each, "at") >= micros(last, "at")]
 
 
 def print_new_entries(tx: Any, last: Any) -> Any:
     """Print the timeline's entries after `last`; return the last one that has been printed."""
-    from rich.text import Text
-
-    started = views.micros(tx.summary, "created_at")
+    started = micros(tx.summary, "created_at")
     for entry in entries_after(tx.timeline, last):
-        line = Text(f"{_offset(views.micros(entry, 'at') - started):>9}  ")
+        line = Text(f"{_offset(micros(entry, 'at') - started):>9}  ")
         line.append(f"{event_text(entry):<17}", _entry_style(entry))
         line.append(f"  {entry.branch_id}  {one_line(entry.detail)}")
         print_rich(line)
@@ -186,7 +188,7 @@ def print_new_entries(tx: Any, last: Any) -> Any:
 
 def is_closed(tx: Any) -> bool:
     """Whether a transaction is settled and all its deliveries are done."""
-    states = {views.branch_state_name(branch.state) for branch in tx.branches}
+    states = {branch_state_name(branch.state) for branch in tx.branches}
     return tx.summary.HasField("settled_at") and not states & _OPEN_BRANCH_STATES
 
 

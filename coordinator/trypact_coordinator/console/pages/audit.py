@@ -9,9 +9,10 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from trypact.v1 import access_pb2
 
-from trypact_coordinator.console.model.audit import audit_csv, target_address
+from trypact_coordinator.console.model.audit import target_address
 from trypact_coordinator.console.site import Site
-from trypact_coordinator.message_fields import audit_row_name, micros
+from trypact_coordinator.message_fields import as_json, audit_row_name, micros
+from trypact_coordinator.text import csv_text
 
 _PAGE_SIZE = 50
 _CSV_PAGE_SIZE = 1_000
@@ -47,11 +48,11 @@ async def download_audit(site: Site, request: Request) -> Response:
     async def pages() -> AsyncIterator[str]:
         # An error ends the connection, so that the browser reports an incomplete download.
         found = first
-        yield audit_csv(found.rows)
+        yield csv_text(map(as_json, found.rows))
         while found.next_page_token:
             search.page_token = found.next_page_token
             found = await site.api.audit(search)
-            yield audit_csv(found.rows).partition("\n")[2]
+            yield csv_text(map(as_json, found.rows)).partition("\n")[2]
 
     headers = {
         "content-disposition": 'attachment; filename="audit.csv"',
