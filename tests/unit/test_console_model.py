@@ -2,8 +2,7 @@
 
 import pytest
 from trypact.v1 import admin_pb2
-from trypact_coordinator.console.admin_api import METHODS
-from trypact_coordinator.console.model.commands import COMMANDS
+from trypact_coordinator.console.model.commands import COMMANDS, REQUESTS
 from trypact_coordinator.console.model.search import parse_search
 from trypact_coordinator.console.model.time_scale import TimeScale
 from trypact_coordinator.console.model.times import duration
@@ -124,4 +123,4 @@ def test_waterfall_of_empty_transaction_has_no_rows() -> None:
 
 def test_every_command_has_texts_and_a_method() -> None:
     kinds = {value for value in admin_pb2.CommandKind.values() if value}
-    assert COMMANDS.keys() == METHODS.keys() == kinds
+    assert COMMANDS.keys() == REQUESTS.keys() == kinds

@@ -10,7 +10,7 @@ import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.v1 import access_pb2
 
-from trypact_coordinator.cli.connection import connected, remote_options
+from trypact_coordinator.cli.connection import call, connected, remote_options
 from trypact_coordinator.cli.errors import CommandError
 from trypact_coordinator.cli.output import (
     Column,
@@ -20,11 +20,7 @@ from trypact_coordinator.cli.output import (
     print_remaining,
     print_rows,
 )
-from trypact_coordinator.cli.token import access_stub
-from trypact_coordinator.message_fields import (
-    audit_row_name,
-    micros,
-)
+from trypact_coordinator.message_fields import audit_row_name, micros
 
 _PAGE_SIZE = 500
 
@@ -58,12 +54,11 @@ def list_(
         request.since.FromDatetime(start)
         request.until.FromDatetime(start + timedelta(days=1))
     rows: list[Any] = []
-    with connected(local_socket(server), timeout) as remote:
-        list_audit = access_stub(remote).ListAudit
+    with connected(local_socket(server), timeout) as client:
         while True:
             request.page_size = min(limit - len(rows), _PAGE_SIZE)
             request.count_remaining = limit - len(rows) <= _PAGE_SIZE
-            page = remote.call(list_audit, request, "the audit log could not be listed")
+            page = call(client, request, "the audit log could not be listed")
             rows += page.rows
             request.page_token = page.next_page_token
             if not page.next_page_token or len(rows) >= limit:
@@ -106,9 +101,9 @@ def list_(
 @remote_options
 def verify(heads: tuple[str, ...], server: str, timeout: int) -> None:
     """Check that no row was changed, moved or deleted. Exits with 1 otherwise."""
-    with connected(local_socket(server), timeout) as remote:
-        response = remote.call(
-            access_stub(remote).VerifyAudit,
+    with connected(local_socket(server), timeout) as client:
+        response = call(
+            client,
             access_pb2.VerifyAuditRequest(heads=heads),
             "the audit log could not be verified",
         )

@@ -5,7 +5,7 @@ from typing import Any
 import click
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.cli.connection import connected, remote_options
+from trypact_coordinator.cli.connection import call, connected, remote_options
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows
 from trypact_coordinator.text import one_line
 
@@ -22,9 +22,9 @@ def cluster(output: Format, server: str, timeout: int) -> None:
 
     The problems that the console shows on its first page are printed to stderr.
     """
-    with connected(server, timeout) as remote:
-        response = remote.call(
-            remote.admin().ListCoordinators,
+    with connected(server, timeout) as client:
+        response = call(
+            client,
             admin_pb2.ListCoordinatorsRequest(count_open=True),
             "the coordinators could not be listed",
         )

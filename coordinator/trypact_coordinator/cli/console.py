@@ -6,7 +6,7 @@ import socket
 
 import click
 
-from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP, split_servers
+from trypact_coordinator.cli.connection import DEFAULT_SERVER, SERVER_HELP, check_server
 from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.console.server import serve
 from trypact_coordinator.server.listen_address import bind_socket, bracketed
@@ -51,7 +51,7 @@ def console(server: str, listen: str, actor: str, public_url: str, listen_fd: in
     `trypact dev` and `trypact serve --console-listen` start it too. It has no TLS, so it listens on
     loopback addresses only.
     """
-    split_servers(server)
+    check_server(server)
     try:
         public_url = public_url and check_public_url(public_url)
     except ValueError as error:

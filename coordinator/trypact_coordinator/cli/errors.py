@@ -4,16 +4,13 @@
 130 interrupted · 141 broken pipe
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from trypact.protocol.connection_faults import Fault
 from trypact.protocol.metadata import reason_of
 
 from trypact_coordinator.cli.error_help import fix_for
 from trypact_coordinator.text import one_line
-
-if TYPE_CHECKING:
-    import grpc
 
 FAILED = 1
 USAGE = 2
@@ -75,24 +72,24 @@ def exit_code_of(status: str, reason: str) -> int:
     return _EXIT_CODES.get(reason, _BY_STATUS.get(status, FAILED))
 
 
-def from_rpc_error(error: "grpc.RpcError", message: str, server: str) -> CommandError:
+def from_rpc_error(error: Any, message: str, server: str) -> CommandError:
     """Return the command error for a failed RPC.
 
     Args:
-        error: from a synchronous stub.
+        error: a `grpc.RpcError`.
         message: what could not be done, such as "transaction X could not be shown".
         server: the address that was called.
     """
+    # `--help` and `serve` import this module, and must not import gRPC with it.
     from trypact.protocol.channels import ConnectionFailed
 
-    call: Any = error
-    status, details = call.code().name, call.details() or "no details"
+    status, details = error.code().name, error.details() or "no details"
     if isinstance(error, ConnectionFailed) and error.fault is not Fault.OTHER_SERVICE:
         fix = f"{error.remedy[0].upper()}{error.remedy[1:]}."
         if error.fault is Fault.UNREACHABLE and server.startswith(_THIS_MACHINE):
             fix = _START
         return CommandError(message, f"no coordinator responds at {server} ({error.cause})", fix)
-    if reason := reason_of(call.trailing_metadata()):
+    if reason := reason_of(error.trailing_metadata()):
         return from_error_code(message, details, status, reason)
     if status == "DEADLINE_EXCEEDED":
         return CommandError(

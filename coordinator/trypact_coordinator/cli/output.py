@@ -15,10 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from trypact_coordinator.durations import briefly
-from trypact_coordinator.message_fields import (
-    as_json,
-    remaining_text,
-)
+from trypact_coordinator.message_fields import as_json, remaining_text
 from trypact_coordinator.text import csv_text, one_line
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., Any])

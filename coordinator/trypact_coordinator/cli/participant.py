@@ -8,15 +8,10 @@ from trypact.protocol.admin_socket import local_socket
 from trypact.protocol.durations import write_ms
 from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 
-from trypact_coordinator.cli.connection import connected, duration_ms, remote_options
+from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
-from trypact_coordinator.cli.token import access_stub
-from trypact_coordinator.message_fields import (
-    as_json,
-    kind_name,
-    micros,
-)
+from trypact_coordinator.message_fields import as_json, kind_name, micros
 from trypact_coordinator.settings import http_instance
 from trypact_coordinator.text import one_line
 
@@ -84,9 +79,9 @@ def add(
             topics=[topic for topic, by in instance.topics if by == verb],
             call_timeout_ms=dict(instance.call_timeouts_ms).get(verb, 0),
         )
-    with connected(local_socket(server), timeout) as remote:
+    with connected(local_socket(server), timeout) as client:
         error_message = f"participant {name} was not added"
-        response = remote.call(remote.registry().AddParticipant, request, error_message)
+        response = call(client, request, error_message)
     kept = "" if response.secret or secret_file else "; its signing secret is unchanged"
     click.echo(f"{name}: registered at {url}{kept}", err=True)
     _print_secret(response.secret)
@@ -115,9 +110,9 @@ def rotate_secret(
     request = registry_pb2.RotateSecretRequest(
         participant=name, overlap_ms=overlap, secret=_read_secret(secret_file)
     )
-    with connected(local_socket(server), timeout) as remote:
+    with connected(local_socket(server), timeout) as client:
         error_message = f"the signing secret of {name} was not replaced"
-        response = remote.call(remote.registry().RotateSecret, request, error_message)
+        response = call(client, request, error_message)
     click.echo(f"{name}: the signing secret was replaced", err=True)
     _print_secret(response.secret)
 
@@ -140,11 +135,9 @@ def _print_secret(secret: str) -> None:
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
     """List participants with their live instances, circuit breaker, calls and actions."""
-    with connected(server, timeout) as remote:
-        response = remote.call(
-            remote.registry().ListParticipants,
-            registry_pb2.ListParticipantsRequest(),
-            "the participants could not be listed",
+    with connected(server, timeout) as client:
+        response = call(
+            client, registry_pb2.ListParticipantsRequest(), "the participants could not be listed"
         )
     now = micros(response, "now")
     columns: list[Column] = [
@@ -209,9 +202,9 @@ def ping(name: str, output: Format, server: str, timeout: int) -> None:
 
     A URL gets a request without a signature instead, to which it must respond with 401.
     """
-    with connected(server, timeout) as remote:
-        response = remote.call(
-            remote.admin().PingParticipant,
+    with connected(server, timeout) as client:
+        response = call(
+            client,
             admin_pb2.PingParticipantRequest(participant=name),
             f"participant {name} could not be pinged",
         )
@@ -243,11 +236,9 @@ def orphans(name: str, server: str, timeout: int) -> None:
     reservations that are older than the participant's `fence_retention`. At most 100 are listed,
     and the others are counted.
     """
-    with connected(server, timeout) as remote:
-        response = remote.call(
-            remote.registry().ListParticipants,
-            registry_pb2.ListParticipantsRequest(),
-            "the participants could not be listed",
+    with connected(server, timeout) as client:
+        response = call(
+            client, registry_pb2.ListParticipantsRequest(), "the participants could not be listed"
         )
     found = [row for row in response.participants if row.name == name]
     if not found:
@@ -285,9 +276,9 @@ def remove(name: str, instance: str, server: str, timeout: int) -> None:
     shows the instances.
     """
     removed = f"{name}, instance {instance}" if instance else name
-    with connected(server, timeout) as remote:
-        remote.call(
-            remote.admin().RemoveParticipant,
+    with connected(server, timeout) as client:
+        call(
+            client,
             admin_pb2.RemoveParticipantRequest(participant=name, instance=instance),
             f"participant {removed} was not removed",
         )
@@ -303,9 +294,9 @@ def rotate_key(name: str, server: str, timeout: int) -> None:
     Needed if a copy of the journal was stolen, which contains the key. The participant receives the
     new key with its first heartbeat after 5 s, and no call fails.
     """
-    with connected(local_socket(server), timeout) as remote:
-        remote.call(
-            access_stub(remote).RotateCallKey,
+    with connected(local_socket(server), timeout) as client:
+        call(
+            client,
             access_pb2.RotateCallKeyRequest(participant=name),
             f"the call key of {name} was not replaced",
         )

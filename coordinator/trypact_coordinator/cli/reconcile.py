@@ -14,7 +14,8 @@ from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionRespons
 from trypact.v1.registry_pb2 import ListParticipantsRequest
 from trypact.v1.transaction_pb2 import FAILURE_NO_HANDLER
 
-from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
+from trypact_coordinator.admin_client import AdminClient
+from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows, print_table
 from trypact_coordinator.cli.tx.actions import user_name
@@ -90,8 +91,8 @@ def reconcile(
     """
     if apply and not reason.strip():
         raise click.UsageError("--apply needs --reason")
-    with connected(server, max(timeout, _TIMEOUT_MS_MIN)) as remote:
-        run = _Run(remote, wall_clock_us() - since * 1_000, participant, differences_max)
+    with connected(server, max(timeout, _TIMEOUT_MS_MIN)) as client:
+        run = _Run(client, wall_clock_us() - since * 1_000, participant, differences_max)
         with _progress() as progress:
             run.compare(progress)
         _print_differences(run, output, apply)
@@ -109,8 +110,10 @@ def reconcile(
 class _Run:
     """One comparison, and the repair of its differences."""
 
-    def __init__(self, remote: Remote, since: int, participant: str, differences_max: int) -> None:
-        self._remote = remote
+    def __init__(
+        self, client: AdminClient, since: int, participant: str, differences_max: int
+    ) -> None:
+        self._client = client
         self._differences_max = differences_max
         self._since = max(since, 0)
         self.participant = participant
@@ -122,7 +125,7 @@ class _Run:
         self.loss = ""
         self._covers_loss = False
 
-    def compare(self, progress: "Progress") -> None:
+    def compare(self, progress: Progress) -> None:
         """Compare the journal with the fences, and then each fence with the journal."""
         names, began_at = self._participants(), wall_clock_us()
         task = progress.add_task("journal", total=began_at - self._since)
@@ -160,8 +163,8 @@ class _Run:
         self.differences |= found
 
     def _participants(self) -> list[str]:
-        method, failure = self._remote.registry().ListParticipants, "nothing was compared"
-        listed = self._remote.call(method, ListParticipantsRequest(), failure).participants
+        failure = "nothing was compared"
+        listed = call(self._client, ListParticipantsRequest(), failure).participants
         names = [each.name for each in listed]
         if self.participant and self.participant not in names:
             cause = f"no participant {self.participant!r} is registered"
@@ -174,8 +177,7 @@ class _Run:
         request.since.FromMicroseconds(self._since)
         while True:
             request.skipped[:] = self.unchecked
-            method = self._remote.admin().CompareFences
-            page = self._remote.call(method, request, "the comparison is incomplete")
+            page = call(self._client, request, "the comparison is incomplete")
             self.unchecked |= {each.participant: each for each in page.unchecked}
             self.cleaned.update(dict(page.cleaned))
             self.loss = page.loss
@@ -204,9 +206,8 @@ class _Run:
         """Whether the journal may have lost transactions from before the compared time."""
         return bool(self.loss) and not (self._covers_loss or self.participant)
 
-    def repair(self, reason: str, progress: "Progress") -> int:
+    def repair(self, reason: str, progress: Progress) -> int:
         """Repair all differences, and print the outcomes; return the number that is left."""
-        admin = self._remote.admin()
         signed: dict[str, Any] = {"reason": reason, "actor": user_name()}
         # By unit and outcome.
         outcomes: Counter[tuple[str, str]] = Counter()
@@ -236,9 +237,7 @@ class _Run:
         totals = Counter(name for _, name in outcomes.elements())
         left = totals["PENDING"] + totals["FAILED"] + totals["NOT_ATTEMPTED"]
         if self._covers_loss and not (left or self.participant or self.unanswered()):
-            self._remote.call(
-                admin.AcceptLoss, admin_pb2.AcceptLossRequest(**signed), "the alert was not ended"
-            )
+            call(self._client, admin_pb2.AcceptLossRequest(**signed), "the alert was not ended")
             click.echo("The alert for lost history ends.", file=sys.stderr)
         return left + totals["STUCK"]
 
@@ -251,8 +250,7 @@ class _Run:
             # An operator would decide it without the other branches, which may show the decision.
             why = "adding it needs the answers of all participants, and no --participant"
             return RepairTransactionResponse(outcome=REPAIR_OUTCOME_FAILED, reason=why)
-        method = self._remote.admin().RepairTransaction
-        return self._remote.call(method, request, "the repair is incomplete")
+        return call(self._client, request, "the repair is incomplete")
 
     def _resolutions(self) -> Iterator[tuple[str, dict[str, Any]]]:
         kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _SKIPPED, _LOST_AND_COMPLETE}
@@ -301,7 +299,7 @@ def _view(difference: Any) -> dict[str, Any]:
     }
 
 
-def _progress() -> "Progress":
+def _progress() -> Progress:
     console = Console(stderr=True)
     return Progress(console=console, transient=True, disable=not console.is_terminal)
 

@@ -9,14 +9,11 @@ from typing import Any
 import click
 from trypact.protocol.admin_socket import local_socket
 from trypact.v1 import access_pb2
-from trypact.v1.access_pb2_grpc import AccessServiceStub
 
-from trypact_coordinator.cli.connection import Remote, connected, duration_ms, remote_options
+from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
 from trypact_coordinator.cli.output import Column, Format, ago, ahead, output_option, print_rows
 from trypact_coordinator.core.scopes import SCOPES
-from trypact_coordinator.message_fields import (
-    micros,
-)
+from trypact_coordinator.message_fields import micros
 
 _secret_file = click.option(
     "--secret-file",
@@ -61,10 +58,8 @@ def create(
     request = access_pb2.CreateTokenRequest(
         name=name, scopes=scopes, lifetime_ms=lifetime, secret=_read(secret_file)
     )
-    with connected(local_socket(server), timeout) as remote:
-        response = remote.call(
-            access_stub(remote).CreateToken, request, f"no token for {name} was made"
-        )
+    with connected(local_socket(server), timeout) as client:
+        response = call(client, request, f"no token for {name} was made")
     _print_secret(response.secret, secret_file)
     if not response.required:
         click.echo(
@@ -79,12 +74,8 @@ def create(
 @remote_options
 def list_(output: Format, server: str, timeout: int) -> None:
     """List tokens with their scopes and last use, including revoked and expired ones."""
-    with connected(local_socket(server), timeout) as remote:
-        response = remote.call(
-            access_stub(remote).ListTokens,
-            access_pb2.ListTokensRequest(),
-            "the tokens could not be listed",
-        )
+    with connected(local_socket(server), timeout) as client:
+        response = call(client, access_pb2.ListTokensRequest(), "the tokens could not be listed")
     now = micros(response, "now")
     columns: list[Column] = [
         ("NAME", lambda row: row.name),
@@ -119,9 +110,9 @@ def update(
     if not add and not remove:
         raise click.UsageError("give --add-scope or --remove-scope")
     request = access_pb2.UpdateTokenRequest(name=name, add_scopes=add, remove_scopes=remove)
-    with connected(local_socket(server), timeout) as remote:
+    with connected(local_socket(server), timeout) as client:
         error_message = f"the token of {name} was not updated"
-        response = remote.call(access_stub(remote).UpdateToken, request, error_message)
+        response = call(client, request, error_message)
     click.echo(f"{name}: {', '.join(response.token.scopes)}")
 
 
@@ -150,9 +141,9 @@ def rotate(
     request = access_pb2.RotateTokenRequest(
         name=name, overlap_ms=overlap, lifetime_ms=lifetime, secret=_read(secret_file)
     )
-    with connected(local_socket(server), timeout) as remote:
+    with connected(local_socket(server), timeout) as client:
         error_message = f"the token of {name} was not rotated"
-        response = remote.call(access_stub(remote).RotateToken, request, error_message)
+        response = call(client, request, error_message)
     _print_secret(response.secret, secret_file)
     for participant in response.ending_participants:
         click.echo(
@@ -174,18 +165,11 @@ def revoke(name: str, server: str, timeout: int) -> None:
     The instances that they have registered are removed, and so are their subscriptions. To keep
     the messages of a service that stays, use `trypact token rotate NAME --overlap 0s` instead.
     """
-    with connected(local_socket(server), timeout) as remote:
-        remote.call(
-            access_stub(remote).RevokeToken,
-            access_pb2.RevokeTokenRequest(name=name),
-            f"the token of {name} was not revoked",
+    with connected(local_socket(server), timeout) as client:
+        call(
+            client, access_pb2.RevokeTokenRequest(name=name), f"the token of {name} was not revoked"
         )
     click.echo(f"{name}: revoked")
-
-
-def access_stub(remote: Remote) -> Any:
-    """Return a stub of AccessService."""
-    return AccessServiceStub(remote.channel)
 
 
 def _read(secret_file: Path | None) -> str:

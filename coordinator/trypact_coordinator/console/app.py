@@ -13,7 +13,8 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.bulk_jobs import BulkJobs
 from trypact_coordinator.console.forms import own_address
 from trypact_coordinator.console.guard import FormToken, Guard

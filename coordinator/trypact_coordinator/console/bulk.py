@@ -8,25 +8,26 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 from trypact.protocol.limits import BULK_RESULT_WAIT_MS, BULK_TRANSACTIONS_MAX
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.console.admin_api import AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.console.model.commands import command_request
 from trypact_coordinator.text import as_example
 
 _GROUPS_SHOWN = 5
 _IN_FLIGHT_MAX = 8
 # The transaction has changed since the preview.
 _REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
-# As during a failover. All commands are idempotent, so they are repeated.
-_TRANSIENT = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"})
+# All commands are idempotent, so they are repeated after transient errors, as during a failover.
 _ATTEMPTS_MAX = 10
 _RETRY_AFTER_S = 1.0
 _POLL_INTERVAL_S = 0.2
 
-Send = Callable[[str, admin_pb2.AllowedCommand], Awaitable[object]]
-Show = Callable[[str], Awaitable[admin_pb2.ShowTransactionResponse]]
+# Sends a request to the coordinator, and returns its response. Raises AdminApiError.
+Send = Callable[[Any], Awaitable[Any]]
 
 
 def scope_of(kind: admin_pb2.CommandKind.ValueType) -> str:
@@ -142,12 +143,13 @@ class Run:
         """Send no further commands. Those in flight complete."""
         self.is_stopped = True
 
-    async def execute(self, send: Send, show: Show, rate: int) -> None:
+    async def execute(self, send: Send, actor: str, reason: str, rate: int) -> None:
         """Send the commands of at most `rate` transactions per second, oldest first.
 
         Args:
-            send: sends one command for an xid. Raises AdminApiError.
-            show: reads a transaction, for the result of a retry. Raises AdminApiError.
+            send: sends the commands, and reads the results of a retry.
+            actor: for the timelines.
+            reason: for the timelines.
             rate: the limit protects the participants, which get a call for most commands.
         """
         loop, slots = asyncio.get_running_loop(), asyncio.Semaphore(_IN_FLIGHT_MAX)
@@ -159,26 +161,27 @@ class Run:
                 if self.is_stopped:
                     break
                 next_at = max(next_at + 1 / rate, loop.time())
-                task = tasks.create_task(self._change(send, xid))
+                task = tasks.create_task(self._change(send, xid, actor, reason))
                 task.add_done_callback(lambda _: slots.release())
         if self.is_retry:
-            await self._check_all(show)
+            await self._check_all(send)
             ends_at = loop.time() + BULK_RESULT_WAIT_MS / 1000
             while self._unchecked and not self.is_stopped and loop.time() < ends_at:
                 await asyncio.sleep(_POLL_INTERVAL_S)
-                await self._check_all(show)
+                await self._check_all(send)
 
-    async def _check_all(self, show: Show) -> None:
+    async def _check_all(self, send: Send) -> None:
         """Count the results of retries, and keep the transactions whose call is in flight."""
         xids, self._unchecked = iter(self._unchecked), []
 
         async def check() -> None:
             while not self.is_stopped and (xid := next(xids, None)):
                 try:
-                    summary = (await show(xid)).transaction.summary
+                    shown = await send(admin_pb2.ShowTransactionRequest(xid=xid))
                 except AdminApiError:
                     # The commands were applied. Unread transactions remain without a result.
                     return
+                summary = shown.transaction.summary
                 if summary.stuck_reason:
                     self.stuck += 1
                 elif not summary.HasField("waiting_for"):
@@ -188,10 +191,10 @@ class Run:
 
         await asyncio.gather(*(check() for _ in range(_IN_FLIGHT_MAX)))
 
-    async def _change(self, send: Send, xid: str) -> None:
+    async def _change(self, send: Send, xid: str, actor: str, reason: str) -> None:
         try:
             for command in self.plan.commands[xid]:
-                await self._send_with_retries(send, xid, command)
+                await self._send_with_retries(send, command_request(xid, command, actor, reason))
         except AdminApiError as error:
             if error.status in _REJECTED:
                 self.rejected[xid] = str(error)
@@ -202,14 +205,12 @@ class Run:
             self.changed += 1
             self._unchecked.append(xid)
 
-    async def _send_with_retries(
-        self, send: Send, xid: str, command: admin_pb2.AllowedCommand
-    ) -> None:
+    async def _send_with_retries(self, send: Send, request: Any) -> None:
         for attempt in range(1, _ATTEMPTS_MAX + 1):
             try:
-                await send(xid, command)
+                await send(request)
             except AdminApiError as error:
-                if error.status not in _TRANSIENT or attempt == _ATTEMPTS_MAX:
+                if not error.is_transient or attempt == _ATTEMPTS_MAX:
                     raise
                 await asyncio.sleep(_RETRY_AFTER_S)
                 if self.is_stopped:

@@ -13,8 +13,10 @@ from urllib.parse import urlsplit
 
 from starlette.requests import Request
 from starlette.responses import Response
+from trypact.v1 import access_pb2
 
-from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.guard import SESSION_COOKIE, is_from_proxy
 
 LIFETIME_S = 12 * 3_600
@@ -92,7 +94,7 @@ class Sessions:
         if not _TOKEN.fullmatch(token):
             raise AdminApiError("UNAUTHENTICATED", "This is not a token of the coordinator.")
         api = self._not_signed_in.api.with_token(token)
-        signed_in = await api.sign_in()
+        signed_in = await api.call(access_pb2.SignInRequest())
         # The browser's previous session could not be ended later.
         self._sessions.pop(request.cookies.get(SESSION_COOKIE, ""), None)
         session_id = secrets.token_urlsafe(24)

@@ -23,7 +23,7 @@ from trypact.protocol.certificate import ServerCertificate
 from trypact.v1 import admin_pb2
 from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.cli.certificates import write_certificates
-from trypact_coordinator.cli.connection import connected
+from trypact_coordinator.cli.connection import connected, poll
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.server.monitoring import alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
@@ -203,17 +203,17 @@ async def console(scene: Scene) -> Work:
     _, address = await scene.named_coordinator(with_bank=False)
     api = AdminApi(address)
     scene.stack.push_async_callback(api.close)
-    return api.causes
+    return partial(api.call, admin_pb2.ListCausesRequest())
 
 
 async def watching_command(scene: Scene) -> Work:
     _, address = await scene.named_coordinator(with_bank=False)
     remote = scene.stack.enter_context(connected(address, 10_000, logging.getLogger("trypact.cli")))
 
-    def poll() -> None:
-        assert remote.poll("ListCauses", admin_pb2.ListCausesRequest(), "failed") is not None
+    def watch() -> None:
+        assert poll(remote, admin_pb2.ListCausesRequest(), "failed") is not None
 
-    return partial(asyncio.to_thread, poll)
+    return partial(asyncio.to_thread, watch)
 
 
 async def registration(scene: Scene) -> Work:

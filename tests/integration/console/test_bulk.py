@@ -325,15 +325,12 @@ def test_bulk_command_keeps_its_rate_even_after_a_stall() -> None:
     responds = asyncio.Event()
     loop.call_at(5, responds.set)
 
-    async def send(xid: str, command: admin_pb2.AllowedCommand) -> None:
+    async def send(request: admin_pb2.PauseTransactionRequest) -> None:
         sent_at.append(loop.time())
         await responds.wait()
 
-    async def show(xid: str) -> admin_pb2.ShowTransactionResponse:
-        raise AssertionError("only a retry reads the transactions")
-
     with closing(loop):
-        loop.run_until_complete(bulk.Run(plan).execute(send, show, rate=10))
+        loop.run_until_complete(bulk.Run(plan).execute(send, "ada", "test", rate=10))
 
     # The coordinator stalls for 5 s with eight commands in flight. Only one command catches up.
     assert sent_at == pytest.approx([n / 10 for n in (*range(8), 50, *range(50, 81))], abs=0.001)

@@ -14,10 +14,11 @@ import trypact
 from trypact.client import _rpc
 from trypact.protocol.certificate import ClientTls, ServerCertificate
 from trypact.v1 import admin_pb2
+from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.cli import certificates
-from trypact_coordinator.cli.connection import connected
+from trypact_coordinator.cli.connection import call, connected
 from trypact_coordinator.cli.errors import CommandError
-from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.core.events import TimerFired, Unknown
 from trypact_coordinator.core.transaction import Operation
 from trypact_coordinator.transport.grpc import GrpcTransport
@@ -89,7 +90,7 @@ async def sync_client_error(address: str) -> str:
 async def command_error(address: str) -> str:
     with connected(address, 60_000) as remote, pytest.raises(CommandError) as raised:
         request = admin_pb2.GetActivityRequest()
-        await asyncio.to_thread(remote.call, remote.admin().GetActivity, request, "failed")
+        await asyncio.to_thread(call, remote, request, "failed")
     return raised.value.fix
 
 
@@ -98,7 +99,7 @@ async def console_error(address: str) -> str:
         api = AdminApi(address)
         stack.push_async_callback(api.close)
         with pytest.raises(AdminApiError) as raised:
-            await api.causes()
+            await api.activity()
     return str(raised.value)
 
 

@@ -11,12 +11,10 @@ from typing import Any
 import click
 from trypact.v1 import admin_pb2, transaction_pb2
 
-from trypact_coordinator.cli.connection import connected, read_xids, remote_options
+from trypact_coordinator.cli.connection import call, connected, read_xids, remote_options
 from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Format, output_option, print_rows
-from trypact_coordinator.message_fields import (
-    state_name,
-)
+from trypact_coordinator.message_fields import state_name
 
 
 def _action_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -46,7 +44,7 @@ def user_name() -> str:
 
 
 def _simple(
-    name: str, method: str, result: Callable[[Any], str], help_: str, **fields: Any
+    name: str, request: type, result: Callable[[Any], str], help_: str, **fields: Any
 ) -> click.Command:
     """Create a command whose only arguments are xids. Each request also has `fields`."""
 
@@ -54,11 +52,10 @@ def _simple(
     @click.argument("xids", metavar="XID...", nargs=-1, required=True)
     @_action_options
     def command(xids: tuple[str, ...], reason: str, actor: str, **options: Any) -> None:
-        request = getattr(admin_pb2, f"{method}Request")
         requests = [
             (xid, request(xid=xid, reason=reason, actor=actor, **fields)) for xid in read_xids(xids)
         ]
-        _call_each(method, requests, result, **options)
+        _call_each(requests, result, **options)
 
     return command
 
@@ -78,7 +75,7 @@ def confirm(xid: str, branch_ids: tuple[str, ...], reason: str, actor: str, **op
     request = admin_pb2.DecideTransactionRequest(
         xid=xid, decision=decision, branch_ids=branch_ids, reason=reason, actor=actor
     )
-    _call_each("DecideTransaction", [(xid, request)], _always("decided confirm"), **options)
+    _call_each([(xid, request)], _always("decided confirm"), **options)
 
 
 @click.command("skip-branch")
@@ -92,7 +89,7 @@ def skip_branch(xid: str, branch_id: str, reason: str, actor: str, **options: An
     of its fence row as `tx explain` describes, so that no call repeats the effect after a restore.
     """
     request = admin_pb2.SkipBranchRequest(xid=xid, branch_id=branch_id, reason=reason, actor=actor)
-    _call_each("SkipBranch", [(xid, request)], _always("branch skipped"), **options)
+    _call_each([(xid, request)], _always("branch skipped"), **options)
 
 
 def _retried(tx: Any) -> str:
@@ -104,7 +101,6 @@ def _always(result: str) -> Callable[[Any], str]:
 
 
 def _call_each(
-    method: str,
     requests: Sequence[tuple[str, Any]],
     result: Callable[[Any], str],
     *,
@@ -113,11 +109,10 @@ def _call_each(
     timeout: int,
 ) -> None:
     changed, errors = [], []
-    with connected(server, timeout) as remote:
-        call = getattr(remote.admin(), method)
+    with connected(server, timeout) as client:
         for xid, request in requests:
             try:
-                response = remote.call(call, request, f"transaction {xid} was not changed")
+                response = call(client, request, f"transaction {xid} was not changed")
             except CommandError as error:
                 errors.append(error)
             else:
@@ -153,26 +148,26 @@ def raise_combined(errors: Sequence[CommandError], total: int, verb: str) -> Non
 COMMANDS: tuple[click.Command, ...] = (
     _simple(
         "retry",
-        "RetryTransaction",
+        admin_pb2.RetryTransactionRequest,
         _retried,
         "Retry failing calls immediately instead of after their back-off.",
     ),
     _simple(
         "pause",
-        "PauseTransaction",
+        admin_pb2.PauseTransactionRequest,
         _always("paused"),
         "Stop the calls of transactions. Their deadlines still apply.",
     ),
     _simple(
         "resume",
-        "ResumeTransaction",
+        admin_pb2.ResumeTransactionRequest,
         _always("resumed"),
         "Resume the calls of paused transactions.",
     ),
     confirm,
     _simple(
         "cancel",
-        "DecideTransaction",
+        admin_pb2.DecideTransactionRequest,
         _always("decided cancel"),
         "Cancel undecided transactions.",
         decision="DECISION_CANCEL",

@@ -6,19 +6,18 @@ from typing import Any
 
 import click
 from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
+from trypact.protocol.metadata import token_metadata
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.cli.connection import Remote, connected, read_xids, remote_options
-from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, USAGE, CommandError
+from trypact_coordinator.admin_client import AdminClient
+from trypact_coordinator.cli.connection import call, connected, read_xids, remote_options
+from trypact_coordinator.cli.errors import FAILED, PARTLY_DONE, USAGE, CommandError, from_rpc_error
 from trypact_coordinator.cli.output import print_table
 from trypact_coordinator.cli.tx.actions import reason_options
 from trypact_coordinator.cli.tx.search import quoted, search
-from trypact_coordinator.console.admin_api import AdminApiError, command_request
 from trypact_coordinator.console.bulk import Plan, Run, scope_of
 from trypact_coordinator.console.model.commands import find_command_kind
-from trypact_coordinator.message_fields import (
-    remaining_text,
-)
+from trypact_coordinator.message_fields import remaining_text
 from trypact_coordinator.text import one_line
 
 _NAMES = ("retry", "pause", "resume", "cancel", "skip-branch")
@@ -54,8 +53,8 @@ def bulk(
     if bool(xids) == bool(terms):
         fix = "Give either xids, or --cause or --filter."
         raise CommandError(_NOTHING_CHANGED, "the selection is missing or ambiguous", fix, USAGE)
-    with connected(options["server"], options["timeout"]) as remote:
-        plan = _plan(remote, name, read_xids(xids), terms)
+    with connected(options["server"], options["timeout"]) as client:
+        plan = _plan(client, name, read_xids(xids), terms)
         _print_preview(name, plan)
         if not plan.commands:
             return
@@ -63,29 +62,29 @@ def bulk(
             _confirm()
         run = Run(plan)
         try:
-            asyncio.run(_execute(remote, run, options["actor"], options["reason"], options["rate"]))
+            asyncio.run(_execute(client, run, options["actor"], options["reason"], options["rate"]))
         finally:
             for xid, message in run.rejected.items():
                 click.echo(f"rejected {xid}: {one_line(message)}", err=True)
             click.echo(_progress(run))
-    _raise_if_incomplete(run)
+    _raise_if_incomplete(run, options["server"])
 
 
-def _plan(remote: Remote, name: str, xids: list[str], terms: list[str]) -> "Plan":
+def _plan(client: AdminClient, name: str, xids: list[str], terms: list[str]) -> Plan:
     plan = Plan(find_command_kind(name) or admin_pb2.COMMAND_KIND_UNSPECIFIED)
     if terms:
         filter_ = " AND ".join([*terms, scope_of(plan.kind)])
-        found = search(remote, filter_, plan.capacity, command_kind=plan.kind)
+        found = search(client, filter_, plan.capacity, command_kind=plan.kind)
         plan.add(found.rows)
         plan.remaining = found.remaining
     for xid in xids:
         request = admin_pb2.ShowTransactionRequest(xid=xid)
-        shown = remote.call(remote.admin().ShowTransaction, request, _NOTHING_CHANGED)
+        shown = call(client, request, _NOTHING_CHANGED)
         plan.add([shown.transaction.summary])
     return plan
 
 
-def _print_preview(name: str, plan: "Plan") -> None:
+def _print_preview(name: str, plan: Plan) -> None:
     click.echo(f"Transactions for {name}: {len(plan.commands)}")
     if plan.excluded:
         click.echo(f"Not included, because their state does not allow it now: {plan.excluded}")
@@ -107,25 +106,13 @@ def _confirm() -> None:
         raise CommandError(_NOTHING_CHANGED, "the preview was not confirmed", fix)
 
 
-async def _execute(remote: Remote, run: "Run", actor: str, reason: str, rate: int) -> None:
-    admin = remote.admin()
-
-    async def call(method: str, request: Any) -> Any:
-        try:
-            return await asyncio.to_thread(remote.call, getattr(admin, method), request, "")
-        except CommandError as error:
-            failed: Any = error.__cause__
-            raise AdminApiError(failed.code().name, error.cause) from error
-
-    async def send(xid: str, command: Any) -> None:
-        await call(*command_request(xid, command, actor, reason))
-
-    async def show(xid: str) -> Any:
-        return await call("ShowTransaction", admin_pb2.ShowTransactionRequest(xid=xid))
+async def _execute(client: AdminClient, run: Run, actor: str, reason: str, rate: int) -> None:
+    async def send(request: Any) -> Any:
+        return await client.call_async(request, token_metadata())
 
     is_terminal = sys.stderr.isatty()
     interval_s = _TERMINAL_INTERVAL_S if is_terminal else _PIPE_INTERVAL_S
-    task = asyncio.create_task(run.execute(send, show, rate))
+    task = asyncio.create_task(run.execute(send, actor, reason, rate))
     while not (await asyncio.wait([task], timeout=interval_s))[0]:
         # In a terminal, the next line overwrites this one.
         click.echo(_progress(run) + ("\x1b[K\r" if is_terminal else "\n"), err=True, nl=False)
@@ -134,14 +121,15 @@ async def _execute(remote: Remote, run: "Run", actor: str, reason: str, rate: in
     task.result()
 
 
-def _progress(run: "Run") -> str:
+def _progress(run: Run) -> str:
     sent = f"{run.changed} changed, {len(run.rejected)} rejected, {run.remaining} remaining"
     return f"{sent}; {run.results()}" if run.is_retry and run.changed else sent
 
 
-def _raise_if_incomplete(run: "Run") -> None:
+def _raise_if_incomplete(run: Run, server: str) -> None:
     total = len(run.plan.commands)
-    if run.error and isinstance(error := run.error.__cause__, CommandError):
+    if run.error:
+        error = from_rpc_error(run.error.__cause__, "", server)
         raise CommandError(
             f"the command was stopped with {run.remaining} of {total} transactions remaining",
             error.cause,

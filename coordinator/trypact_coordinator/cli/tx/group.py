@@ -10,10 +10,12 @@ from trypact.protocol.durations import write_ms
 from trypact.protocol.limits import PAGE_SIZE_MAX
 from trypact.v1 import admin_pb2, transaction_pb2
 
+from trypact_coordinator.admin_client import AdminClient
 from trypact_coordinator.cli.connection import (
-    Remote,
+    call,
     connected,
     duration_ms,
+    poll,
     read_xids,
     remote_options,
 )
@@ -96,8 +98,8 @@ def list_(
     """List transactions that match all given conditions, newest first."""
     step = -1 if terms.pop("oldest_first") else 1
     text = _filter(filter_, **terms)
-    with connected(server, timeout) as remote:
-        rows, now, remaining = search(remote, text, limit)
+    with connected(server, timeout) as client:
+        rows, now, remaining = search(client, text, limit)
     _print_summaries(output, rows[::step], now)
     print_remaining(remaining, limit)
 
@@ -179,10 +181,10 @@ def _print_summaries(output: Format, rows: list[Any], now: int) -> None:
 @remote_options
 def stuck(output: Format, server: str, timeout: int, limit: int | None) -> None:
     """List stuck transactions, paused ones, and those with repeatedly failing calls."""
-    with connected(server, timeout) as remote:
-        stuck_rows = search(remote, "stuck=true").rows
-        paused_rows = search(remote, "paused=true AND open=true").rows
-        called = search(remote, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
+    with connected(server, timeout) as client:
+        stuck_rows = search(client, "stuck=true").rows
+        paused_rows = search(client, "paused=true AND open=true").rows
+        called = search(client, "stuck=false AND waiting=false", _CALLED_SCAN_MAX)
     failing_rows = [row for row in called.rows if row.waiting_for.attempts > 1]
     found = {row.xid: row for row in (*stuck_rows, *paused_rows, *failing_rows)}
     if limit is None and output in (Format.TABLE, Format.WIDE):
@@ -269,8 +271,8 @@ def _urgency(row: Any) -> tuple[bool, int]:
 def causes(output: Format, server: str, timeout: int, limit: int) -> None:
     """Count all stuck transactions by the call that fails and its error."""
     request = admin_pb2.ListCausesRequest(page_size=limit)
-    with connected(server, timeout) as remote:
-        found = remote.call(remote.admin().ListCauses, request, "the causes could not be listed")
+    with connected(server, timeout) as client:
+        found = call(client, request, "the causes could not be listed")
     columns: list[Column] = [
         ("CAUSE", lambda row: row.id),
         ("TRANSACTIONS", lambda row: str(row.transactions)),
@@ -300,8 +302,8 @@ def causes(output: Format, server: str, timeout: int, limit: int) -> None:
 @remote_options
 def show(xids: tuple[str, ...], payloads: bool, output: Format, server: str, timeout: int) -> None:
     """Show transactions with their branches, timeline and an explanation."""
-    with connected(server, timeout) as remote:
-        responses, raise_errors = _show_each(remote, xids, with_payloads=payloads)
+    with connected(server, timeout) as client:
+        responses, raise_errors = _show_each(client, xids, with_payloads=payloads)
 
     def view(response: Any) -> dict[str, Any]:
         return as_json(response.transaction) | {"explanation": response.explanation}
@@ -323,8 +325,8 @@ def show(xids: tuple[str, ...], payloads: bool, output: Format, server: str, tim
 @remote_options
 def explain(xids: tuple[str, ...], server: str, timeout: int) -> None:
     """Explain what transactions are doing, what blocks them, and which commands can help."""
-    with connected(server, timeout) as remote:
-        responses, raise_errors = _show_each(remote, xids)
+    with connected(server, timeout) as client:
+        responses, raise_errors = _show_each(client, xids)
     for index, response in enumerate(responses):
         if index:
             click.echo()
@@ -333,17 +335,16 @@ def explain(xids: tuple[str, ...], server: str, timeout: int) -> None:
 
 
 def _show_each(
-    remote: Remote, xids: tuple[str, ...], *, with_payloads: bool = False
+    client: AdminClient, xids: tuple[str, ...], *, with_payloads: bool = False
 ) -> tuple[list[Any], Callable[[], None]]:
     """Return the responses for all xids, and a function that raises the errors of the others."""
-    admin = remote.admin()
     unique_xids = read_xids(xids)
     responses, errors = [], []
     for xid in unique_xids:
         request = admin_pb2.ShowTransactionRequest(xid=xid, include_payloads=with_payloads)
         try:
             message = f"transaction {xid} could not be shown"
-            responses.append(remote.call(admin.ShowTransaction, request, message))
+            responses.append(call(client, request, message))
         except CommandError as error:
             errors.append(error)
     return responses, lambda: raise_combined(errors, len(unique_xids), "shown")
@@ -370,12 +371,12 @@ def watch(xid: str, every: int, server: str, timeout: int) -> None:
     log = logging.getLogger("trypact.cli")
     # A fault of the first call is an error of the command.
     log.disabled = True
-    with connected(server, timeout, log) as remote:
-        response = remote.call(remote.admin().ShowTransaction, request, failed)
+    with connected(server, timeout, log) as client:
+        response = call(client, request, failed)
         log.disabled = False
         while True:
             last = print_new_entries(response.transaction, last)
             if is_closed(response.transaction):
                 return
             never.wait(every / 1_000)
-            response = remote.poll("ShowTransaction", request, failed) or response
+            response = poll(client, request, failed) or response

@@ -7,10 +7,9 @@ from typing import Any, NamedTuple
 import click
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.cli.connection import Remote
-from trypact_coordinator.message_fields import (
-    micros,
-)
+from trypact_coordinator.admin_client import AdminClient
+from trypact_coordinator.cli.connection import call
+from trypact_coordinator.message_fields import micros
 
 _PAGE_SIZE = 500
 
@@ -26,7 +25,7 @@ class Found(NamedTuple):
 
 
 def search(
-    remote: Remote, filter_: str, limit: int = sys.maxsize, *, command_kind: Any = None
+    client: AdminClient, filter_: str, limit: int = sys.maxsize, *, command_kind: Any = None
 ) -> Found:
     """Return the newest `limit` transactions that match a filter."""
     if re.search(r"(^|\s)text\s*=", filter_):
@@ -35,7 +34,6 @@ def search(
             "Use the filter label.KEY=VALUE for any other.",
             err=True,
         )
-    admin = remote.admin()
     rows: list[Any] = []
     token, left = "", limit
     while True:
@@ -46,7 +44,7 @@ def search(
             command_kind=command_kind,
             count_remaining=left <= _PAGE_SIZE,
         )
-        page = remote.call(admin.ListTransactions, request, "the transactions could not be listed")
+        page = call(client, request, "the transactions could not be listed")
         rows += page.transactions
         token, left = page.next_page_token, limit - len(rows)
         if not token or left <= 0:

@@ -1,8 +1,9 @@
 """The names of operator commands on pages, in URLs and on the command line."""
 
 from dataclasses import dataclass
+from typing import Any
 
-from trypact.v1 import admin_pb2
+from trypact.v1 import admin_pb2, transaction_pb2
 
 
 @dataclass(frozen=True)
@@ -44,3 +45,22 @@ def find_command_text(name: str) -> CommandText | None:
 def find_command_kind(name: str) -> admin_pb2.CommandKind.ValueType | None:
     """Return the CommandKind with this name, or None."""
     return next((kind for kind, text in COMMANDS.items() if text.name == name), None)
+
+
+REQUESTS = {
+    admin_pb2.COMMAND_KIND_RETRY: admin_pb2.RetryTransactionRequest,
+    admin_pb2.COMMAND_KIND_PAUSE: admin_pb2.PauseTransactionRequest,
+    admin_pb2.COMMAND_KIND_RESUME: admin_pb2.ResumeTransactionRequest,
+    admin_pb2.COMMAND_KIND_CANCEL: admin_pb2.DecideTransactionRequest,
+    admin_pb2.COMMAND_KIND_SKIP_BRANCH: admin_pb2.SkipBranchRequest,
+}
+
+
+def command_request(xid: str, command: admin_pb2.AllowedCommand, actor: str, reason: str) -> Any:
+    """Return the request that runs a command on a transaction."""
+    request: Any = REQUESTS[command.kind](xid=xid, actor=actor, reason=reason)
+    if command.kind == admin_pb2.COMMAND_KIND_CANCEL:
+        request.decision = transaction_pb2.DECISION_CANCEL
+    if command.branch_id:
+        request.branch_id, request.cause = command.branch_id, command.cause
+    return request

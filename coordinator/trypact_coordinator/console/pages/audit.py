@@ -24,7 +24,7 @@ async def audit(site: Site, request: Request) -> Response:
     filters = _filters(request)
     search = _search(filters, _PAGE_SIZE, request.query_params.get("page", ""))
     search.count_remaining = True
-    found, verified = await asyncio.gather(site.api.audit(search), site.api.verify_audit())
+    found, verified = await asyncio.gather(site.api.call(search), site.api.verify_audit())
     return site.renderer.page(
         request,
         "audit",
@@ -43,7 +43,7 @@ async def audit(site: Site, request: Request) -> Response:
 async def download_audit(site: Site, request: Request) -> Response:
     """Return all rows that match the filters as a file."""
     search = _search(_filters(request), _CSV_PAGE_SIZE, "")
-    first = await site.api.audit(search)
+    first = await site.api.call(search)
 
     async def pages() -> AsyncIterator[str]:
         # An error ends the connection, so that the browser reports an incomplete download.
@@ -51,7 +51,7 @@ async def download_audit(site: Site, request: Request) -> Response:
         yield csv_text(map(as_json, found.rows))
         while found.next_page_token:
             search.page_token = found.next_page_token
-            found = await site.api.audit(search)
+            found = await site.api.call(search)
             yield csv_text(map(as_json, found.rows)).partition("\n")[2]
 
     headers = {

@@ -1,13 +1,14 @@
 """The preview and the progress of a command for many transactions."""
 
 import asyncio
-from functools import partial
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from trypact.protocol.limits import BULK_RATE_DEFAULT, BULK_RATE_MAX
+from trypact.v1 import admin_pb2
 
-from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.bulk import Plan, Run, scope_of
 from trypact_coordinator.console.bulk_jobs import Job
 from trypact_coordinator.console.forms import read_form
@@ -25,7 +26,9 @@ async def preview_bulk(site: Site, request: Request) -> Response:
         raise AdminApiError("NOT_FOUND", "The console has no such command.")
     plan, filter_ = Plan(kind), ""
     if xids := parameters.getlist("xid"):
-        plan.add([(await site.api.show(xid)).transaction.summary for xid in dict.fromkeys(xids)])
+        for xid in dict.fromkeys(xids):
+            shown = await site.api.call(admin_pb2.ShowTransactionRequest(xid=xid))
+            plan.add([shown.transaction.summary])
     else:
         filter_ = " AND ".join(filter(None, [parameters.get("filter"), scope_of(kind)]))
         await _add_matching(site.api, plan, filter_)
@@ -65,8 +68,7 @@ async def control_bulk(site: Site, request: Request) -> Response:
             return _page(site, request, job, reason, "Enter a reason. The timelines show it.")
         if not (rate.isdecimal() and len(rate) < 10 and 1 <= int(rate) <= BULK_RATE_MAX):
             return _page(site, request, job, reason, f"Enter a rate from 1 to {BULK_RATE_MAX}.")
-        send = partial(site.api.run_command, actor=site.user, reason=reason)
-        running = job.run.execute(send, site.api.show, int(rate))
+        running = job.run.execute(site.api.call, site.user, reason, int(rate))
         job.task = asyncio.create_task(running, name="bulk command")
     return RedirectResponse(f"/bulk/job?id={job.id}", 303)
 

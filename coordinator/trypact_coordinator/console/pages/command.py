@@ -7,9 +7,14 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.console.admin_api import AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.console.forms import read_form
-from trypact_coordinator.console.model.commands import COMMANDS, CommandText, find_command_text
+from trypact_coordinator.console.model.commands import (
+    COMMANDS,
+    CommandText,
+    command_request,
+    find_command_text,
+)
 from trypact_coordinator.console.site import Site
 
 
@@ -35,7 +40,7 @@ async def run_command(site: Site, request: Request) -> Response:
         error = "The effect of this command has changed. Read it again before you continue."
         return await _form(site, request, reason, error, 409)
     try:
-        await site.api.run_command(xid, command, site.user, reason)
+        await site.api.call(command_request(xid, command, site.user, reason))
     except AdminApiError as error:
         return await _form(site, request, reason, str(error), 409)
     return RedirectResponse(f"/transaction?{urlencode({'xid': xid, 'done': text.name})}", 303)
@@ -69,7 +74,8 @@ async def _find_command(
     """Return the command of the URL, if the transaction's state allows it."""
     text = find_command_text(request.path_params["name"])
     branch_id = request.query_params.get("branch", "")
-    response = await site.api.show(request.query_params.get("xid", ""))
+    xid = request.query_params.get("xid", "")
+    response = await site.api.call(admin_pb2.ShowTransactionRequest(xid=xid))
     for command in response.transaction.summary.allowed_commands:
         if COMMANDS[command.kind] == text and command.branch_id == branch_id:
             return text, command

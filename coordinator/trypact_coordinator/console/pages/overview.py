@@ -5,9 +5,10 @@ from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
-from trypact.v1 import admin_pb2
+from trypact.v1 import admin_pb2, registry_pb2
 
-from trypact_coordinator.console.admin_api import AdminApiError, or_error
+from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.console.admin_api import or_error
 from trypact_coordinator.console.model.charts import RANGES, charts
 from trypact_coordinator.console.model.participants import participant_rows
 from trypact_coordinator.console.site import Site
@@ -32,7 +33,9 @@ _ADDRESSES = {
 
 async def overview(site: Site, request: Request) -> Response:
     """Show what needs an operator first, then the state of the system."""
-    status, state = await asyncio.gather(site.api.coordinators(), or_error(_state(site, request)))
+    status, state = await asyncio.gather(
+        site.api.read(admin_pb2.ListCoordinatorsRequest()), or_error(_state(site, request))
+    )
     findings = list(status.findings)
     if isinstance(state, AdminApiError):
         if not any(each.urgent for each in findings):
@@ -59,12 +62,16 @@ async def _state(site: Site, request: Request) -> dict[str, Any]:
     range_ = query["range"] if query.get("range") in RANGES else "15m"
     series = next(({key: query[key]} for key in ("name", "action") if query.get(key)), {})
     traffic, recent, causes, activity, delayed, registry = await asyncio.gather(
-        site.api.traffic(range_ms=RANGES[range_].minutes * 60_000, **series),
-        site.api.traffic(),
-        site.api.causes(_MORE_CAUSES if shows_more else _CAUSES),
+        site.api.read(
+            admin_pb2.GetTrafficRequest(range_ms=RANGES[range_].minutes * 60_000, **series)
+        ),
+        site.api.read(admin_pb2.GetTrafficRequest()),
+        site.api.read(
+            admin_pb2.ListCausesRequest(page_size=_MORE_CAUSES if shows_more else _CAUSES)
+        ),
         site.api.activity(),
         site.api.search([DELAYED], _ROWS, count_remaining=True),
-        site.api.participants(),
+        site.api.read(registry_pb2.ListParticipantsRequest()),
     )
     return {
         "error": None,

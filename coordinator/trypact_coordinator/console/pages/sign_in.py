@@ -3,7 +3,7 @@
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from trypact_coordinator.console.admin_api import AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.console.forms import own_address, read_form
 from trypact_coordinator.console.site import Site
 

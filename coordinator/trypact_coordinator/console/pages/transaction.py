@@ -2,8 +2,9 @@
 
 from starlette.requests import Request
 from starlette.responses import Response
+from trypact.v1 import admin_pb2
 
-from trypact_coordinator.console.admin_api import AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
 from trypact_coordinator.console.forms import read_form
 from trypact_coordinator.console.model.commands import COMMANDS, find_command_text
 from trypact_coordinator.console.model.waterfall import waterfall
@@ -25,7 +26,9 @@ async def transaction(site: Site, request: Request) -> Response:
         if not site.form_token.accepts(request, form.get("token", "")):
             raise AdminApiError("PERMISSION_DENIED", "This form is not from the current console.")
     try:
-        response = await site.api.show(xid, with_payloads=with_payloads)
+        response = await site.api.call(
+            admin_pb2.ShowTransactionRequest(xid=xid, include_payloads=with_payloads)
+        )
     except AdminApiError as error:
         if error.status not in ("NOT_FOUND", "INVALID_ARGUMENT"):
             raise

@@ -7,7 +7,8 @@ from starlette.responses import RedirectResponse, Response
 from trypact.protocol.limits import REMAINING_COUNT_MAX
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.console.admin_api import AdminApi, AdminApiError
+from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.model.search import Search, parse_search
 from trypact_coordinator.console.site import Site
 from trypact_coordinator.message_fields import micros
