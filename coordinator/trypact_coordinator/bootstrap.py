@@ -149,7 +149,6 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
     )
     coordinator = _coordinator(settings, journal)
     console = _console(settings)
-    alerts = None
     await server.start(coordinator)
     try:
         owner, advertised = _identity(settings, server.address)
@@ -168,12 +167,9 @@ async def _term(process: _Process, unreachable: Sequence[str] = ()) -> AsyncIter
             console.start(advertised if certificate else server.address)
         if webhook is not None:
             url = settings.public_url or (console.url if console else "")
-            alerts = Alerts(journal.objects, coordinator, coordinator.clock, webhook, url)
-            alerts.start()
+            Alerts(journal.objects, coordinator, coordinator.clock, webhook, url).start()
         yield RunningServer(coordinator, server, http, console)
     finally:
-        if alerts is not None:
-            await alerts.stop()
         if console is not None:
             await console.stop()
         if http is not None:

@@ -27,6 +27,7 @@ from trypact_coordinator.ports import (
     Write,
 )
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
+from trypact_coordinator.runtime.jobs import Stage
 
 from tests.sim.faults import FaultyJournal, Network
 from tests.sim.process import SETTINGS, Process
@@ -175,8 +176,9 @@ class ClusterProcess(Process):
         has_started = await super().start()
         if has_started:
             self.coordinator.readiness.inherit(self._unreachable, self._damping)
-            checking = self.loop.create_task(self.coordinator.readiness.run(self._on_readiness))
-            self.crashed.add_done_callback(lambda _: checking.cancel())
+            self.coordinator.readiness.start(self._on_readiness)
+            stop = self.coordinator.jobs.stop
+            self.crashed.add_done_callback(lambda _: self.loop.create_task(stop(Stage.SERVER)))
         return has_started
 
     async def _on_readiness(self) -> None:

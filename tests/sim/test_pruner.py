@@ -20,7 +20,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 )
 from trypact_coordinator.ports import ALL_ROWS, Pruned, PruneScope
 from trypact_coordinator.runtime.audit_log import AuditLog
-from trypact_coordinator.runtime.periodic_task import repeat
+from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.pruner import Pruner
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
@@ -57,10 +57,11 @@ async def pruning(journal: SlowJournal, part: int = 0, parts: int = 1) -> AsyncI
     audit = AuditLog(journal.audit, Clock(), SETTINGS.audit_retention_ms)
     pruner = Pruner(journal, audit, Clock(), SETTINGS, lambda: (part, parts))
     pruner.start()
-    task = asyncio.create_task(repeat(pruner.prune, 0.25, print))
+    jobs = Jobs()
+    jobs.every(0.25, pruner.prune, vital=True)
     yield pruner
-    assert not task.done()
-    task.cancel()
+    assert not jobs.fatal.done()
+    await jobs.stop(Stage.RUNTIME)
 
 
 def run_virtual(test: Coroutine[None, None, None]) -> None:

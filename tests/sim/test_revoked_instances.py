@@ -83,7 +83,7 @@ class Process:
         while True:
             await asyncio.sleep(5)
             registry, tokens = self.coordinator.registry, self.coordinator.tokens
-            await self.coordinator.exchange()
+            await self.coordinator.registry_exchange.refresh()
             row = replace(self.row, credential=self.credential, is_anonymous=self.token is None)
             if not tokens.rights_of(row).has("participant:bank"):
                 continue
@@ -233,7 +233,7 @@ def test_instance_ends_with_its_credential(
         token, end = await ending(scene)
         bank = await scene.start(BANK, await scene.token("bank"))
         thief = await scene.start(THIEF, token)
-        await scene.last.exchange()
+        await scene.last.registry_exchange.refresh()
         # The thief holds Confirms back, with a timeout of an hour.
         xids = [await scene.execute(scene.last) for _ in range(3)]
         xids += await asyncio.gather(*(scene.execute(scene.last) for _ in range(4)))

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
-from typing import TypeVar
 
 import msgspec
 import structlog
@@ -26,12 +25,9 @@ from trypact.protocol.limits import (
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import (
-    CoordinatorError,
     InvalidArgument,
-    JournalError,
     LimitExceeded,
     NothingToChange,
-    NotReady,
     ParticipantInUse,
     ShuttingDown,
     UnknownBranch,
@@ -78,7 +74,6 @@ from trypact_coordinator.core.validation import (
 from trypact_coordinator.ports import (
     Backlog,
     CauseCount,
-    Cluster,
     DecisionStatus,
     Health,
     Ids,
@@ -91,14 +86,14 @@ from trypact_coordinator.ports import (
     Transport,
 )
 from trypact_coordinator.runtime.admission.controller import AdmissionController
-from trypact_coordinator.runtime.admission.starter import NOT_REGISTERED, Starter
+from trypact_coordinator.runtime.admission.starter import Starter
 from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.history_check import HistoryCheck
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
 from trypact_coordinator.runtime.cluster.readiness import Readiness
-from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
+from trypact_coordinator.runtime.cluster.registry_exchange import EXCHANGE_PAUSE_S, RegistryExchange
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
 from trypact_coordinator.runtime.dispatch.url_probe import UrlProbe
@@ -106,6 +101,7 @@ from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.group_commit import GroupCommit
 from trypact_coordinator.runtime.instance_names import with_free_name
+from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.pruner import Pruner
 from trypact_coordinator.runtime.reconciliation.fences import Fences
@@ -127,9 +123,6 @@ from trypact_coordinator.runtime.wait_conditions import (
 log = structlog.get_logger(__name__)
 
 PING_TIMEOUT_MS = 2_000
-_SAVE_HEARTBEATS_SECONDS_MAX = 1.0
-
-_ResultT = TypeVar("_ResultT")
 
 
 class PingResult(msgspec.Struct, frozen=True):
@@ -159,8 +152,9 @@ class Coordinator:
 
     Attributes:
         starter: starts transactions.
-        asynchronous_standbys: of the journal, as of the last exchange; see `DatabaseStatus`.
-        readiness: whether requests may be served; the server of the requests runs it.
+        asynchronous_standbys: of the journal, as last read; see `DatabaseStatus`.
+        readiness: whether requests may be served; the server of the requests starts it.
+        jobs: runs all periodic work of this term, including that of the server.
         fatal: set to the error with which this coordinator must stop. A new coordinator can
             replace it if the error `permits_new_term`.
     """
@@ -176,26 +170,21 @@ class Coordinator:
         failpoints: Failpoints | None = None,
         machine_time: Callable[[], int] | None = None,
     ) -> None:
-        loop = asyncio.get_running_loop()
         self.ids = ids
         self.clock = clock
         self.stats = stats = RuntimeStats()
-        self.fatal: asyncio.Future[CoordinatorError] = loop.create_future()
+        self.jobs = Jobs()
+        self.fatal = self.jobs.fatal
         self.term: Term | None = None
         self.asynchronous_standbys: tuple[str, ...] = ()
         self.objects = journal.objects
         self._journal = journal
+        self._settings = settings
         self._transport = transport
         self._load = load = Load()
         self._retry_on_reconnect = RetryOnReconnect(self.find, self.run_operator_command, clock.now)
-        self._registry_exchange = RegistryExchange(
-            self._exchange_registrations,
-            min(settings.heartbeat_interval_ms, settings.registry_exchange_interval_ms) / 1000,
-            self._on_fatal,
-        )
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
         self.registry = self._create_registry(policy, settings)
-        self._registry_time = 0
         self._url_probe = UrlProbe(
             transport, self.registry.on_url_reachable, self._retry_on_reconnect.on_reconnect
         )
@@ -203,6 +192,7 @@ class Coordinator:
         self.policy = replace(policy, action_timeouts_ms=self.registry.action_timeouts_ms)
         self._lease = Lease(settings, clock.elapsed)
         self._dispatcher = self._create_dispatcher(settings)
+        self.registry_exchange = self._create_registry_exchange(settings)
         self._admission = AdmissionController(
             load, settings, stats, clock.elapsed, self._dispatcher.queue_status
         )
@@ -212,14 +202,8 @@ class Coordinator:
         self.membership = self._create_membership()
         self.pruner = Pruner(journal, self.audit, clock, settings, self.membership.position)
         self._sweeper = self._create_sweeper(settings)
-        self.reconciler = self._create_reconciler(settings)
+        self.reconciler = self._create_reconciler()
         self.readiness = self._create_readiness()
-        # When registrations were last exchanged, and the longest usual time between exchanges.
-        self._exchanged_at = clock.elapsed()
-        self._exchange_gap_s = settings.heartbeat_timeout_ms / 1000 / 3
-        self._renewing: asyncio.Task[None] | None = None
-        # The other background tasks, which end first.
-        self._tasks: list[asyncio.Task[None]] = []
         self._callbacks: set[asyncio.Task[str]] = set()
         self.starter = self._create_starter()
 
@@ -235,7 +219,7 @@ class Coordinator:
             self.clock,
             settings,
             self._retry_on_reconnect.on_reconnect,
-            self._registry_exchange.request,
+            self._request_exchange,
             self.tokens,
             self._on_instances_removed,
             policy.call_timeout_ms,
@@ -256,6 +240,11 @@ class Coordinator:
             self._lease.is_valid,
         )
 
+    def _create_registry_exchange(self, settings: RuntimeSettings) -> RegistryExchange:
+        return RegistryExchange(
+            self._journal, self.registry, self.tokens, self.clock, settings, self._probe_urls
+        )
+
     def _create_driver(self, settings: RuntimeSettings, failpoints: Failpoints) -> Driver:
         return Driver(
             self._journal,
@@ -267,7 +256,7 @@ class Coordinator:
             failpoints,
             self.stats,
             self._load,
-            self._on_fatal,
+            self.jobs.fail,
         )
 
     def _create_membership(self) -> Membership:
@@ -278,7 +267,6 @@ class Coordinator:
             lambda: not (self.readiness.problem or self.readiness.lacks_participants),
             self._on_renewed,
             self._on_taken_over,
-            self._on_fatal,
         )
 
     def _create_readiness(self) -> Readiness:
@@ -297,7 +285,7 @@ class Coordinator:
             self.stats,
             lambda: self._sweeper.read_error,
             self._postpone_expiry,
-            self._on_fatal,
+            self.jobs,
         )
 
     def _create_starter(self) -> Starter:
@@ -306,7 +294,7 @@ class Coordinator:
             self._driver,
             self._admission,
             self.registry,
-            self._registry_exchange,
+            self.registry_exchange,
             self.readiness,
             self.tokens.reserved_prefixes,
             self.clock,
@@ -315,20 +303,13 @@ class Coordinator:
 
     def _create_sweeper(self, settings: RuntimeSettings) -> Sweeper:
         return Sweeper(
-            self._journal,
-            self._driver,
-            self.writer.flush,
-            self._load,
-            self.clock,
-            settings,
-            self.pruner.prune,
-            self._on_fatal,
+            self._journal, self._driver, self.writer.flush, self._load, self.clock, settings
         )
 
-    def _create_reconciler(self, settings: RuntimeSettings) -> Reconciler:
+    def _create_reconciler(self) -> Reconciler:
         clock, policy, position = self.clock, self.policy, self.membership.position
         fences = Fences(self._transport, self.registry, clock, policy)
-        return Reconciler(self._journal, self._driver, fences, clock, policy, settings, position)
+        return Reconciler(self._journal, self._driver, fences, clock, policy, position)
 
     # ------------------------------------------------------------ lifecycle
 
@@ -353,19 +334,33 @@ class Coordinator:
         instances = await self.registry.load()
         await self.tokens.load()
         self.registry.apply_tokens()
-        if cluster := self._journal.cluster:
-            await self._read_database_status(cluster)
+        await self._read_database_status()
         self.history.start(term, term_id, instances)
         self.writer.start()
-        self._renewing = asyncio.create_task(self.membership.run(), name="membership")
-        reconciling = self.reconciler.run(term.lost_epoch > 0, self._on_fatal)
-        self._tasks = [
-            asyncio.create_task(self._registry_exchange.run(), name="registry"),
-            asyncio.create_task(self._sweeper.run(), name="sweeper"),
-            asyncio.create_task(reconciling, name="reconciler"),
-        ]
+        self._start_jobs(term)
         log.info("coordinator started", name=owner, epoch=term.epoch)
         return term
+
+    def _start_jobs(self, term: Term) -> None:
+        """Start the periodic work. The server adds readiness, the traffic history and alerts."""
+        every, settings, lease = self.jobs.every, self._settings, self._lease
+        exchange, sweeper, reconciler = self.registry_exchange, self._sweeper, self.reconciler
+        sweep_s, sample_s = settings.sweep_every_ms / 1000, settings.reconcile_every_ms / 1000
+
+        every(lease.interval_s, self.membership.renew, Stage.LEASE, vital=True, wake=lease.wake)
+        every(EXCHANGE_PAUSE_S, exchange.run_when_due, vital=True)
+        if self._journal.cluster:
+            status_s = exchange.interval_s + EXCHANGE_PAUSE_S
+            every(status_s, self._follow_cluster, vital=True, delay_s=exchange.interval_s)
+        every(sweep_s, sweeper.sweep, vital=True, wake=sweeper.wake)
+        # Apart from the sweep, because deletions are slow during a backup of PostgreSQL.
+        every(sweep_s, self._prune, vital=True)
+        # No transaction depends on the sample. A fatal error would stop every coordinator in turn,
+        # because the next one then compares the same rows.
+        every(sample_s, reconciler.sample, delay_s=sample_s)
+        if term.lost_epoch:
+            doubt_s = settings.inspect_in_doubt_every_ms / 1000
+            every(doubt_s, reconciler.repairer.recover_decisions, vital=True, wake=reconciler.wake)
 
     async def stop(self, grace_ms: int) -> None:
         """Reject new transactions, wait up to `grace_ms` for the active ones, and close everything.
@@ -378,10 +373,10 @@ class Coordinator:
         self.starter.is_stopping = True
         self.history.stop()
         self.membership.is_stopping = True
-        for task in reversed(self._tasks):
-            await _cancel(task)
+        await self.jobs.stop(Stage.RUNTIME)
+        self.registry_exchange.close()
         if not self.fatal.done():
-            await self._save_heartbeats()
+            await self.registry_exchange.save_heartbeats()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(grace_ms / 1000):
                     await self._driver.wait_until_empty()
@@ -394,36 +389,33 @@ class Coordinator:
         await self.writer.close()
         await self.tokens.close()
         await self.audit.close()
-        await _cancel(self._renewing)
+        await self.jobs.stop(Stage.LEASE)
         await self._journal.close()
         if self.term is not None:
             # The ratio shows how well group commit batched the records.
             batches, records = self.stats.batch_records.count, self.stats.batch_records.total
             log.info("coordinator stopped", batches=batches, records=int(records))
 
-    async def _save_heartbeats(self) -> None:
-        """Save the last heartbeats of participants for the other coordinators."""
-        if cluster := self._journal.cluster:
-            with contextlib.suppress(JournalError, TimeoutError):
-                async with asyncio.timeout(_SAVE_HEARTBEATS_SECONDS_MAX):
-                    await self.registry.exchange(cluster)
-
     async def recovered(self) -> None:
         """Return once all transactions that earlier epochs left in flight are resumed."""
         await self._sweeper.recovered.wait()
 
-    def _on_fatal(self, error: CoordinatorError) -> None:
-        if self.fatal.done():
-            return
-        if isinstance(error, NotReady):
-            log.warning("coordinator hands its transactions over", why=str(error))
-        else:
-            log.critical("coordinator must stop", error=str(error))
-        self.fatal.set_result(error)
+    # ------------------------------------------------------------ between the components
+
+    async def _prune(self) -> None:
+        await self.recovered()
+        await self.pruner.prune()
+
+    async def _follow_cluster(self) -> None:
+        await self._read_database_status()
+        coordinators = sum(1 for member in self.membership.members if member.name)
+        self._dispatcher.share_concurrency(max(coordinators, 1))
 
     def _health(self) -> Health:
         health = self.readiness.health()
-        return replace(health, time=self.clock.now(), registry_time=self._registry_time)
+        return replace(
+            health, time=self.clock.now(), registry_time=self.registry_exchange.loaded_at
+        )
 
     def _on_taken_over(self, shards: Sequence[int]) -> None:
         self._sweeper.add_shards(shards)
@@ -435,51 +427,20 @@ class Coordinator:
     def _postpone_expiry(self, outage_s: float) -> None:
         self.registry.postpone_expiry(round(outage_s * SECOND))
 
-    async def _exchange_registrations(self) -> None:
-        """Exchange participants, heartbeats and tokens, and remove revoked instances."""
-        # Tokens expire even while the journal is unavailable.
-        self.registry.apply_tokens()
-        if cluster := self._journal.cluster:
-            began_at = self.clock.now()
-            await self.registry.exchange(cluster)
-            self._registry_time = began_at
-            last_at, self._exchanged_at = self._exchanged_at, self.clock.elapsed()
-            if self._exchanged_at - last_at > self._exchange_gap_s:
-                # The other coordinators may not have saved their heartbeats yet.
-                self._postpone_expiry(self._exchanged_at - last_at)
-            await self.tokens.load()
-            self.registry.apply_tokens()
-            await self._read_database_status(cluster)
-            coordinators = sum(1 for member in self.membership.members if member.name)
-            self._dispatcher.share_concurrency(max(coordinators, 1))
-        await self.registry.remove_revoked(self._audit_revoked)
-        await self.registry.save_lapses()
+    def _probe_urls(self) -> None:
         self._url_probe.check(self.registry.urls(), self._dispatcher.traffic())
+
+    def _request_exchange(self) -> None:
+        self.registry_exchange.request()
 
     def _on_tokens_changed(self) -> None:
         self.registry.apply_tokens()
-        self._registry_exchange.request()
+        self.registry_exchange.request()
 
     def _on_instances_removed(self, participant: str) -> None:
         self._dispatcher.on_instances_removed(participant)
         if self.registry.live_addresses(participant):
             self._retry_on_reconnect.on_reconnect(participant)
-
-    async def _audit_revoked(self, instance: Instance) -> None:
-        name = instance.credential.name
-        why = f"the token of {name!r} has lost its right" if name else "tokens are required"
-        detail = f"{instance.instance} at {instance.endpoint}: {why}"
-        log.warning("revoked instance removed", participant=instance.participant, why=detail)
-        await self._journal.audit.write(
-            AuditEntry(
-                at=self.clock.now(),
-                actor="coordinator",
-                command="remove instance",
-                target=instance.participant,
-                detail=detail,
-                client="coordinator",
-            )
-        )
 
     def _observe_time(self, database_time: int) -> None:
         if step := self.clock.observe(database_time):
@@ -495,8 +456,10 @@ class Coordinator:
         self._driver.on_clock_step(step)
         self.registry.postpone_expiry(step.after - step.before)
 
-    async def _read_database_status(self, cluster: Cluster) -> None:
-        status = await cluster.read_status()
+    async def _read_database_status(self) -> None:
+        if self._journal.cluster is None:
+            return
+        status = await self._journal.cluster.read_status()
         # An idle coordinator writes no batch, but compares the times of heartbeats with its clock.
         self._observe_time(status.time)
         if status.asynchronous_standbys and not self.asynchronous_standbys:
@@ -507,25 +470,6 @@ class Coordinator:
             )
         self.asynchronous_standbys = status.asynchronous_standbys
         self.history.loss = status.loss
-
-    async def exchange(self) -> bool:
-        """Load the participants and tokens that other coordinators have changed.
-
-        Returns False if no other coordinator can use the journal. Raises JournalError.
-        """
-        if self._journal.cluster is None:
-            return False
-        await self._registry_exchange.next()
-        return True
-
-    async def _check_registered(self, check: Callable[[], _ResultT]) -> _ResultT:
-        """Return the result of a check, which is repeated after an exchange of registrations."""
-        try:
-            return check()
-        except NOT_REGISTERED:
-            if not await self.exchange():
-                raise
-        return check()
 
     async def _on_renewed(self, members: Sequence[Member]) -> None:
         if step := self._follow_clocks(members):
@@ -603,7 +547,7 @@ class Coordinator:
         if is_new or not rights.owns(tx):
             rights.require_branches((branch,))
         if is_new:
-            await self._check_registered(lambda: self.registry.check((branch,)))
+            await self.registry_exchange.check_registered(lambda: self.registry.check((branch,)))
         new = await self._new_deliveries(xid, deliveries, rights)
         await self._driver.initiator_request(
             xid, Registered(branch, new, rights.name if call else "")
@@ -962,7 +906,7 @@ class Coordinator:
             # The core rejects them with the decision, which is a better answer than the registry's.
             return new
         rights.require_branches(new)
-        return await self._check_registered(lambda: self._expand_deliveries(new))
+        return await self.registry_exchange.check_registered(lambda: self._expand_deliveries(new))
 
     def _expand_deliveries(self, deliveries: tuple[BranchSpec, ...]) -> tuple[BranchSpec, ...]:
         expanded = self.registry.expand_topics(deliveries, "deliveries")

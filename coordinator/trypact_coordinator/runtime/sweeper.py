@@ -11,13 +11,12 @@ If new transactions fill that queue, admission control gives the backlog priorit
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from trypact_coordinator.core.errors import CoordinatorError, JournalUnavailable
+from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.load import Load
-from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 # The part of the time for the periodic search of all open transactions. The search is slow while a
@@ -38,8 +37,6 @@ class Sweeper:
         load: shows whether memory is full, and receives whether there is a backlog.
         clock: the journal's time.
         settings: intervals and page size.
-        prune: deletes old data; it is called at the interval of sweeps, after the recovery.
-        on_fatal: called with an error after which this coordinator must stop.
     """
 
     def __init__(
@@ -50,8 +47,6 @@ class Sweeper:
         load: Load,
         clock: Clock,
         settings: RuntimeSettings,
-        prune: Callable[[], Awaitable[None]],
-        on_fatal: Callable[[CoordinatorError], None],
     ) -> None:
         self._journal = journal
         self._driver = driver
@@ -59,15 +54,13 @@ class Sweeper:
         self._load = load
         self._clock = clock
         self._settings = settings
-        self._prune = prune
-        self._on_fatal = on_fatal
         self._next_recovery_at = 0
         # The shards whose transactions this coordinator drives, and those of them that are still to
         # be searched for calls in flight.
         self._shards: list[int] = []
         self._unrecovered: list[int] = []
         # Set when shards were taken over.
-        self._wake = asyncio.Event()
+        self.wake = asyncio.Event()
         # No earlier timer is due. The index keeps the entries of expired timers until a vacuum.
         self._due_since = 0
         # Set when all transactions of the first shards are resumed.
@@ -79,20 +72,9 @@ class Sweeper:
         """Resume the transactions of shards that this coordinator has taken over."""
         self._shards += shards
         self._unrecovered += shards
-        self._wake.set()
+        self.wake.set()
 
-    async def run(self) -> None:
-        """Sweep until cancelled, or until the lease has ended.
-
-        Resuming does not wait for deletions, which are slow during a backup of PostgreSQL.
-        """
-        interval_s = self._settings.sweep_every_ms / 1000
-        await asyncio.gather(
-            repeat(self._resume_all, interval_s, self._on_fatal, self._wake),
-            repeat(self._delete_old, interval_s, self._on_fatal),
-        )
-
-    async def _resume_all(self) -> None:
+    async def sweep(self) -> None:
         """Resume transactions with lost calls, at a long interval, and those that are due."""
         began_at = self._clock.now()
         is_periodic = self.recovered.is_set() and began_at >= self._next_recovery_at
@@ -170,10 +152,6 @@ class Sweeper:
             if current is None or current.version != transaction.version:
                 return
         self._driver.recover(transaction)
-
-    async def _delete_old(self) -> None:
-        await self.recovered.wait()
-        await self._prune()
 
     async def _wait_for_memory(self) -> bool:
         """Wait while memory is full; return whether it was."""

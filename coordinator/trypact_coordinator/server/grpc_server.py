@@ -4,7 +4,6 @@ It binds its port before the coordinator opens the journal, so that a port in us
 It rejects every call with STARTING until `open` is called.
 """
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
@@ -42,6 +41,7 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.server.access import AccessControl, Caller, bearer_token, has_token
 from trypact_coordinator.server.access_service import AccessService
 from trypact_coordinator.server.admin.service import AdminService
@@ -151,7 +151,6 @@ class Server:
         self._access: AccessControl | None = None
         self._coordinator: Coordinator | None = None
         self._forwarder = Forwarder()
-        self._checking: asyncio.Task[None] | None = None
         self.steps = CallSteps(
             self._admit, self._serving, self._is_valid, self._on_failed, self._forward
         )
@@ -213,26 +212,23 @@ class Server:
         if self._coordinator is not None:
             self._forwarder.open(installation, self._coordinator.secret)
             self._coordinator.readiness.inherit(unreachable, damping)
-            checks = self._coordinator.readiness.run(self._report_readiness)
-            self._checking = asyncio.create_task(checks, name="readiness")
+            self._coordinator.readiness.start(self._report_readiness)
         if self.traffic is not None:
             self.traffic.start()
         await self._report_readiness()
 
     async def drain(self) -> None:
         """Report the shutdown to health checks and on streams. Calls are still served."""
-        await self._stop_checking()
         await self._health.enter_graceful_shutdown()
         if self.transactions is not None:
             self.transactions.drain()
-        if self.traffic is not None:
-            await self.traffic.stop(saves=True)
+        await self._stop_jobs()
+        if self._ready and self.traffic is not None:
+            await self.traffic.save_last()
 
     async def stop(self, grace_ms: int) -> None:
         """Wait up to `grace_ms` for calls in progress, then close the port."""
-        await self._stop_checking()
-        if self.traffic is not None:
-            await self.traffic.stop(saves=False)
+        await self._stop_jobs()
         if self._admin is not None:
             await self._admin.stop()
         await self._server.stop(grace_ms / 1_000)
@@ -240,10 +236,9 @@ class Server:
         self._ready = False
         await self._forwarder.close()
 
-    async def _stop_checking(self) -> None:
-        if self._checking is not None:
-            self._checking.cancel()
-            await asyncio.wait([self._checking])
+    async def _stop_jobs(self) -> None:
+        if self._coordinator is not None:
+            await self._coordinator.jobs.stop(Stage.SERVER)
 
     async def _report_readiness(self) -> None:
         statuses = health_pb2.HealthCheckResponse
@@ -278,7 +273,7 @@ class Server:
             if not has_token(context) or self._coordinator is None:
                 raise
             # Another coordinator may have created the token.
-            if not await self._coordinator.exchange():
+            if not await self._coordinator.registry_exchange.refresh():
                 raise
         return self._access.authorize(method, context, request)
 

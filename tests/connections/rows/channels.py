@@ -332,7 +332,6 @@ async def webhook(scene: Scene) -> Work:
     coordinator, hook = harness.coordinator, Webhook(f"http{'s' * scene.has_tls}://{address}/")
     sender = alerts.Alerts(coordinator._journal.objects, coordinator, coordinator.clock, hook, "")
     sender.start()
-    scene.stack.push_async_callback(sender.stop)
     return partial(_until, receiver.take_all)
 
 

@@ -17,7 +17,7 @@ async def test_cluster_lists_coordinators_and_failed_connections() -> None:
         run_harness(store, name="second", registers=False) as second,
     ):
         for harness in (first, second):
-            await harness.coordinator.membership._renew()
+            await harness.coordinator.membership.renew()
         await first.begin("17")
         server = first.server.address
         shown = await run("cluster", server=server)

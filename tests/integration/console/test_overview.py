@@ -45,13 +45,13 @@ async def test_overview_shows_the_lagging_cleaners_of_another_coordinator() -> N
         run_harness(store, name="first") as first,
         run_harness(store, name="second", registers=False) as second,
     ):
-        await second.coordinator.exchange()
+        await second.coordinator.registry_exchange.refresh()
         renew = registry_pb2.RenewRequest(
             participant="inventory", instance="inventory-1", cleanup_lag_ms=FENCE_CLEANUP_LAG_MS_MAX
         )
         assert (await second.registry.Renew(renew)).known
         for each in (second, first):
-            await each.coordinator.exchange()
+            await each.coordinator.registry_exchange.refresh()
         # The pruner does not measure this table, so it does not reset its lag.
         second.coordinator.pruner._pruned_until["old"] = second.coordinator.clock.now() - HOURS_2_US
 

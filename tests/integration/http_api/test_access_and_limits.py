@@ -231,7 +231,7 @@ async def test_waiting_request_ends_when_the_coordinator_is_not_ready(
     harness.participant.hold("reserve", "Try")
     request = asyncio.create_task(http.put("t", json=ORDER))
     await harness.participant.called("reserve", "Try")
-    await harness.server._stop_checking()
+    await harness.server._stop_jobs()
 
     harness.coordinator.readiness._update("the journal does not respond")
 

@@ -61,7 +61,7 @@ class Coordinators:
         """Return the endpoints of the live instances, after both coordinators agree on them."""
         views = []
         for harness in (self.first, self.second):
-            await harness.coordinator.exchange()
+            await harness.coordinator.registry_exchange.refresh()
             (view,) = harness.coordinator.registry.overview()
             views.append(
                 {i.instance: i.endpoint for i in view.instances if i.instance in view.live}

@@ -71,7 +71,7 @@ class Scene:
         """Check a condition after each exchange of registrations."""
         async with asyncio.timeout(60):
             while not condition():
-                await self.harness.coordinator._registry_exchange.next()
+                await self.harness.coordinator.registry_exchange.next()
 
 
 class Reserve:
@@ -148,7 +148,7 @@ async def test_revoked_instance_is_removed_from_the_journal(
         await coordinator.register(replace(instance, credential=Credential(token.id, token.name)))
 
         await coordinator.tokens.revoke("old")
-        await coordinator._registry_exchange.next()
+        await coordinator.registry_exchange.next()
 
         assert not await coordinator._journal.objects.all(Instance)
 

@@ -286,7 +286,7 @@ class Cluster:
         cell = Cell("", "", "1", self.driving.participant.endpoint)
         await self.send("Register", "inventory", registration(cell, "inventory", "order.paid"))
         await self.send("Execute", "shop", execute("executed"))
-        await self.other.coordinator.exchange()
+        await self.other.coordinator.registry_exchange.refresh()
 
     async def new_cell(self) -> Cell:
         xid, new = (f"x{next(self._numbers)}" for _ in range(2))

@@ -50,7 +50,7 @@ async def test_heartbeats_reach_other_coordinators_when_one_stops(
     ]
     cluster = pair[1].coordinator._journal.cluster
     await registry.renew(participant, instance)
-    await pair[0].coordinator.exchange()
+    await pair[0].coordinator.registry_exchange.refresh()
     await registry.renew(participant, instance)
     (before,) = (await cluster.exchange_instances(())).heartbeats
 
@@ -66,7 +66,7 @@ async def test_token_is_accepted_by_other_coordinators_at_once(
     first, second = pair
     tokens = first.coordinator.tokens
     await tokens.create("ada", ("admin",), "test")
-    await second.coordinator.exchange()
+    await second.coordinator.registry_exchange.refresh()
     _, secret = await tokens.create("shop", ("viewer",), "test")
     listing = partial(second.admin.ListTransactions, admin_pb2.ListTransactionsRequest())
 
@@ -75,7 +75,7 @@ async def test_token_is_accepted_by_other_coordinators_at_once(
         with refused("UNAUTHENTICATED", "UNAUTHENTICATED"):
             await listing(metadata=metadata)
     await tokens.revoke("shop")
-    await second.coordinator.exchange()
+    await second.coordinator.registry_exchange.refresh()
     with refused("UNAUTHENTICATED", "UNAUTHENTICATED"):
         await listing(metadata=(("authorization", f"Bearer {secret}"),))
 
@@ -98,7 +98,7 @@ async def test_stream_ends_when_another_coordinator_revokes_its_token(
         tokens = first.coordinator.tokens
         await tokens.create("ada", ("admin",), "test")
         _, secret = await tokens.create("shop", ("initiator",), "test")
-        await second.coordinator.exchange()
+        await second.coordinator.registry_exchange.refresh()
         execute = second.channel.stream_stream(
             "/trypact.v1.TransactionService/ExecuteStream",
             initiator_pb2.ExecuteStreamRequest.SerializeToString,

@@ -10,6 +10,7 @@ from trypact_coordinator.core.transaction import State
 from trypact_coordinator.ports import Member
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.cluster.membership import Lease
+from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
@@ -80,8 +81,8 @@ async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one
     await turns_until(lambda: failed.transport.unanswered == 1)
 
     # The process is paused: it sends no heartbeats.
-    assert failed.coordinator._renewing is not None
-    failed.coordinator._renewing.cancel()
+    [renewing] = [t for t, stage in failed.coordinator.jobs._tasks.items() if stage is Stage.LEASE]
+    renewing.cancel()
     sent = successor.transport.next_send()
 
     def takes_over() -> bool:
@@ -118,12 +119,12 @@ async def test_coordinators_with_the_same_address_are_reported(
     second = Shop(store=first.journal.store)
     await second.coordinator.start("second", "localhost:7000")
     warning = "another coordinator has the same address"
-    await second.coordinator.membership._renew()
+    await second.coordinator.membership.renew()
     # The first one may have been killed.
     assert warning not in capsys.readouterr().out
     for _ in range(3):
-        await first.coordinator.membership._renew()
-        await second.coordinator.membership._renew()
+        await first.coordinator.membership.renew()
+        await second.coordinator.membership.renew()
     assert capsys.readouterr().out.count(warning) == 2
     for shop in (first, second):
         await shop.coordinator.stop(grace_ms=0)

@@ -8,9 +8,12 @@ from trypact_coordinator.core.errors import ParticipantUnavailable
 from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
+from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
+from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.tokens import Tokens
 
 from tests.unit.runtime.scripted import SECOND, HandClock, branch
 
@@ -137,13 +140,18 @@ async def test_exchange_stops_when_it_is_cancelled_just_after_a_request(turns: i
         for _ in range(count):
             await asyncio.sleep(0)
 
-    exchange = RegistryExchange(lambda: run_turns(0), 3_600, lambda error: None)
-    running = asyncio.create_task(exchange.run())
+    journal, clock, settings, jobs = MemoryJournal(), JournalClock(), RuntimeSettings(), Jobs()
+    await journal.open("one")
+    registry = Registry(journal.objects, journal.find, clock, settings, lambda participant: None)
+    tokens = Tokens(journal.objects, clock)
+    exchange = RegistryExchange(journal, registry, tokens, clock, settings, lambda: None)
+    jobs.every(3_600, exchange.run_when_due, vital=True)
     await run_turns(10)
     exchange.request()
     await run_turns(turns)
 
-    running.cancel()
+    stopping = asyncio.create_task(jobs.stop(Stage.RUNTIME))
 
     await run_turns(10)
-    assert running.cancelled()
+    assert stopping.done()
+    assert not jobs.fatal.done()

@@ -10,12 +10,7 @@ from functools import partial
 
 from trypact_coordinator.core.errors import (
     CoordinatorError,
-    KindNotServed,
-    ParticipantUnavailable,
     ShuttingDown,
-    UnknownAction,
-    UnknownParticipant,
-    UnknownTopic,
 )
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.scopes import Rights
@@ -29,18 +24,9 @@ from trypact_coordinator.runtime.admission.controller import AdmissionController
 from trypact_coordinator.runtime.admission.start_request import LocalStartRequest, StartRequest
 from trypact_coordinator.runtime.admission.xid_lookup import LookupResult, XidLookup
 from trypact_coordinator.runtime.cluster.readiness import Readiness
-from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
+from trypact_coordinator.runtime.cluster.registry_exchange import NOT_REGISTERED, RegistryExchange
 from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.registry import Registry
-
-# Errors that a registration with another coordinator may have made obsolete.
-NOT_REGISTERED = (
-    UnknownParticipant,
-    UnknownAction,
-    KindNotServed,
-    UnknownTopic,
-    ParticipantUnavailable,
-)
 
 Rejection = tuple[StartRequest, CoordinatorError]
 

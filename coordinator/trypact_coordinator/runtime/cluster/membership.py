@@ -11,10 +11,9 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 from trypact.protocol import limits
 
-from trypact_coordinator.core.errors import CoordinatorError, JournalError, JournalUnavailable
+from trypact_coordinator.core.errors import JournalError, JournalUnavailable
 from trypact_coordinator.ports import Cluster, Health, Member, Term
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
-from trypact_coordinator.runtime.periodic_task import repeat
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 log = structlog.get_logger(__name__)
@@ -73,7 +72,6 @@ class Membership:
         takes_shards: whether this coordinator should drive further transactions.
         on_renewed: called after each heartbeat, with all members.
         on_taken_over: called with shards that this coordinator has taken over.
-        on_fatal: called with an error after which this coordinator must stop.
     """
 
     def __init__(
@@ -84,7 +82,6 @@ class Membership:
         takes_shards: Callable[[], bool],
         on_renewed: Callable[[Sequence[Member]], Awaitable[None]],
         on_taken_over: Callable[[Sequence[int]], None],
-        on_fatal: Callable[[CoordinatorError], None],
     ) -> None:
         self._cluster = cluster
         self._lease = lease
@@ -92,7 +89,6 @@ class Membership:
         self._takes_shards = takes_shards
         self._on_renewed = on_renewed
         self._on_taken_over = on_taken_over
-        self._on_fatal = on_fatal
         gap_s = 2 * lease.duration_s / _HEARTBEATS
         self._detector = FailureDetector(lease.duration_s, gap_s)
         # As of the last heartbeat.
@@ -174,11 +170,8 @@ class Membership:
         """Take over shards without a holder at once, because a request needs one."""
         self._lease.wake.set()
 
-    async def run(self) -> None:
-        """Send heartbeats and take over shards, until cancelled or until the lease has ended."""
-        await repeat(self._renew, self._lease.interval_s, self._on_fatal, self._lease.wake)
-
-    async def _renew(self) -> None:
+    async def renew(self) -> None:
+        """Send a heartbeat, and take over the shards of failed coordinators."""
         began_at = self._lease.elapsed()
         if self._cluster:
             try:

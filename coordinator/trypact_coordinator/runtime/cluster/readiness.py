@@ -23,7 +23,7 @@ from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping, StepDownRule
 from trypact_coordinator.runtime.group_commit import GroupCommit
-from trypact_coordinator.runtime.periodic_task import repeat
+from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.stats import RuntimeStats
 
 log = structlog.get_logger(__name__)
@@ -45,7 +45,7 @@ class Readiness:
         stats: has the number of written batches.
         read_error: returns why the last search for due transactions failed, or "".
         on_resumed: called with the seconds for which this coordinator was not ready.
-        on_fatal: called with NotReady to end the term, and with errors.
+        jobs: runs the checks, and receives NotReady to end the term.
 
     Attributes:
         problem: why this coordinator is not ready; "" while it is.
@@ -62,7 +62,7 @@ class Readiness:
         stats: RuntimeStats,
         read_error: Callable[[], str],
         on_resumed: Callable[[float], None],
-        on_fatal: Callable[[CoordinatorError], None],
+        jobs: Jobs,
     ) -> None:
         self._lease = lease
         self._membership = membership
@@ -72,7 +72,7 @@ class Readiness:
         self._stats = stats
         self._read_error = read_error
         self._on_resumed = on_resumed
-        self._on_fatal = on_fatal
+        self._jobs = jobs
         self._rule = StepDownRule(lease.duration_s, credentials_of)
         self._damping = FlapDamping()
         self.problem = ""
@@ -143,18 +143,15 @@ class Readiness:
         self._rule.inherit(unreachable)
         self._compare()
 
-    async def run(self, on_change: Callable[[], Awaitable[None]]) -> None:
-        """Check until cancelled, and call `on_change` after each change of `problem`."""
+    def start(self, on_change: Callable[[], Awaitable[None]]) -> None:
+        """Start the checks, which call `on_change` after each change of `problem`."""
 
         async def check() -> None:
             if self._check():
                 await on_change()
 
-        interval_s = self._lease.interval_s
-        await asyncio.gather(
-            repeat(check, interval_s, self._on_fatal),
-            repeat(self._check_participants, interval_s, self._on_fatal),
-        )
+        for step in (check, self._check_participants):
+            self._jobs.every(self._lease.interval_s, step, Stage.SERVER, vital=True)
 
     async def _check_participants(self) -> None:
         others = self._membership.running_others()
@@ -188,7 +185,7 @@ class Readiness:
                     credential=name,
                     remedy="repair the network to its participants, or revoke the token",
                 )
-        self._on_fatal(NotReady(f"this coordinator {self.problem}, unlike {self._rule.successor}"))
+        self._jobs.fail(NotReady(f"this coordinator {self.problem}, unlike {self._rule.successor}"))
 
     def _lease_problem(self) -> str:
         # Two checks, so that a process that was paused can renew its lease in between.

@@ -2,43 +2,85 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from typing import TypeVar
 
-from trypact_coordinator.core.errors import CoordinatorError
-from trypact_coordinator.runtime.periodic_task import repeat
+import structlog
 
-# The minimum interval, which limits the reads for requests that name unknown participants.
-_INTERVAL_MIN_S = 0.1
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.errors import (
+    CoordinatorError,
+    JournalError,
+    KindNotServed,
+    ParticipantUnavailable,
+    UnknownAction,
+    UnknownParticipant,
+    UnknownTopic,
+)
+from trypact_coordinator.core.policy import SECOND
+from trypact_coordinator.ports import Instance, Journal
+from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.tokens import Tokens
+
+log = structlog.get_logger(__name__)
+
+# The pause after an exchange, which limits the reads for requests that name unknown participants.
+EXCHANGE_PAUSE_S = 0.1
+_SAVE_HEARTBEATS_SECONDS_MAX = 1.0
+
+# Errors that a registration with another coordinator may have made obsolete.
+NOT_REGISTERED = (
+    UnknownParticipant,
+    UnknownAction,
+    KindNotServed,
+    UnknownTopic,
+    ParticipantUnavailable,
+)
+
+_ResultT = TypeVar("_ResultT")
 
 
 class RegistryExchange:
-    """Repeats an exchange.
+    """Keeps the registry and the tokens in step with the journal.
 
     Args:
-        exchange: saves and loads the registrations.
-        interval_s: the interval in seconds.
-        on_fatal: called with an error after which this coordinator must stop.
+        journal: has the changes of the other coordinators.
+        registry: saves its heartbeats, and loads the registrations.
+        tokens: are loaded after the registrations.
+        clock: the journal's time.
+        settings: the intervals.
+        on_exchanged: called after each successful exchange.
+
+    Attributes:
+        loaded_at: the registrations that were saved before this instant are loaded.
     """
 
     def __init__(
         self,
-        exchange: Callable[[], Awaitable[None]],
-        interval_s: float,
-        on_fatal: Callable[[CoordinatorError], None],
+        journal: Journal,
+        registry: Registry,
+        tokens: Tokens,
+        clock: JournalClock,
+        settings: RuntimeSettings,
+        on_exchanged: Callable[[], None],
     ) -> None:
-        self._exchange = exchange
-        self._interval_s = interval_s
-        self._on_fatal = on_fatal
+        self._journal = journal
+        self._registry = registry
+        self._tokens = tokens
+        self._clock = clock
+        self._on_exchanged = on_exchanged
+        self.interval_s = (
+            min(settings.heartbeat_interval_ms, settings.registry_exchange_interval_ms) / 1000
+        )
+        self.loaded_at = 0
+        # When registrations were last exchanged, and the longest usual time between exchanges.
+        self._exchanged_at = clock.elapsed()
+        self._gap_s = settings.heartbeat_timeout_ms / 1000 / 3
         self._requested = asyncio.Event()
         # Has the result of the next exchange.
         self._next: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    async def run(self) -> None:
-        """Run until cancelled."""
-        try:
-            await repeat(self._run_once, _INTERVAL_MIN_S, self._on_fatal)
-        finally:
-            _set_result(self._next, None)
 
     def request(self) -> None:
         """Start an exchange soon."""
@@ -52,9 +94,41 @@ class RegistryExchange:
         await asyncio.wait([current])
         current.result()
 
-    async def _run_once(self) -> None:
+    async def refresh(self) -> bool:
+        """Load the participants and tokens that other coordinators have changed.
+
+        Returns False if no other coordinator can use the journal. Raises JournalError.
+        """
+        if self._journal.cluster is None:
+            return False
+        await self.next()
+        return True
+
+    async def check_registered(self, check: Callable[[], _ResultT]) -> _ResultT:
+        """Return the result of a check, which is repeated after an exchange of registrations."""
+        try:
+            return check()
+        except NOT_REGISTERED:
+            if not await self.refresh():
+                raise
+        return check()
+
+    async def save_heartbeats(self) -> None:
+        """Save the last heartbeats of participants for the other coordinators."""
+        if cluster := self._journal.cluster:
+            with contextlib.suppress(JournalError, TimeoutError):
+                async with asyncio.timeout(_SAVE_HEARTBEATS_SECONDS_MAX):
+                    await self._registry.exchange(cluster)
+
+    def close(self) -> None:
+        """Let `next` return at once, because no further exchange will run."""
+        if not self._next.done():
+            self._next.set_result(None)
+
+    async def run_when_due(self) -> None:
+        """Run one exchange, after the interval or on request."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._interval_s):
+            async with asyncio.timeout(self.interval_s):
                 await self._requested.wait()
         self._requested.clear()
         current, self._next = self._next, asyncio.get_running_loop().create_future()
@@ -66,6 +140,40 @@ class RegistryExchange:
             raise
         finally:
             _set_result(current, error)
+
+    async def _exchange(self) -> None:
+        # Tokens expire even while the journal is unavailable.
+        self._registry.apply_tokens()
+        if cluster := self._journal.cluster:
+            began_at = self._clock.now()
+            await self._registry.exchange(cluster)
+            self.loaded_at = began_at
+            last_at, self._exchanged_at = self._exchanged_at, self._clock.elapsed()
+            if self._exchanged_at - last_at > self._gap_s:
+                # The other coordinators may not have saved their heartbeats yet.
+                self._registry.postpone_expiry(round((self._exchanged_at - last_at) * SECOND))
+            await self._tokens.load()
+            self._registry.apply_tokens()
+        # Only now, because older tokens and heartbeats would make valid instances seem to be gone.
+        await self._registry.remove_revoked(self._audit_revoked)
+        await self._registry.save_lapses()
+        self._on_exchanged()
+
+    async def _audit_revoked(self, instance: Instance) -> None:
+        name = instance.credential.name
+        why = f"the token of {name!r} has lost its right" if name else "tokens are required"
+        detail = f"{instance.instance} at {instance.endpoint}: {why}"
+        log.warning("revoked instance removed", participant=instance.participant, why=detail)
+        await self._journal.audit.write(
+            AuditEntry(
+                at=self._clock.now(),
+                actor="coordinator",
+                command="remove instance",
+                target=instance.participant,
+                detail=detail,
+                client="coordinator",
+            )
+        )
 
 
 def _set_result(future: asyncio.Future[None], error: CoordinatorError | None) -> None:

@@ -16,12 +16,12 @@ import structlog
 from msgspec.structs import replace
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.message_fields import micros
 from trypact_coordinator.ports import Alert, Clock, ObjectStore
 from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.server.explain.causes import describe_cause
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.explain.headline import headline
@@ -80,29 +80,19 @@ class Alerts:
         self._failures = 0
         # The errors that were logged since the last notification.
         self._logged: set[str] = set()
-        self._running: asyncio.Task[None] | None = None
+        # In the time of the event loop.
+        self._next_check_at = 0.0
 
     def start(self) -> None:
-        """Check the causes until `stop`."""
-        self._running = asyncio.create_task(self._run(), name="alerts")
+        """Check the causes until the server stops."""
+        self._coordinator.jobs.every(CHECK_INTERVAL_S / 10, self._check_when_due, Stage.SERVER)
 
-    async def stop(self) -> None:
-        """Stop the checks. Idempotent."""
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
-
-    async def _run(self) -> None:
+    async def _check_when_due(self) -> None:
+        # The interval includes the last check, so that a webhook's timeout does not add to it.
         loop = asyncio.get_running_loop()
-        while True:
-            next_check_at = loop.time() + CHECK_INTERVAL_S
-            try:
-                await self.check()
-            except CoordinatorError as error:
-                log.warning("alerts could not be checked", error=str(error))
-            except Exception as error:  # a bug, which must not end all later alerts
-                log.error("alerts failed", exc_info=error)
-            await asyncio.sleep(max(next_check_at - loop.time(), CHECK_INTERVAL_S / 10))
+        await asyncio.sleep(self._next_check_at - loop.time())
+        self._next_check_at = loop.time() + CHECK_INTERVAL_S
+        await self.check()
 
     async def check(self) -> None:
         """Send the next notification, if one is due."""

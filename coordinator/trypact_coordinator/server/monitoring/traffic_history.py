@@ -17,6 +17,7 @@ from trypact_coordinator.core.errors import JournalError, JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.ports import TrafficCounts, TrafficInterval
 from trypact_coordinator.runtime.coordinator import Coordinator
+from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.stats import (
     OTHER,
     SERIES_DURATIONS,
@@ -62,37 +63,22 @@ class TrafficHistory:
         self._saved: deque[tuple[int, TrafficCounts]] = deque(maxlen=2)
         self._taken_at = 0
         self._saving = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Save the counts every 5 seconds until `stop`."""
-        self._task = asyncio.create_task(self._run(), name="traffic")
+        """Save the counts every 5 seconds until the server stops."""
+        self._coordinator.jobs.every(0, self._save_at_end_of_period, Stage.SERVER)
 
-    async def stop(self, *, saves: bool) -> None:
-        """Stop saving. With `saves`, save the last counts unless that would delay a handover."""
-        if self._task is None:
-            return
-        task, self._task = self._task, None
-        task.cancel()
-        await asyncio.wait([task])
-        if saves and not (self._coordinator.fatal.done() or self._coordinator.readiness.problem):
+    async def _save_at_end_of_period(self) -> None:
+        coordinator = self._coordinator
+        await asyncio.sleep((_SAVE_EVERY_US - coordinator.clock.now() % _SAVE_EVERY_US) / SECOND)
+        await self.save(delay_s=coordinator.membership.position()[0] * _STAGGER_S)
+
+    async def save_last(self) -> None:
+        """Save the last counts of a term, unless that would delay a handover."""
+        if not (self._coordinator.fatal.done() or self._coordinator.readiness.problem):
             with contextlib.suppress(JournalError, TimeoutError):
                 async with asyncio.timeout(_LAST_SAVE_TIMEOUT_S):
                     await self.save()
-
-    async def _run(self) -> None:
-        coordinator, has_failed = self._coordinator, False
-        while True:
-            await asyncio.sleep(
-                (_SAVE_EVERY_US - coordinator.clock.now() % _SAVE_EVERY_US) / SECOND
-            )
-            try:
-                await self.save(delay_s=coordinator.membership.position()[0] * _STAGGER_S)
-                has_failed = False
-            except Exception as error:  # no transaction depends on the history
-                if not has_failed:
-                    log.warning("cannot save the traffic; will retry", error=repr(error))
-                has_failed = True
 
     async def save(self, delay_s: float = 0.0) -> None:
         """Take the counts now, and add them to the journal after a delay. Raises JournalError."""
