@@ -10,12 +10,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 
-from grpc.aio import AioRpcError, Channel
+from grpc.aio import Channel
 from sqlalchemy import Engine, select
-from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 
 from trypact_shop.inventory.tables import stock_work_detail
+from trypact_shop.runtime.jobs import logging_errors
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 logger = logging.getLogger(__name__)
@@ -37,10 +37,8 @@ async def check_stock(engine: Engine, release: Release, check_after_s: int) -> N
         locked_before = datetime.fromtimestamp(now_us() / 1e6, UTC) - timedelta(
             seconds=check_after_s
         )
-        try:
+        with logging_errors("the check of the stock"):
             await release_cancelled(engine, release, locked_before)
-        except (SQLAlchemyError, AioRpcError) as error:
-            logger.warning("the check of the stock is repeated later: %s", error)
 
 
 async def release_cancelled(engine: Engine, release: Release, locked_before: datetime) -> list[int]:

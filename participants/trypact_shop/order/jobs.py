@@ -8,12 +8,12 @@ from functools import partial
 
 import trypact
 from sqlalchemy import Connection, Engine, delete
-from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 
 from trypact_shop.order import queries, submit
 from trypact_shop.order.tables import order_operate_log
 from trypact_shop.runtime.database import in_thread, reading
+from trypact_shop.runtime.jobs import logging_errors
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ async def end_pending_orders(engine: Engine, client: trypact.Client) -> None:
     # The ids of the last submission that was read, and of the last one that is old enough.
     checked, due = 0, None
     while True:
-        try:
+        with logging_errors("the ending of pending orders"):
             newest = await in_thread(reader, queries.last_submission)
             if due is None:
                 in_flight = await in_thread(reader, queries.unsettled, 1, newest)
@@ -44,8 +44,6 @@ async def end_pending_orders(engine: Engine, client: trypact.Client) -> None:
                 checked = due
                 pending = await _try_each(partial(submit.end_pending, client, engine), pending)
             due = newest
-        except SQLAlchemyError as error:
-            logger.warning("pending orders are ended later: %s", error)
         await asyncio.sleep(REPEAT_WITHIN_S)
 
 
@@ -65,10 +63,8 @@ async def delete_old_logs(engine: Engine) -> None:
     """Delete the rows that are older than LOG_KEPT, once a day."""
     while True:
         until = datetime.fromtimestamp(now_us() / 1e6, UTC) - LOG_KEPT
-        try:
+        with logging_errors("the deletion of old logs"):
             await in_thread(engine, delete_logs, until)
-        except SQLAlchemyError as error:
-            logger.warning("old logs are deleted later: %s", error)
         await asyncio.sleep(_INTERVAL_S)
 
 

@@ -8,19 +8,18 @@ from typing import Any
 import grpc.aio
 import trypact
 from sqlalchemy import Connection, Engine, select
-from sqlalchemy.exc import SQLAlchemyError
 from trypact.errors import NotPending, ParticipantError
 from trypact.outbox import Delivered, PublishResult, Sent, Unknown
 from trypact.participant.completion import AsyncPendingCompleter
 from trypact.protocol.text import shorten
 
-from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import Gateways, RefundRefused
 from trypact_shop.payment.reconciliation import reconcile
 from trypact_shop.payment.tables import Status, pay_order, refund
 from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.jobs import logging_errors
 from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
@@ -151,13 +150,9 @@ async def compare_bills(engine: Engine, gateways: Gateways, now: Callable[[], fl
     """
     while True:
         await asyncio.sleep((RECONCILE_AT_S - now()) % _DAY_S or _DAY_S)
-        try:
-            differences = await reconcile(engine, gateways)
-        except (NotAnswering, SQLAlchemyError) as error:
-            logger.warning("the bills are compared in the next night: %s", error)
-            continue
-        for difference in differences:
-            logger.warning("the bill differs from the records: %s", difference)
+        with logging_errors("the comparison of the bills"):
+            for difference in await reconcile(engine, gateways):
+                logger.warning("the bill differs from the records: %s", difference)
 
 
 def _refund_of(connection: Connection, refund_id: int) -> Any:

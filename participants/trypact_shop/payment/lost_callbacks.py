@@ -6,13 +6,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Engine, select
-from sqlalchemy.exc import SQLAlchemyError
 
 from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.payment import payments
 from trypact_shop.payment.gateways import EXPIRES_AFTER_S, Gateways
 from trypact_shop.payment.tables import Status, pay_order
 from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.jobs import logging_errors
 
 logger = logging.getLogger(__name__)
 
@@ -62,11 +62,9 @@ class TradeQueries:
 
     async def query(self, order_ids: Collection[int] | None = None) -> None:
         """Query the trades of some orders, or of all. Errors are logged."""
-        try:
+        with logging_errors("the query for lost callbacks"):
             for number, gateway in await in_thread(self._engine, _unpaid, self._now(), order_ids):
                 await self._query_trade(number, gateway)
-        except SQLAlchemyError as error:
-            logger.warning("the query for lost callbacks is repeated later: %s", error)
 
     async def _query_trade(self, number: str, gateway: str) -> None:
         try:

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import grpc.aio
 from sqlalchemy import Connection, Engine, select
-from sqlalchemy.exc import SQLAlchemyError
 from trypact.clock import now_us
 from trypact.outbox import Delivered, PublishResult, Sent
 
 from trypact_shop.contracts.order import ORDER_CHANGED
 from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.jobs import logging_errors
 from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 from trypact_shop.warehouse import shipments
@@ -79,7 +79,5 @@ async def pack_by_time(packer: Packer, after_s: float) -> None:
     """Pack each parcel `after_s` seconds after its pieces were deducted."""
     while True:
         await asyncio.sleep(_PACK_INTERVAL_S)
-        try:
+        with logging_errors("the packing of parcels"):
             await packer.pack_due(now_us() / 1e6 - after_s)
-        except SQLAlchemyError as error:
-            logger.warning("parcels are packed later: %s", error)
