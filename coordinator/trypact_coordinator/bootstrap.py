@@ -35,8 +35,8 @@ from trypact_coordinator.ports import SETTINGS_FILE, Installation, Instance, Jou
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.ids import Uuid7
+from trypact_coordinator.runtime.transactions.failpoints import Failpoints
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.server.listen_address import split_address
 from trypact_coordinator.server.monitoring.alerts import Alerts

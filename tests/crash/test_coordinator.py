@@ -12,7 +12,7 @@ import pytest
 import trypact
 from trypact.ids import new_xid
 from trypact.v1 import admin_pb2, admin_pb2_grpc
-from trypact_coordinator.runtime.failpoints import Failpoint
+from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.crash.conftest import Coordinators
 from tests.crash.counting_participant import TOTAL, Account, participant_of

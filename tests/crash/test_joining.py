@@ -11,7 +11,7 @@ import grpc
 import pytest
 import trypact
 from trypact.ids import new_xid
-from trypact_coordinator.runtime.failpoints import Failpoint
+from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.crash.conftest import Coordinators
 from tests.crash.counting_participant import TOTAL, Account, Move, participant_of

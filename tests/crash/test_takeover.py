@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trypact
 from trypact.ids import new_xid
-from trypact_coordinator.runtime.failpoints import Failpoint
+from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.crash.counting_participant import Account, participant_of
 from tests.servers.process import ServerProcess, free_address, start_coordinator

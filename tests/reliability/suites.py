@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import msgspec
-from trypact_coordinator.runtime.failpoints import Failpoint
+from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
 from tests.cluster.load import Load
 from tests.cluster.orders import Orders

@@ -31,7 +31,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import Write
-from trypact_coordinator.runtime.wait_conditions import DecisionStatus
+from trypact_coordinator.runtime.transactions.wait_conditions import DecisionStatus
 
 Key = tuple[str, str]
 

@@ -38,7 +38,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import Instance
-from trypact_coordinator.runtime.wait_conditions import DecisionStatus, WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import DecisionStatus, WaitUntil
 
 from tests.sim.chaos import BUSY_US, Chaos
 from tests.sim.faults import Faults, FaultyJournal, Network

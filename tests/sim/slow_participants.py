@@ -22,7 +22,7 @@ from trypact_coordinator.ports import AnswerCallback, Endpoint, Instance, LateAn
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
 from tests.sim.oracle import OracleFailed

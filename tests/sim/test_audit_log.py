@@ -15,7 +15,7 @@ from trypact.protocol.limits import (
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, NothingToChange, Overloaded
 from trypact_coordinator.journal.memory import MemoryJournal
-from trypact_coordinator.runtime.audit_log import INTERVAL_SECONDS, AuditLog
+from trypact_coordinator.runtime.access.audit_log import INTERVAL_SECONDS, AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 
 from tests.sim.test_pruner import run_virtual

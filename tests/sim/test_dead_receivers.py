@@ -18,7 +18,7 @@ from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, 
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import AppendResult, DueTransaction, Instance, Write
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 SETTINGS = RuntimeSettings(

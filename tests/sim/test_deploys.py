@@ -31,7 +31,7 @@ from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.ids import Uuid7
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.transport.loopback import EndpointHandler, LoopbackTransport
 

@@ -31,8 +31,8 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.journal import memory
 from trypact_coordinator.ports import Write, WriteStatus
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
-from trypact_coordinator.runtime.driver import Driver
-from trypact_coordinator.runtime.sweeper import Sweeper
+from trypact_coordinator.runtime.transactions.driver import Driver
+from trypact_coordinator.runtime.transactions.sweeper import Sweeper
 
 from tests.sim.faults import FaultyJournal, Network
 from tests.sim.mutants import assert_detected, patch_recovery

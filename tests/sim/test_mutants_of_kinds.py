@@ -24,7 +24,7 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.runtime import coordinator
-from trypact_coordinator.runtime.wait_conditions import DecisionStatus, decision_status
+from trypact_coordinator.runtime.transactions.wait_conditions import DecisionStatus, decision_status
 
 from tests.sim.mutants import assert_detected, patch_recovery
 

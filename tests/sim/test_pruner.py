@@ -19,10 +19,10 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
     write,
 )
 from trypact_coordinator.ports import ALL_ROWS, Pruned, PruneScope
-from trypact_coordinator.runtime.audit_log import AuditLog
+from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.jobs import Jobs, Stage
-from trypact_coordinator.runtime.pruner import Pruner
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.transactions.pruner import Pruner
 
 SETTINGS = RuntimeSettings(retention_ms=2_000, outcome_retention_ms=2_000, sweep_page_size=4)
 

@@ -43,7 +43,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Instance, Query
 from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
 from trypact_coordinator.server.explain.explanation import explain
 from trypact_coordinator.server.monitoring.metrics import Metrics

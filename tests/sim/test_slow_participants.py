@@ -8,7 +8,7 @@ from trypact_coordinator.core.events import Retry
 from trypact_coordinator.ports import LateAnswer
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.dispatch.in_flight_limit import InFlightLimit
-from trypact_coordinator.runtime.driver import Driver
+from trypact_coordinator.runtime.transactions.driver import Driver
 
 from tests import detecting_seeds
 from tests.sim import slow_participants

@@ -26,7 +26,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import EndpointHandler
 
 pytestmark = pytest.mark.usefixtures("silent_log")

@@ -16,7 +16,7 @@ from trypact_coordinator.ports import AppendResult, DueTransaction, Instance, Wr
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.transport.loopback import LoopbackTransport
 
 # The default sizes divided by 64. A full queue takes a third of a second.

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind, Spec
 from trypact_coordinator.core.validation import fingerprint
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.sim.participants import plan
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import astuple, replace
 from trypact_coordinator.audit import AuditChain, AuditEntry, AuditRow, hash_of
 from trypact_coordinator.journal.memory import MemoryJournal
-from trypact_coordinator.runtime.audit_log import AuditLog
+from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 
 

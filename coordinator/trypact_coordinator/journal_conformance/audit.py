@@ -15,7 +15,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
     write,
 )
 from trypact_coordinator.ports import Alert, Instance, Journal, Pruned, Token, Write, WriteStatus
-from trypact_coordinator.runtime.audit_log import AuditLog
+from trypact_coordinator.runtime.access.audit_log import AuditLog
 
 APPLIED, CONFLICT, REJECTED = WriteStatus.APPLIED, WriteStatus.CONFLICT, WriteStatus.REJECTED
 END = ((1 << 63) - 1, 0, 0)

@@ -14,10 +14,10 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
     next_version,
 )
 from trypact_coordinator.ports import AppendResult, Journal, Write, WriteStatus
-from trypact_coordinator.runtime.group_commit import GroupCommit
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
+from trypact_coordinator.runtime.transactions.group_commit import GroupCommit
 
 WriteResult = WriteStatus | JournalError
 

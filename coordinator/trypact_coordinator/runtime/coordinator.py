@@ -85,33 +85,36 @@ from trypact_coordinator.ports import (
     Term,
     Transport,
 )
+from trypact_coordinator.runtime.access.audit_log import AuditLog
+from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.admission.controller import AdmissionController
 from trypact_coordinator.runtime.admission.starter import Starter
-from trypact_coordinator.runtime.audit_log import AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.history_check import HistoryCheck
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
 from trypact_coordinator.runtime.cluster.readiness import Readiness
-from trypact_coordinator.runtime.cluster.registry_exchange import EXCHANGE_PAUSE_S, RegistryExchange
 from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
-from trypact_coordinator.runtime.dispatch.url_probe import UrlProbe
-from trypact_coordinator.runtime.driver import Driver
-from trypact_coordinator.runtime.failpoints import Failpoints
-from trypact_coordinator.runtime.group_commit import GroupCommit
-from trypact_coordinator.runtime.instance_names import with_free_name
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.load import Load
-from trypact_coordinator.runtime.pruner import Pruner
+from trypact_coordinator.runtime.participants.instance_names import with_free_name
+from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.participants.registry_exchange import (
+    EXCHANGE_PAUSE_S,
+    RegistryExchange,
+)
+from trypact_coordinator.runtime.participants.url_probe import UrlProbe
 from trypact_coordinator.runtime.reconciliation.fences import Fences
 from trypact_coordinator.runtime.reconciliation.reconciler import Reconciler
-from trypact_coordinator.runtime.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
-from trypact_coordinator.runtime.sweeper import Sweeper
-from trypact_coordinator.runtime.tokens import Tokens
-from trypact_coordinator.runtime.wait_conditions import (
+from trypact_coordinator.runtime.transactions.driver import Driver
+from trypact_coordinator.runtime.transactions.failpoints import Failpoints
+from trypact_coordinator.runtime.transactions.group_commit import GroupCommit
+from trypact_coordinator.runtime.transactions.pruner import Pruner
+from trypact_coordinator.runtime.transactions.sweeper import Sweeper
+from trypact_coordinator.runtime.transactions.wait_conditions import (
     CONDITION_FOR,
     WaitUntil,
     decision_status,

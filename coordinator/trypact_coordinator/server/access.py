@@ -29,7 +29,7 @@ from trypact_coordinator.core.scopes import (
 from trypact_coordinator.core.scopes import SCOPES as TOKEN_SCOPES
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.ports import Token
-from trypact_coordinator.runtime.tokens import Tokens
+from trypact_coordinator.runtime.access.tokens import Tokens
 
 # Service -> method -> the scopes of which a caller needs one.
 _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {

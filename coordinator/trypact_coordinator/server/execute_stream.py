@@ -19,7 +19,7 @@ from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.runtime.admission.start_request import StartRequest
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.wait_conditions import settled_or_conflicting
+from trypact_coordinator.runtime.transactions.wait_conditions import settled_or_conflicting
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.errors import EXECUTE_STREAM, status_bytes
 from trypact_coordinator.timers import TimerQueue

@@ -17,7 +17,7 @@ from trypact_coordinator.core.scopes import ADMIN, VIEWER, Rights
 from trypact_coordinator.core.validation import check_size
 from trypact_coordinator.ports import HTTP_INSTANCE, Credential, Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.registry import ParticipantView
+from trypact_coordinator.runtime.participants.registry import ParticipantView
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import SOCKET_ACTOR, current_caller
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry

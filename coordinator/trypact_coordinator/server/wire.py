@@ -32,7 +32,7 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.core.validation import check_id, check_size, check_xid, fingerprint
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.cluster.history_check import JournalPosition
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.access import current_caller
 
 _EnumT = TypeVar("_EnumT", bound=Enum)

@@ -25,8 +25,8 @@ from trypact_coordinator.ports import (
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.cluster.history_check import JournalPosition
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.failpoints import Failpoints
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.transactions.failpoints import Failpoints
 from trypact_coordinator.transport.loopback import EndpointHandler, Inspector, LoopbackTransport
 
 from trypact.testing.virtual_loop import VirtualLoop

@@ -27,8 +27,8 @@ from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import SETTLED, Transaction
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import DueTransaction, Write, WriteStatus
-from trypact_coordinator.runtime.failpoints import Failpoint
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 from trypact_coordinator.server import errors as wire_errors
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.registry_service import RegistryService

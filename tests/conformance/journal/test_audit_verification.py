@@ -18,7 +18,7 @@ from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.journal_conformance.audit import END, SetClock
 from trypact_coordinator.journal_conformance.sample_transactions import T0
 from trypact_coordinator.ports import Journal
-from trypact_coordinator.runtime.audit_log import AuditLog
+from trypact_coordinator.runtime.access.audit_log import AuditLog
 
 DAY = 86_400 * SECOND
 RETENTION_DAYS = 400

@@ -14,7 +14,7 @@ from trypact.v1 import (
     registry_pb2_grpc,
     transaction_pb2,
 )
-from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.participants.registry import Registry
 
 from tests.integration.sdk.conftest import World
 

@@ -11,7 +11,7 @@ import pytest
 from trypact.v1 import access_pb2, access_pb2_grpc, admin_pb2, initiator_pb2, registry_pb2
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.journal.memory import MemoryStore
-from trypact_coordinator.runtime import audit_log
+from trypact_coordinator.runtime.access import audit_log as audit_log
 
 from tests.integration.server.harness import (
     TCC,

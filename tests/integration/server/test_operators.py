@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2
-from trypact_coordinator.runtime.group_commit import STALL_SECONDS
+from trypact_coordinator.runtime.transactions.group_commit import STALL_SECONDS
 
 from tests.integration.server.harness import TCC, Harness, branch, hold_journal, refused
 from tests.integration.server.scripted_participant import ScriptedParticipant, hangs, refuses

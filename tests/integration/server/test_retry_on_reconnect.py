@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.integration.server.harness import POLICY, Harness, branch, run_harness
 from tests.integration.server.scripted_participant import ScriptedParticipant, aborts, ok

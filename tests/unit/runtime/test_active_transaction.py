@@ -2,7 +2,7 @@
 
 from trypact_coordinator.core.errors import CoordinatorError, ShuttingDown
 from trypact_coordinator.core.transaction import Spec, Transaction
-from trypact_coordinator.runtime.active_transaction import ActiveTransaction
+from trypact_coordinator.runtime.transactions.active_transaction import ActiveTransaction
 
 TX = Transaction(Spec("x", "test", 1_000, b"f"), (), 1, 2)
 

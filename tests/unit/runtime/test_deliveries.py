@@ -16,7 +16,7 @@ from trypact_coordinator.core.events import CommitRequested, Ok
 from trypact_coordinator.core.transaction import BranchSpec, DeliverOn, Kind
 from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
 from tests.unit.runtime.test_coordinator import COUPON, STOCK, Shop, spec_of

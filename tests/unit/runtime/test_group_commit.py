@@ -14,10 +14,10 @@ from trypact_coordinator.core.step_result import Record
 from trypact_coordinator.core.transaction import BranchSpec, Kind, Spec
 from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.ports import AppendResult, Write, WriteStatus
-from trypact_coordinator.runtime.group_commit import STALL_SECONDS, GroupCommit
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.stats import RuntimeStats
+from trypact_coordinator.runtime.transactions.group_commit import STALL_SECONDS, GroupCommit
 
 
 class CountingJournal(MemoryJournal):

@@ -11,7 +11,7 @@ from trypact_coordinator.ports import Member
 from trypact_coordinator.runtime.cluster.failure_detector import FailureDetector
 from trypact_coordinator.runtime.cluster.membership import Lease
 from trypact_coordinator.runtime.jobs import Stage
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
 from tests.unit.runtime.test_coordinator import SETTINGS, STOCK, Shop, turns_until

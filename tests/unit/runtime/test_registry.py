@@ -16,7 +16,7 @@ from trypact_coordinator.core.errors import (
 from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import HTTP_INSTANCE, Endpoint, Instance
-from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 from tests.unit.runtime.scripted import SECOND, HandClock, branch

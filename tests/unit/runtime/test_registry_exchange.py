@@ -8,12 +8,12 @@ from trypact_coordinator.core.errors import ParticipantUnavailable
 from trypact_coordinator.core.transaction import Kind
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
+from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.clock import JournalClock
-from trypact_coordinator.runtime.cluster.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.jobs import Jobs, Stage
-from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.participants.registry_exchange import RegistryExchange
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.tokens import Tokens
 
 from tests.unit.runtime.scripted import SECOND, HandClock, branch
 

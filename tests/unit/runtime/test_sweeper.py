@@ -10,7 +10,7 @@ from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.core.step import tombstone
 from trypact_coordinator.core.transaction import Decision, Operation, State, Transaction
 from trypact_coordinator.ports import DueTransaction, Pruned
-from trypact_coordinator.runtime.wait_conditions import WaitUntil
+from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
 from tests.unit.runtime.test_coordinator import SETTINGS, STOCK, Shop, memory_is_empty, turns_until

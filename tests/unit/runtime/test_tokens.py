@@ -7,8 +7,8 @@ import pytest
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import InvalidArgument, UnknownToken
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
+from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.clock import JournalClock
-from trypact_coordinator.runtime.tokens import Tokens
 
 
 async def two_coordinators() -> tuple[Tokens, Tokens]:

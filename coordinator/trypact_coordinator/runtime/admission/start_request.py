@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.scopes import Rights
 from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
-from trypact_coordinator.runtime.active_transaction import Condition
-from trypact_coordinator.runtime.wait_conditions import exists, require_same_content
+from trypact_coordinator.runtime.transactions.active_transaction import Condition
+from trypact_coordinator.runtime.transactions.wait_conditions import exists, require_same_content
 
 
 class StartRequest(ABC):

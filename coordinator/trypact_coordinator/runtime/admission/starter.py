@@ -19,14 +19,17 @@ from trypact_coordinator.core.step_result import StepResult
 from trypact_coordinator.core.transaction import BranchSpec, Spec, Transaction
 from trypact_coordinator.core.validation import check_branches, check_spec
 from trypact_coordinator.ports import Clock, Journal
-from trypact_coordinator.runtime.active_transaction import Condition
 from trypact_coordinator.runtime.admission.controller import AdmissionController
 from trypact_coordinator.runtime.admission.start_request import LocalStartRequest, StartRequest
 from trypact_coordinator.runtime.admission.xid_lookup import LookupResult, XidLookup
 from trypact_coordinator.runtime.cluster.readiness import Readiness
-from trypact_coordinator.runtime.cluster.registry_exchange import NOT_REGISTERED, RegistryExchange
-from trypact_coordinator.runtime.driver import Driver
-from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.participants.registry_exchange import (
+    NOT_REGISTERED,
+    RegistryExchange,
+)
+from trypact_coordinator.runtime.transactions.active_transaction import Condition
+from trypact_coordinator.runtime.transactions.driver import Driver
 
 Rejection = tuple[StartRequest, CoordinatorError]
 

@@ -22,9 +22,9 @@ from trypact_coordinator.ports import Health
 from trypact_coordinator.runtime.cluster.membership import Lease, Membership
 from trypact_coordinator.runtime.cluster.reachability import Reachability
 from trypact_coordinator.runtime.cluster.step_down import FlapDamping, StepDownRule
-from trypact_coordinator.runtime.group_commit import GroupCommit
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.stats import RuntimeStats
+from trypact_coordinator.runtime.transactions.group_commit import GroupCommit
 
 log = structlog.get_logger(__name__)
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.ports import Clock, Journal
-from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.reconciliation.comparison import Comparer
 from trypact_coordinator.runtime.reconciliation.fences import Fences
 from trypact_coordinator.runtime.reconciliation.repair import Repairer
+from trypact_coordinator.runtime.transactions.driver import Driver
 
 
 class Reconciler:

@@ -38,10 +38,10 @@ from trypact_coordinator.core.transaction import (
     Transaction,
 )
 from trypact_coordinator.ports import Clock, FenceQuery, Journal, Query
-from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE
 from trypact_coordinator.runtime.reconciliation.fences import Fences, Reading
-from trypact_coordinator.runtime.wait_conditions import exists
+from trypact_coordinator.runtime.transactions.driver import Driver
+from trypact_coordinator.runtime.transactions.wait_conditions import exists
 
 # A hung participant must not use up the timeout of the operator's command, 10 s by default.
 _INSPECT_BEFORE_DECISION_MS = 2_000

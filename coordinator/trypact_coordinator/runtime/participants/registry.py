@@ -63,16 +63,16 @@ from trypact_coordinator.ports import (
     Page,
     Query,
 )
+from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.dispatch.dispatcher import Route, not_served
-from trypact_coordinator.runtime.instance_names import with_suffix
-from trypact_coordinator.runtime.participant_instances import (
+from trypact_coordinator.runtime.participants.instance_names import with_suffix
+from trypact_coordinator.runtime.participants.participant_instances import (
     ParticipantInstances,
     keys_in_use,
     new_call_key,
     new_signing_secret,
 )
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 

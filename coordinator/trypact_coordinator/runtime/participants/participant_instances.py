@@ -18,7 +18,7 @@ from trypact_coordinator.ports import (
     Heartbeat,
     Instance,
 )
-from trypact_coordinator.runtime.tokens import Tokens
+from trypact_coordinator.runtime.access.tokens import Tokens
 
 _NEVER = 1 << 63
 

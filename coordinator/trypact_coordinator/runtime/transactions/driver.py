@@ -40,17 +40,17 @@ from trypact_coordinator.core.step import freeze, step_together
 from trypact_coordinator.core.step_result import Call, Record, StepResult
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal, WriteStatus
-from trypact_coordinator.runtime.active_transaction import (
+from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
+from trypact_coordinator.runtime.load import Load, content_bytes
+from trypact_coordinator.runtime.stats import RuntimeStats
+from trypact_coordinator.runtime.transactions.active_transaction import (
     ActiveTransaction,
     Condition,
     Reply,
     Watcher,
     resolve,
 )
-from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
-from trypact_coordinator.runtime.failpoints import Failpoints
-from trypact_coordinator.runtime.load import Load, content_bytes
-from trypact_coordinator.runtime.stats import RuntimeStats
+from trypact_coordinator.runtime.transactions.failpoints import Failpoints
 from trypact_coordinator.timers import TimerQueue
 
 log = structlog.get_logger(__name__)

@@ -14,7 +14,7 @@ import msgspec
 
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.ports import Clock, Journal, Pruned, PruneScope
-from trypact_coordinator.runtime.audit_log import AuditLog
+from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
 # The part of the time for pruning, unless that is too little to keep up.

@@ -20,7 +20,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.core.validation import fingerprint
 from trypact_coordinator.ports import DecisionStatus
-from trypact_coordinator.runtime.active_transaction import Condition
+from trypact_coordinator.runtime.transactions.active_transaction import Condition
 
 
 class WaitUntil(Enum):

@@ -15,9 +15,9 @@ from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.core.policy import MILLISECOND, SECOND
 from trypact_coordinator.core.transaction import Transaction
 from trypact_coordinator.ports import Clock, Journal
-from trypact_coordinator.runtime.driver import Driver
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.runtime.transactions.driver import Driver
 
 # The part of the time for the periodic search of all open transactions. The search is slow while a
 # backup holds back vacuum, because it then also reads the transactions that were closed since.

@@ -19,10 +19,10 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.ports import Instance, Journal
+from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.clock import JournalClock
-from trypact_coordinator.runtime.registry import Registry
+from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.settings import RuntimeSettings
-from trypact_coordinator.runtime.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 

@@ -1,0 +1,1 @@
+"""The registered participants: their instances, call keys and heartbeats."""

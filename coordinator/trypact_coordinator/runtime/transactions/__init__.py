@@ -1,0 +1,1 @@
+"""Drives transactions: their steps in memory, group commit, recovery and pruning."""
