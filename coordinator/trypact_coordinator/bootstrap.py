@@ -204,7 +204,7 @@ async def _declare(coordinator: Coordinator, participants: list[Instance]) -> No
         name, now = instance.participant, coordinator.clock.now()
         entry = AuditEntry(now, SETTINGS_FILE, "add participant", name, client="coordinator")
         try:
-            await coordinator.register_url(instance, entry)
+            await coordinator.registration.register_url(instance, entry)
         except InvalidArgument as error:
             raise BadSetting(f"participants.{name}", SETTINGS_FILE, str(error)) from error
     participants.clear()

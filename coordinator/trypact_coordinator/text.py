@@ -26,6 +26,11 @@ def plural(number: int, one: str, many: str = "") -> str:
     return f"{number} {one if number == 1 else many or one + 's'}"
 
 
+def listed(names: Iterable[str]) -> str:
+    """Return names in alphabetical order, or "none"."""
+    return ", ".join(sorted(names)) or "none"
+
+
 def as_example(error: str, transactions: int) -> str:
     """Mark the error of one transaction when it describes several with the same cause.
 

@@ -8,13 +8,13 @@ from trypact.testing.crashable_coordinator import CoordinatorCrashed
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import (
     DecideCommand,
+    OperatorCommand,
     PauseCommand,
     ResumeCommand,
     RetryCommand,
     SkipCommand,
 )
 from trypact_coordinator.core.transaction import SETTLED, Decision
-from trypact_coordinator.runtime.coordinator import OperatorCommand
 
 from tests.sim.workload import SITES
 
@@ -135,6 +135,6 @@ class Chaos:
         self.run.note(f"operator: {type(command).__name__} {xid}")
         try:
             process = self.run.process()
-            await process.call(process.coordinator.run_operator_command(xid, command))
+            await process.call(process.coordinator.operators.run_command(xid, command))
         except (CoordinatorCrashed, CoordinatorError) as error:
             self.run.note(f"operator: {type(error).__name__}")

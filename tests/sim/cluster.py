@@ -195,8 +195,10 @@ class ClusterProcess(Process):
 
     async def serve(self, method: str, *arguments: Any, **named: Any) -> Any:
         """Process a request as the gRPC server does."""
-        async with self.coordinator.readiness.request():
-            return await getattr(self.coordinator, method)(*arguments, **named)
+        coordinator = self.coordinator
+        api = coordinator.operators if method == "run_command" else coordinator.initiators
+        async with coordinator.readiness.request():
+            return await getattr(api, method)(*arguments, **named)
 
     @property
     def gates(self) -> tuple[Gate, ...]:
@@ -229,6 +231,7 @@ class ClientConnection:
         self._process = process
         self.name = process.name
         self.coordinator: Any = self
+        self.initiators = self.operators = self
 
     async def call(self, request: Awaitable[Any]) -> Any:
         return await request

@@ -22,12 +22,7 @@ from trypact_coordinator.core.errors import (
     TryUnsettled,
     XidConflict,
 )
-from trypact_coordinator.core.events import (
-    CommitRequested,
-    Ok,
-    Refused,
-    ResumeCommand,
-)
+from trypact_coordinator.core.events import CommitRequested, Ok, Refused, ResumeCommand
 from trypact_coordinator.core.transaction import (
     SETTLED,
     BranchState,
@@ -225,7 +220,9 @@ class Simulation:
     async def _report(self, xid: str, branch_id: str, answer: Ok | Refused) -> None:
         try:
             process = self.process()
-            await process.call(process.coordinator.report(xid, branch_id, Operation.TRY, answer))
+            await process.call(
+                process.coordinator.initiators.report(xid, branch_id, Operation.TRY, answer)
+            )
         except (CoordinatorCrashed, CoordinatorError) as error:
             self.note(f"report of {xid}/{branch_id} lost: {type(error).__name__}")
 
@@ -281,7 +278,7 @@ class Simulation:
     async def _execute(self, job: Job) -> None:
         process = self.process()
         self.note(f"client: executes {job.spec.xid} at {process.name}")
-        call = process.coordinator.execute
+        call = process.coordinator.initiators.execute
         tx = await process.call(call(job.spec, job.branches, job.until))
         self.oracle.on_outcome(tx)
         self.oracle.check(tx.decided, "I3", f"{tx.xid} answered before it was decided")
@@ -292,10 +289,12 @@ class Simulation:
         process, xid = self.process(), job.spec.xid
         coordinator = process.coordinator
         self.note(f"client: {xid} ({job.ending}) at {process.name}")
-        await process.call(coordinator.begin(job.spec))
+        await process.call(coordinator.initiators.begin(job.spec))
         for count, branch in enumerate(job.branches, 1):
             sent = job.sent_with(job.branches[:count])
-            tried = await process.call(coordinator.try_branch(xid, job.spec, branch, sent))
+            tried = await process.call(
+                coordinator.initiators.try_branch(xid, job.spec, branch, sent)
+            )
             self.oracle.on_try_result(xid, tried, sent)
             if tried.state is BranchState.REFUSED:
                 self.oracle.on_decision(xid, Decision.CANCEL)
@@ -304,10 +303,12 @@ class Simulation:
             return
         if job.ending == "rollback":
             self.may_cancel(xid)
-            call = coordinator.rollback(xid, "changed my mind", job.deliveries, job.until)
+            call = coordinator.initiators.rollback(
+                xid, "changed my mind", job.deliveries, job.until
+            )
         else:
             run = CommitRequested(job.deliveries, tuple(branch.id for branch in job.branches))
-            call = coordinator.commit(xid, run, job.until)
+            call = coordinator.initiators.commit(xid, run, job.until)
         try:
             self.oracle.on_end_of_run(await process.call(call), job.branches + job.deliveries)
         except TryUnsettled:
@@ -320,7 +321,9 @@ class Simulation:
         self.may_cancel(xid)
         try:
             process = self.process()
-            decided = await process.call(process.coordinator.decision(xid, cancel_if_unknown=True))
+            decided = await process.call(
+                process.coordinator.initiators.decision(xid, cancel_if_unknown=True)
+            )
         except (CoordinatorCrashed, CoordinatorError):
             return
         self.oracle.on_decision_status(xid, decided)
@@ -336,7 +339,9 @@ class Simulation:
                 self.note(f"no decision status of {xid}: {type(error).__name__}")
 
     async def _check_decision_status(self, xid: str, process: Process) -> DecisionStatus:
-        status = await process.call(process.coordinator.decision(xid, cancel_if_unknown=False))
+        status = await process.call(
+            process.coordinator.initiators.decision(xid, cancel_if_unknown=False)
+        )
         self.oracle.on_decision_status(xid, status)
         return status
 
@@ -392,7 +397,7 @@ class Simulation:
                 try:
                     process = self.process()
                     act = ResumeCommand(actor="ops", reason="faults ended")
-                    await process.call(process.coordinator.run_operator_command(tx.xid, act))
+                    await process.call(process.coordinator.operators.run_command(tx.xid, act))
                 except (CoordinatorCrashed, CoordinatorError) as error:
                     self.note(f"operator: {type(error).__name__}")
 
@@ -458,7 +463,7 @@ class Simulation:
             most = SETTINGS.max_active_transactions + len(self.jobs)
             self.oracle.check(in_memory <= most, "I8", f"{in_memory} transactions in memory")
             for site in SITES:
-                status = coordinator.queue_status(site)
+                status = coordinator.operators.queue_status(site)
                 fits = status.in_flight <= SETTINGS.participant_concurrency
                 self.oracle.check(fits, "I8", f"{status.in_flight} calls in flight to {site}")
                 fits = status.queued <= SETTINGS.participant_queue_max

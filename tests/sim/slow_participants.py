@@ -176,7 +176,7 @@ class Slowdown:
         until = self.rng.choice((WaitUntil.DECIDED, WaitUntil.SETTLED))
         while True:
             try:
-                await coordinator.execute(spec, branches, until)
+                await coordinator.initiators.execute(spec, branches, until)
                 return
             except CoordinatorError:
                 await asyncio.sleep(1)

@@ -11,7 +11,7 @@ from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.core.events import CancelDeliveryRequested
 from trypact_coordinator.core.topics import expansion_of
 from trypact_coordinator.core.transaction import BranchSpec, Operation
-from trypact_coordinator.runtime import coordinator
+from trypact_coordinator.runtime.api import initiators
 
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.oracle import OracleFailed
@@ -41,7 +41,9 @@ class Cancelling(Simulation):
             await asyncio.sleep(self._delays.uniform(0, 2 * branch.delay_ms) / 1_000)
             try:
                 process = self.process()
-                answer = await process.call(process.coordinator.cancel_delivery(xid, branch.id))
+                answer = await process.call(
+                    process.coordinator.initiators.cancel_delivery(xid, branch.id)
+                )
             except (CoordinatorCrashed, CoordinatorError):
                 continue
             was_cancelled = self.answers.setdefault((xid, branch.id), answer)
@@ -86,6 +88,6 @@ def test_cancelled_delivery_never_takes_effect(kind: type[Cancelling], count: in
 
 def test_simulator_detects_cancellation_without_an_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(step._HANDLERS, CancelDeliveryRequested, lambda *_: None)
-    monkeypatch.setattr(coordinator, "is_never_sent", lambda *_: True)
+    monkeypatch.setattr(initiators, "is_never_sent", lambda *_: True)
     with pytest.raises(OracleFailed, match=r"cancelled: .* was delivered"):
         run_seeds(Cancelling, 20)

@@ -81,7 +81,7 @@ async def order_during_outage(loop: VirtualLoop, dead_receiver: EndpointHandler)
             await process.coordinator.registry.renew("stock", "1")
             spec = Spec(f"order-{len(xids)}", "order", 60_000, b"content")
             xids.append(spec.xid)
-            tx = await process.coordinator.execute(spec, ORDER, WaitUntil.SETTLED)
+            tx = await process.coordinator.initiators.execute(spec, ORDER, WaitUntil.SETTLED)
             assert tx.decision is Decision.CONFIRM
             await asyncio.sleep(0.05)
         return process
@@ -100,7 +100,7 @@ async def order_during_outage(loop: VirtualLoop, dead_receiver: EndpointHandler)
     await coordinator.registry.register(POINTS)
     await asyncio.sleep(15)
     assert received == set(xids)
-    assert not (await coordinator.backlog()).open
+    assert not (await coordinator.operators.backlog()).open
 
 
 @pytest.mark.parametrize("dead_receiver", [refuses_connections, never_answers])

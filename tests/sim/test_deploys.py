@@ -25,11 +25,11 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.ports import Instance
-from trypact_coordinator.runtime.admission.starter import NOT_REGISTERED
 from trypact_coordinator.runtime.clock import JournalClock
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.ids import Uuid7
+from trypact_coordinator.runtime.participants.registry_exchange import NOT_REGISTERED
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.explanation import explain
@@ -124,7 +124,7 @@ class Site:
                 await asyncio.sleep(5)
 
         self._endpoints[name] = answer
-        await coordinator.register(instance)
+        await coordinator.registration.register(instance)
         self._heartbeats[name] = asyncio.create_task(send_heartbeats())
         await asyncio.sleep(3)
 
@@ -140,7 +140,9 @@ class Site:
     async def order(self, branch: BranchSpec) -> Order:
         xid, coordinator = f"x-{next(self._numbers)}", self._random.choice(self.coordinators)
         try:
-            await coordinator.execute(Spec(xid, "order", 60_000, b"1"), (branch,), WaitUntil.BEGUN)
+            await coordinator.initiators.execute(
+                Spec(xid, "order", 60_000, b"1"), (branch,), WaitUntil.BEGUN
+            )
         except NOT_REGISTERED:
             self.orders.append(Order(xid, branch, is_accepted=False))
         else:
@@ -150,8 +152,8 @@ class Site:
     async def get(self, xid: str) -> Transaction:
         for coordinator in self.coordinators[1:]:
             with contextlib.suppress(HeldElsewhere):
-                return await coordinator.get(xid)
-        return await self.coordinators[0].get(xid)
+                return await coordinator.initiators.get(xid)
+        return await self.coordinators[0].initiators.get(xid)
 
     async def load(self) -> None:
         """Start 20 transactions a second, with the branches of both releases."""
@@ -252,7 +254,7 @@ def test_deploy_loses_no_transaction_and_no_message(
                 assert "no live instance serves bank." in text
                 waiting.append((xid, branch))
         for each in site.coordinators:
-            assert each.queue_status("bank").breaker is CircuitState.CLOSED
+            assert each.operators.queue_status("bank").breaker is CircuitState.CLOSED
 
         await site.start("new-9" if release == "old" else "old-9")
         await asyncio.sleep(3)

@@ -118,17 +118,17 @@ def test_unrecorded_try_is_cancelled_after_eviction():
     async def scene(setup: Setup) -> None:
         coordinator = setup.coordinator
         setup.answers[Operation.TRY, "a"] = Pending()
-        await coordinator.begin(INTERACTIVE)
+        await coordinator.initiators.begin(INTERACTIVE)
         tries = []
         for branch in (tcc("a"), tcc("b", "a")):
-            call = coordinator.try_branch("x", INTERACTIVE, branch)
+            call = coordinator.initiators.try_branch("x", INTERACTIVE, branch)
             tries.append(asyncio.ensure_future(call))
             await asyncio.sleep(0.1)
-        await coordinator.report("x", "a", Operation.TRY, Ok(b"late"))
+        await coordinator.initiators.report("x", "a", Operation.TRY, Ok(b"late"))
         for tried in await asyncio.gather(*tries):
             assert tried.state is BranchState.TRIED
         coordinator._driver._drop(coordinator._driver._transactions["x"])
-        tx = await coordinator.rollback("x", "changed my mind", (), WaitUntil.SETTLED)
+        tx = await coordinator.initiators.rollback("x", "changed my mind", (), WaitUntil.SETTLED)
         assert tx.state is State.CANCELLED
         assert (Operation.CANCEL, "a") in setup.calls
         assert (Operation.CANCEL, "b") in setup.calls
@@ -139,11 +139,11 @@ def test_unrecorded_try_is_cancelled_after_eviction():
 def test_repeated_registration_loads_the_transaction():
     async def scene(setup: Setup) -> None:
         coordinator = setup.coordinator
-        await coordinator.begin(INTERACTIVE)
+        await coordinator.initiators.begin(INTERACTIVE)
         for branch in (tcc("a"), tcc("b", "a")):
-            await coordinator.try_branch("x", INTERACTIVE, branch)
+            await coordinator.initiators.try_branch("x", INTERACTIVE, branch)
         coordinator._driver._drop(coordinator._driver._transactions["x"])
-        repeated = await coordinator.try_branch("x", INTERACTIVE, tcc("b", "a"))
+        repeated = await coordinator.initiators.try_branch("x", INTERACTIVE, tcc("b", "a"))
         assert repeated.state is BranchState.TRIED
 
     run_scenario(scene)
@@ -169,12 +169,12 @@ def test_reservation_end_cancels_a_transaction_without_initiator():
         spec = replace(INTERACTIVE, timeout_ms=day_ms, fingerprint=fingerprint("order", day_ms, ()))
         ends_at = setup.coordinator.clock.now() + 30 * minutes_us
         setup.answers[Operation.TRY, "a"] = Ok(b"seat 17", ends_at)
-        await setup.coordinator.try_branch("x", spec, tcc("a"))
+        await setup.coordinator.initiators.try_branch("x", spec, tcc("a"))
         await asyncio.sleep(60)
         await setup.restart()
         await asyncio.sleep(28 * 60)
         assert (Operation.CANCEL, "a") not in setup.calls
-        tx = await setup.coordinator.wait("x", WaitUntil.SETTLED)
+        tx = await setup.coordinator.initiators.wait("x", WaitUntil.SETTLED)
         assert tx.state is State.CANCELLED
         late_us = setup.coordinator.clock.now() - ends_at
         assert 0 <= late_us < minutes_us
@@ -190,7 +190,7 @@ def test_delayed_message_is_delivered_after_restarts():
         close = BranchSpec("close", Kind.MESSAGE, "shop.do", delay_ms=30 * 60_000)
         branches = (tcc("a"), close)
         spec = Spec("y", "order", 1000, fingerprint("order", 1000, branches))
-        await setup.coordinator.execute(spec, branches, WaitUntil.SETTLED)
+        await setup.coordinator.initiators.execute(spec, branches, WaitUntil.SETTLED)
         decided_at = setup.coordinator.clock.now()
         for _ in range(3):
             await asyncio.sleep(9 * 60)
@@ -214,7 +214,7 @@ def test_delayed_delivery_is_not_kept_in_memory():
         notice = BranchSpec("n", Kind.NOTICE, "shop.do", delay_ms=3_600_000)
         branches = (tcc("a"), notice)
         spec = Spec("y", "order", 1000, fingerprint("order", 1000, branches))
-        tx = await setup.coordinator.execute(spec, branches, WaitUntil.SETTLED)
+        tx = await setup.coordinator.initiators.execute(spec, branches, WaitUntil.SETTLED)
         assert tx.state is State.CONFIRMED
         await asyncio.sleep(1)
         assert "y" not in setup.coordinator._driver
@@ -231,7 +231,7 @@ async def fail_confirms(setup: Setup) -> None:
     async def execute(xid: str, branch_id: str, until: WaitUntil) -> Transaction:
         branches = (tcc(branch_id),)
         spec = Spec(xid, "order", 60_000, fingerprint("order", 60_000, branches))
-        return await setup.coordinator.execute(spec, branches, until)
+        return await setup.coordinator.initiators.execute(spec, branches, until)
 
     for number in range(5):
         await execute(f"bad{number}", "bad", WaitUntil.DECIDED)
@@ -264,13 +264,15 @@ async def keep_confirm_pending(setup: Setup) -> None:
     setup.answers[Operation.CONFIRM, "a"] = Pending()
     branches = (tcc("a"),)
     spec = Spec("y", "order", 1000, fingerprint("order", 1000, branches))
-    await setup.coordinator.execute(spec, branches, WaitUntil.DECIDED)
+    await setup.coordinator.initiators.execute(spec, branches, WaitUntil.DECIDED)
     await asyncio.sleep(3_600)
     assert setup.calls.count((Operation.CONFIRM, "a")) <= 20, "the Confirm was called too often"
     timeline = setup.store.transactions["y"][0].timeline
     assert len([entry for entry in timeline if entry.answer is AnswerKind.PENDING]) == 1
-    await setup.coordinator.report("y", "a", Operation.CONFIRM, Ok())
-    assert (await setup.coordinator.wait("y", WaitUntil.SETTLED)).state is State.CONFIRMED
+    await setup.coordinator.initiators.report("y", "a", Operation.CONFIRM, Ok())
+    assert (
+        await setup.coordinator.initiators.wait("y", WaitUntil.SETTLED)
+    ).state is State.CONFIRMED
 
 
 @pytest.mark.long
@@ -302,7 +304,7 @@ def test_new_transaction_is_confirmed_when_the_clock_has_stepped(step_us: int, i
         branches = (replace(tcc("a"), attempts_max=1), tcc("b", "a"))
         for xid in ("first", "second"):
             spec = Spec(xid, "order", 60_000, fingerprint("order", 60_000, branches))
-            tx = await coordinator.execute(spec, branches, WaitUntil.SETTLED)
+            tx = await coordinator.initiators.execute(spec, branches, WaitUntil.SETTLED)
             assert tx.state is State.CONFIRMED, cancel_reason(tx)
 
     run_scenario(scene, heartbeat_timeout_ms=15_000)
@@ -346,7 +348,7 @@ def test_coordinators_agree_when_one_has_missed_a_short_step_of_the_clock():
         await second.start("second")
         await asyncio.sleep(0.1)
         setup.clock_offset_us += HOUR_US
-        await first.begin(INTERACTIVE)
+        await first.initiators.begin(INTERACTIVE)
         setup.clock_offset_us -= HOUR_US
         await asyncio.sleep(2)
         assert first.clock.now() > setup.store.now_us() + HOUR_US / 2
@@ -359,10 +361,10 @@ def test_coordinators_agree_when_one_has_missed_a_short_step_of_the_clock():
 def test_transaction_keeps_its_timeout_when_the_clock_steps_before_its_first_try():
     async def scene(setup: Setup) -> None:
         report_positions(setup.coordinator)
-        await setup.coordinator.begin(INTERACTIVE)
+        await setup.coordinator.initiators.begin(INTERACTIVE)
         began_us = setup.loop.now_us
         setup.clock_offset_us += HOUR_US
-        tx = await setup.coordinator.wait("x", WaitUntil.SETTLED)
+        tx = await setup.coordinator.initiators.wait("x", WaitUntil.SETTLED)
         assert setup.loop.now_us - began_us == pytest.approx(60_000_000, abs=1_000_000)
         assert cancel_reason(tx) == "the deadline passed"
 
@@ -377,9 +379,9 @@ def test_cancel_names_the_clock_when_its_step_skips_the_deadline():
         report_positions(coordinator)
         ends_at = coordinator.clock.now() + 120_000_000
         setup.answers[Operation.TRY, "a"] = Ok(b"", expires_at_us=ends_at)
-        await coordinator.try_branch("x", INTERACTIVE, tcc("a"))
+        await coordinator.initiators.try_branch("x", INTERACTIVE, tcc("a"))
         setup.clock_offset_us += HOUR_US
-        tx = await coordinator.wait("x", WaitUntil.SETTLED)
+        tx = await coordinator.initiators.wait("x", WaitUntil.SETTLED)
         assert cancel_reason(tx) == "the journal's clock was set forward beyond the deadline"
 
     run_scenario(scene)
@@ -396,10 +398,10 @@ def test_pivot_is_retried_beside_failing_confirms_when_memory_is_scarce():
         # Waiting requests keep the transactions in memory.
         for xid, branch in (("x", tcc("a")), ("y", tcc("a")), ("z", pivot)):
             spec = Spec(xid, "order", 60_000, fingerprint("order", 60_000, (branch,)))
-            request = coordinator.execute(spec, (branch,), WaitUntil.SETTLED)
+            request = coordinator.initiators.execute(spec, (branch,), WaitUntil.SETTLED)
             requests.append(asyncio.ensure_future(request))
         await asyncio.sleep(1)
-        assert coordinator.queue_status("shop").breaker is CircuitState.OPEN
+        assert coordinator.operators.queue_status("shop").breaker is CircuitState.OPEN
         for _ in range(10):
             setup.calls.clear()
             await asyncio.sleep(3)

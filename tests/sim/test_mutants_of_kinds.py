@@ -23,7 +23,7 @@ from trypact_coordinator.core.transaction import (
     Role,
     Transaction,
 )
-from trypact_coordinator.runtime import coordinator
+from trypact_coordinator.runtime.api import initiators
 from trypact_coordinator.runtime.transactions.wait_conditions import DecisionStatus, decision_status
 
 from tests.sim.mutants import assert_detected, patch_recovery
@@ -251,17 +251,17 @@ def test_simulator_detects_closed_reported_before_deliveries(monkeypatch: pytest
     def hasty(tx: Transaction, flushed: Transaction | None) -> DecisionStatus:
         return decision_status(tx, flushed)._replace(closed=decision_status(tx, flushed).settled)
 
-    monkeypatch.setattr(coordinator, "decision_status", hasty)
+    monkeypatch.setattr(initiators, "decision_status", hasty)
     assert_detected("closed: .* reported closed, but")
 
 
 def test_simulator_detects_settled_reported_before_it_is_durable(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(coordinator, "decision_status", lambda tx, flushed: decision_status(tx, tx))
+    monkeypatch.setattr(initiators, "decision_status", lambda tx, flushed: decision_status(tx, tx))
     assert_detected("closed: .* reported settled before")
 
 
 def test_simulator_detects_closed_never_reported(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(
-        coordinator, "decision_status", lambda tx, flushed: DecisionStatus(tx.decision)
+        initiators, "decision_status", lambda tx, flushed: DecisionStatus(tx.decision)
     )
     assert_detected("closed: .* not reported closed")

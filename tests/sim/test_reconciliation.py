@@ -107,21 +107,25 @@ class Site:
         return self.errors.get(name) or FencePage(rows, self.store.now_us())
 
     async def execute(self, xid: str) -> None:
-        await self.coordinator.execute(Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.SETTLED)
+        await self.coordinator.initiators.execute(
+            Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.SETTLED
+        )
         await self.coordinator.writer.flush()
 
     async def lose_decision(self, **rows: FenceStatus) -> Transaction:
         """Restart after a loss, with the undecided transaction "x" and these fence rows."""
-        await self.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+        await self.coordinator.initiators.begin(Spec("x", "n", 60_000, b"1", interactive=True))
         for branch in BRANCHES:
-            await self.coordinator.try_branch("x", None, branch)
+            await self.coordinator.initiators.try_branch("x", None, branch)
         return await self.lose(rows)
 
     async def lose_answer_of_pivot(self, **rows: FenceStatus) -> Transaction:
         """Restart after a loss, with a transaction "x" whose pivot "b" was sent."""
         self.answers["b"] = Unknown("connection reset", Failure.UNREACHABLE)
         branches = (BRANCHES[0], replace(BRANCHES[1], pivot=True, after=("a",)))
-        await self.coordinator.execute(Spec("x", "n", 60_000, b"1"), branches, WaitUntil.BEGUN)
+        await self.coordinator.initiators.execute(
+            Spec("x", "n", 60_000, b"1"), branches, WaitUntil.BEGUN
+        )
         assert (await self.after(1)).pivot_sent
         return await self.lose(rows)
 
@@ -135,7 +139,7 @@ class Site:
 
     async def after(self, seconds: float) -> Transaction:
         await asyncio.sleep(seconds)
-        return await self.coordinator.get("x")
+        return await self.coordinator.initiators.get("x")
 
 
 def on_virtual_time(test: Callable[[Site], Awaitable[None]]) -> Callable[[], None]:
@@ -195,11 +199,13 @@ async def test_operator_confirms_without_the_fence_of_a_participant(site: Site) 
     """A rollback of the initiator waits meanwhile, because a Confirm may be lost."""
     site.errors["b"] = Unknown("no Inspect", Failure.NO_HANDLER)
     await site.lose_decision(a=F.TRIED)
-    rollback = asyncio.create_task(site.coordinator.rollback("x", "", (), WaitUntil.DECIDED))
+    rollback = asyncio.create_task(
+        site.coordinator.initiators.rollback("x", "", (), WaitUntil.DECIDED)
+    )
     await site.after(600)
 
     confirm = DecideCommand("ada", "b has booked it", Decision.CONFIRM, ("a", "b"))
-    tx = await site.coordinator.run_operator_command("x", confirm)
+    tx = await site.coordinator.operators.run_command("x", confirm)
 
     assert (tx.settled, tx.stuck) == (True, False)
     with pytest.raises(AlreadyConfirmed):
@@ -223,11 +229,11 @@ async def test_contradiction_stays_stuck_after_the_decision_of_an_operator(site:
     assert "and CANCELLED at a; b is TRYING in the journal and CONFIRMED at b" in stuck_reason(tx)
 
     confirm = DecideCommand("ada", "the buyer has paid", Decision.CONFIRM, ("a", "b"))
-    tx = await site.coordinator.run_operator_command("x", confirm)
+    tx = await site.coordinator.operators.run_command("x", confirm)
 
     assert stuck_reason(tx).endswith(": a is CONFIRMED in the journal and CANCELLED at a")
     skip = SkipCommand("ada", "booked by hand", "a")
-    assert not (await site.coordinator.run_operator_command("x", skip)).stuck
+    assert not (await site.coordinator.operators.run_command("x", skip)).stuck
 
 
 @on_virtual_time
@@ -252,7 +258,7 @@ async def test_branch_that_a_cancelled_transaction_lacks_becomes_stuck(site: Sit
 async def test_decision_on_a_lost_transaction_must_agree_with_its_fences(site: Site) -> None:
     site.rows |= {("x", "a"): F.CANCELLED, ("x", "b"): F.TRIED}
     await site.coordinator.reconciler.repairer.resolve("x", [("a", "a"), ("b", "b")], AUDIT)
-    run = site.coordinator.run_operator_command
+    run = site.coordinator.operators.run_command
     # The last known status of a fence counts while it cannot be read.
     site.errors["a"] = Unknown("connection refused", Failure.UNREACHABLE)
 
@@ -281,7 +287,7 @@ async def test_lost_message_of_a_cancelled_transaction_becomes_stuck(site: Site)
     """The lost Commit had added the message, which is the credit for a debit."""
     site.messages.add("b2")
     await site.lose_decision(a=F.TRIED, b=F.TRIED, b2=F.DELIVERED)
-    await site.coordinator.run_operator_command("x", DecideCommand("ada", "?", Decision.CANCEL))
+    await site.coordinator.operators.run_command("x", DecideCommand("ada", "?", Decision.CANCEL))
     reconciler = site.coordinator.reconciler
 
     (found,) = (await reconciler.comparer.from_fence("b", T0 - 1, "")).differences
@@ -305,7 +311,7 @@ async def test_lost_transaction_gains_the_branch_of_a_later_comparison(site: Sit
     assert (known.kind, found.kind) == (DifferenceKind.CONTRADICTION, DifferenceKind.LOST_BRANCH)
     confirm = DecideCommand("ada", "by hand", Decision.CONFIRM, ("a", "b"))
     with pytest.raises(AlreadyCancelled):
-        await site.coordinator.run_operator_command("x", confirm)
+        await site.coordinator.operators.run_command("x", confirm)
 
 
 @on_virtual_time
@@ -318,14 +324,16 @@ async def test_decision_in_doubt_reads_the_fences_that_answer(site: Site) -> Non
 
     with pytest.raises(AlreadyCancelled):
         async with asyncio.timeout(4.5):
-            await site.coordinator.run_operator_command("x", confirm)
+            await site.coordinator.operators.run_command("x", confirm)
 
 
 @on_virtual_time
 async def test_advice_to_confirm_names_the_steps_after_a_pivot(site: Site) -> None:
     site.answers["a"] = site.errors["a"] = Unknown("connection reset", Failure.UNREACHABLE)
     branches = (replace(BRANCHES[0], pivot=True), replace(BRANCHES[1], after=("a",)))
-    await site.coordinator.execute(Spec("x", "n", 60_000, b"1"), branches, WaitUntil.BEGUN)
+    await site.coordinator.initiators.execute(
+        Spec("x", "n", 60_000, b"1"), branches, WaitUntil.BEGUN
+    )
 
     assert "`trypact tx confirm x a b --reason ...`" in explain(await site.lose({}), T0)
 
@@ -333,7 +341,9 @@ async def test_advice_to_confirm_names_the_steps_after_a_pivot(site: Site) -> No
 async def stick_message(site: Site) -> None:
     site.answers["b"] = Refused("the account is closed")
     message = BranchSpec("b", Kind.MESSAGE, "b.do")
-    await site.coordinator.execute(Spec("x", "n", 60_000, b"1"), (message,), WaitUntil.SETTLED)
+    await site.coordinator.initiators.execute(
+        Spec("x", "n", 60_000, b"1"), (message,), WaitUntil.SETTLED
+    )
     assert (await site.after(10)).stuck
     site.answers.clear()
 
@@ -342,16 +352,16 @@ async def stick_message(site: Site) -> None:
 async def test_stuck_call_waits_for_an_operator_when_its_skip_may_be_lost(site: Site) -> None:
     await stick_message(site)
     backup = dict(site.store.transactions)
-    await site.coordinator.run_operator_command("x", SkipCommand("ada", "paid by hand", "b"))
+    await site.coordinator.operators.run_command("x", SkipCommand("ada", "paid by hand", "b"))
     site.store.transactions = backup
 
     await site.lose({})
-    await site.coordinator.run_operator_command("x", Reconnected("coordinator", "b is back", "b"))
+    await site.coordinator.operators.run_command("x", Reconnected("coordinator", "b is back", "b"))
     tx = await site.after(3_600)
 
     assert (tx.paused, tx.stuck, site.calls) == (True, True, [])
     assert "by hand, set the status of the fence row to DELIVERED" in explain(tx, T0)
-    await site.coordinator.run_operator_command("x", ResumeCommand("ada", "it was not paid"))
+    await site.coordinator.operators.run_command("x", ResumeCommand("ada", "it was not paid"))
     assert ((await site.after(1)).stuck, site.calls) == (False, ["DELIVER b"])
 
 
@@ -361,15 +371,15 @@ async def test_pause_after_a_loss_shows_at_once_and_outlasts_a_retry(site: Site)
 
     await site.lose({})
 
-    assert (await site.coordinator.find(Query(paused=True), "", 1)).transactions
-    tx = await site.coordinator.run_operator_command("x", RetryCommand("ada", "b works again"))
+    assert (await site.coordinator.operators.find(Query(paused=True), "", 1)).transactions
+    tx = await site.coordinator.operators.run_command("x", RetryCommand("ada", "b works again"))
     assert "What to do: check the data of b" in explain(tx, T0)
 
 
 @on_virtual_time
 async def test_advice_warns_of_a_lost_skip_when_an_operator_had_paused(site: Site) -> None:
     await stick_message(site)
-    await site.coordinator.run_operator_command("x", PauseCommand("ada", "to pay by hand"))
+    await site.coordinator.operators.run_command("x", PauseCommand("ada", "to pay by hand"))
 
     assert "What to do: check the data of b" in explain(await site.lose({}), T0)
 
@@ -391,9 +401,9 @@ async def test_replay_goes_only_to_an_instance_with_its_action(site: Site) -> No
 
 @on_virtual_time
 async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
-    await site.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
-    await site.coordinator.try_branch("x", None, BRANCHES[0])
-    await site.coordinator.run_operator_command("x", PauseCommand("ada", "to book by hand"))
+    await site.coordinator.initiators.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+    await site.coordinator.initiators.try_branch("x", None, BRANCHES[0])
+    await site.coordinator.operators.run_command("x", PauseCommand("ada", "to book by hand"))
 
     repaired = await site.coordinator.reconciler.repairer.replay("x", "a", Operation.TRY, AUDIT)
 
@@ -403,7 +413,7 @@ async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
 @on_virtual_time
 async def test_skipped_branch_is_listed_without_an_alert_or_a_replay(site: Site) -> None:
     await stick_message(site)
-    await site.coordinator.run_operator_command("x", SkipCommand("ada", "paid by hand", "b"))
+    await site.coordinator.operators.run_command("x", SkipCommand("ada", "paid by hand", "b"))
     comparer = site.coordinator.reconciler.comparer
 
     (found,) = (await comparer.from_journal(Query(), "", ())).differences
@@ -416,8 +426,8 @@ async def test_skipped_branch_is_listed_without_an_alert_or_a_replay(site: Site)
 
 @on_virtual_time
 async def test_refused_replay_cancels_an_undecided_transaction(site: Site) -> None:
-    await site.coordinator.begin(Spec("x", "n", 60_000, b"1", interactive=True))
-    await site.coordinator.try_branch("x", None, BRANCHES[0])
+    await site.coordinator.initiators.begin(Spec("x", "n", 60_000, b"1", interactive=True))
+    await site.coordinator.initiators.try_branch("x", None, BRANCHES[0])
     site.answers["a"] = Refused("too little")
 
     repaired = await site.coordinator.reconciler.repairer.replay("x", "a", Operation.TRY, AUDIT)
@@ -429,7 +439,9 @@ async def test_refused_replay_cancels_an_undecided_transaction(site: Site) -> No
 @on_virtual_time
 async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> None:
     message = BranchSpec("b", Kind.MESSAGE, "b.do")
-    await site.coordinator.execute(Spec("x", "n", 60_000, b"1"), (message,), WaitUntil.SETTLED)
+    await site.coordinator.initiators.execute(
+        Spec("x", "n", 60_000, b"1"), (message,), WaitUntil.SETTLED
+    )
     await site.after(1)
 
     async def replay(answer: Answer) -> Outcome:
@@ -444,7 +456,7 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
     # The operator may have applied it by hand already.
     assert await replay(Ok()) is Outcome.UNCHANGED
     skip = SkipCommand("ada", "booked by hand", "b")
-    assert not (await site.coordinator.run_operator_command("x", skip)).stuck
+    assert not (await site.coordinator.operators.run_command("x", skip)).stuck
 
 
 @on_virtual_time
@@ -462,7 +474,9 @@ async def test_lost_confirm_waits_for_the_result_of_a_try(site: Site) -> None:
     assert tx.doubt is Doubt.NOT_INSPECTED
     assert "does not return the result of its Try" in explain(tx, T0)
     with pytest.raises(AlreadyConfirmed, match="the fences show"):
-        await site.coordinator.run_operator_command("x", DecideCommand("ada", "?", Decision.CANCEL))
+        await site.coordinator.operators.run_command(
+            "x", DecideCommand("ada", "?", Decision.CANCEL)
+        )
 
     site.answers["b"] = Ok(b"receipt")
 
@@ -482,12 +496,14 @@ async def test_repeated_request_follows_the_fences_when_its_reservation_has_expi
     site.rows["half", "a"] = F.TRIED
 
     for xid in ("confirmed", "undecided", "half"):
-        await site.coordinator.execute(Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.BEGUN)
+        await site.coordinator.initiators.execute(
+            Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.BEGUN
+        )
     await site.after(15)
 
-    assert (await site.coordinator.get("confirmed")).decision is Decision.CONFIRM
-    assert (await site.coordinator.get("undecided")).doubt is Doubt.NO_EVIDENCE
-    assert (await site.coordinator.get("half")).decision is Decision.CANCEL
+    assert (await site.coordinator.initiators.get("confirmed")).decision is Decision.CONFIRM
+    assert (await site.coordinator.initiators.get("undecided")).doubt is Doubt.NO_EVIDENCE
+    assert (await site.coordinator.initiators.get("half")).decision is Decision.CANCEL
 
 
 @on_virtual_time
@@ -496,7 +512,7 @@ async def test_operator_cancels_in_doubt_when_the_pivot_has_no_inspect(site: Sit
     assert (await site.lose_answer_of_pivot(a=F.TRIED)).doubt is Doubt.NOT_INSPECTED
 
     cancel = DecideCommand("ada", "b has refused it", Decision.CANCEL)
-    await site.coordinator.run_operator_command("x", cancel)
+    await site.coordinator.operators.run_command("x", cancel)
 
     assert ((await site.after(15)).settled, site.calls) == (True, ["CANCEL a"])
 

@@ -66,7 +66,7 @@ class Process:
     async def register(self) -> None:
         row = replace(self.row, credential=self.credential, is_anonymous=self.token is None)
         entry = AuditEntry(0, self.credential.name, "register endpoint", detail=row.endpoint)
-        name, _ = await self.coordinator.register(row, entry)
+        name, _ = await self.coordinator.registration.register(row, entry)
         self.row = replace(self.row, instance=name)
         self.key = self.coordinator.registry.call_key("bank", name, self.credential)
 
@@ -153,7 +153,7 @@ class Scene:
 
     async def execute(self, coordinator: Coordinator, branch: BranchSpec = PAY) -> str:
         spec = Spec(f"x-{next(self._numbers)}", "order", 60_000, b"content")
-        return (await coordinator.execute(spec, (branch,), WaitUntil.DECIDED)).xid
+        return (await coordinator.initiators.execute(spec, (branch,), WaitUntil.DECIDED)).xid
 
     async def audit(self, command: str) -> list[str]:
         rows = await self.first.audit.find(AuditQuery(command=command), (END, 0, 0), 100)
@@ -256,7 +256,7 @@ def test_instance_ends_with_its_credential(
         more = [await scene.execute(scene.last) for _ in range(4)]
         await scene.watch(bank, 2.3)
         assert scene.calls["bank"].count(Operation.CONFIRM) == len(xids + more)
-        assert {(await scene.last.get(xid)).state for xid in xids} == {State.CONFIRMED}
+        assert {(await scene.last.initiators.get(xid)).state for xid in xids} == {State.CONFIRMED}
         assert scene.calls["thief"] == []
         assert thief.key not in (bank.key, "")
         assert await scene.stored() == ["bank one"]
@@ -277,7 +277,7 @@ def test_calls_in_flight_end_when_their_instance_is_replaced() -> None:
         await asyncio.sleep(10)
 
         assert scene.calls["bank"] == [Operation.CONFIRM]
-        assert (await scene.last.get(xid)).state is State.CONFIRMED
+        assert (await scene.last.initiators.get(xid)).state is State.CONFIRMED
 
     run(scenario)
 
@@ -470,16 +470,16 @@ def test_operator_removes_one_instance_and_only_new_endpoints_are_audited() -> N
             (await scene.start(row, token)).crash()
         entry = AuditEntry(0, "ada", "remove instance", "bank", detail="thief")
 
-        await scene.last.remove_instance("bank", "thief", entry)
+        await scene.last.registration.remove_instance("bank", "thief", entry)
         await asyncio.sleep(2.7)
 
         assert scene.sent_keys("thief") == [set(), set()]
         assert await scene.audit("register endpoint") == ["bank", "thief"]
         assert await scene.audit("remove instance") == ["thief"]
         with pytest.raises(UnknownParticipant, match="registered: one, two"):
-            await scene.first.remove_instance("bank", "thief")
-        await scene.first.remove_instance("bank", "two")
+            await scene.first.registration.remove_instance("bank", "thief")
+        await scene.first.registration.remove_instance("bank", "two")
         with pytest.raises(ParticipantInUse, match="would miss the messages of paid"):
-            await scene.first.remove_instance("bank", "one")
+            await scene.first.registration.remove_instance("bank", "one")
 
     run(scenario)

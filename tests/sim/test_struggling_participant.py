@@ -70,7 +70,9 @@ async def register(coordinator: Coordinator, name: str) -> None:
 async def execute(
     coordinator: Coordinator, xid: str, *branches: BranchSpec, until: WaitUntil = WaitUntil.DECIDED
 ) -> Transaction:
-    return await coordinator.execute(Spec(xid, "order", 60_000, b"content"), branches, until)
+    return await coordinator.initiators.execute(
+        Spec(xid, "order", 60_000, b"content"), branches, until
+    )
 
 
 @pytest.mark.parametrize("postponed", [BOOK, NOTE], ids=["confirm", "deliver"])
@@ -90,7 +92,7 @@ def test_reconnect_ends_back_off_but_no_requested_delay(
     async def scenario(coordinator: Coordinator) -> None:
         await execute(coordinator, "x", postponed, failing)
         await asyncio.sleep(30)
-        assert (await coordinator.get("x")).stuck
+        assert (await coordinator.initiators.get("x")).stuck
         failures = calls["failing"]
 
         await register(coordinator, reconnecting)

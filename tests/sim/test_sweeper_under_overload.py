@@ -71,7 +71,7 @@ class Shop:
 
         async def execute() -> bool:
             try:
-                await self.coordinator.execute(spec, branches, WaitUntil.SETTLED)
+                await self.coordinator.initiators.execute(spec, branches, WaitUntil.SETTLED)
             except Overloaded:
                 return False
             return True

@@ -1,9 +1,9 @@
 """Executes the core's step results; `coordinator` connects the components.
 
-`admission` starts or rejects new transactions, and `driver` steps the transactions in memory. Their
-records go to the journal through `group_commit`, and their calls to participants through
-`dispatch`. `sweeper` loads the transactions that are due, and `cluster` shares the journal with
-other coordinators.
+`api` receives the requests, `admission` starts or rejects new transactions, and `transactions`
+steps them and writes their records. Their calls go through `dispatch` to the instances that are
+registered in `participants`. `cluster` shares the journal with other coordinators, and `jobs` runs
+all periodic work.
 
 Everything runs in one event loop. Journals and transports are used through `ports` only.
 """

@@ -17,7 +17,7 @@ from trypact_coordinator.core.scopes import ADMIN, VIEWER, Rights
 from trypact_coordinator.core.validation import check_size
 from trypact_coordinator.ports import HTTP_INSTANCE, Credential, Instance
 from trypact_coordinator.runtime.coordinator import Coordinator
-from trypact_coordinator.runtime.participants.registry import ParticipantView
+from trypact_coordinator.runtime.participants.view import ParticipantView
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.access import SOCKET_ACTOR, current_caller
 from trypact_coordinator.server.audit_entry import UNAUTHENTICATED, audit_entry
@@ -87,7 +87,9 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         )
         conceals = not caller.sees_causes
         async with self._limited():
-            name, warning = await self._coordinator.register(instance, entry, conceals=conceals)
+            name, warning = await self._coordinator.registration.register(
+                instance, entry, conceals=conceals
+            )
         request.instance = name
         return registry_pb2.RegisterResponse(
             heartbeat_interval_ms=self._registry.heartbeat_interval_ms,
@@ -166,9 +168,9 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         if is_anonymous:
             entry = replace(entry, actor=UNAUTHENTICATED)
         async with self._limited():
-            secret, warning = await self._coordinator.register_url(instance, entry)
+            secret, warning = await self._coordinator.registration.register_url(instance, entry)
         # Otherwise a message that the caller publishes next could miss the new subscriber.
-        await self._coordinator.wait_for_other_coordinators()
+        await self._coordinator.registration.wait_for_other_coordinators()
         warning = "; ".join(filter(None, (warning, _end_of(instance))))
         return registry_pb2.AddParticipantResponse(secret=secret, warning=warning)
 
@@ -182,7 +184,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
             secret = await self._registry.rotate_secret(
                 name, request.secret, request.overlap_ms, _owner_of_url(), entry
             )
-        await self._coordinator.wait_for_other_coordinators()
+        await self._coordinator.registration.wait_for_other_coordinators()
         return registry_pb2.RotateSecretResponse(secret=secret)
 
     async def ListParticipants(
@@ -201,7 +203,7 @@ class RegistryService(registry_pb2_grpc.RegistryServiceServicer):
         )
 
     def _participant(self, view: ParticipantView) -> registry_pb2.Participant:
-        queue = self._coordinator.queue_status(view.name)
+        queue = self._coordinator.operators.queue_status(view.name)
         return registry_pb2.Participant(
             name=view.name,
             actions=[

@@ -53,7 +53,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         # The testing kit calls this method directly, without a context.
         is_http = context is not None and OVER_HTTP in dict(context.invocation_metadata() or ())
         execution = wire.execution_of(request, default_timeout_ms, rights.name, is_http=is_http)
-        tx = await self._coordinator.execute(*execution, rights)
+        tx = await self._coordinator.initiators.execute(*execution, rights)
         return initiator_pb2.ExecuteResponse(outcome=wire.transaction_outcome(tx))
 
     async def ExecuteStream(
@@ -88,7 +88,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.BeginRequest, context: object
     ) -> initiator_pb2.BeginResponse:
         """Start an interactive transaction."""
-        tx = await self._coordinator.begin(self._interactive_spec(request.begin), _rights())
+        tx = await self._coordinator.initiators.begin(
+            self._interactive_spec(request.begin), _rights()
+        )
         return initiator_pb2.BeginResponse(
             outcome=wire.transaction_outcome(tx), secret=tx.spec.secret
         )
@@ -106,11 +108,13 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         call = wire.joined_call_of(request.call_id, request.secret) if request.call_id else None
         branch = wire.branch_spec(request.branch, "branch")
         deliveries = wire.branch_specs(request.deliveries, "deliveries")
-        tried = await self._coordinator.try_branch(xid, spec, branch, deliveries, _rights(), call)
+        tried = await self._coordinator.initiators.try_branch(
+            xid, spec, branch, deliveries, _rights(), call
+        )
         response = initiator_pb2.TransactionServiceTryResponse(branch=wire.branch_outcome(tried))
         if spec is not None:
             # The transaction may exist from an earlier run, with another secret than `spec`.
-            response.secret = (await self._coordinator.get(xid, _rights())).spec.secret
+            response.secret = (await self._coordinator.initiators.get(xid, _rights())).spec.secret
         return response
 
     async def EndCall(
@@ -119,9 +123,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         """Record that a joined service has added all branches of a call, or has failed."""
         xid, call = wire.xid_of(request.xid), wire.joined_call_of(request.call_id, request.secret)
         if request.failure:
-            await self._coordinator.fail_call(xid, call, request.failure, _rights())
+            await self._coordinator.initiators.fail_call(xid, call, request.failure, _rights())
         else:
-            await self._coordinator.end_call(
+            await self._coordinator.initiators.end_call(
                 xid, wire.ended_call_of(request), _rights(), call.secret
             )
         return initiator_pb2.EndCallResponse()
@@ -130,7 +134,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.CommitRequest, context: object
     ) -> initiator_pb2.CommitResponse:
         """Decide Confirm."""
-        tx = await self._coordinator.commit(
+        tx = await self._coordinator.initiators.commit(
             wire.xid_of(request.xid),
             wire.commit_of(request),
             wire.wait_until_of(request.wait_until),
@@ -142,7 +146,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         self, request: initiator_pb2.RollbackRequest, context: object
     ) -> initiator_pb2.RollbackResponse:
         """Decide Cancel."""
-        tx = await self._coordinator.rollback(
+        tx = await self._coordinator.initiators.rollback(
             wire.xid_of(request.xid),
             request.reason,
             wire.branch_specs(request.deliveries, "deliveries"),
@@ -156,7 +160,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
     ) -> initiator_pb2.CancelDeliveryResponse:
         """Cancel a delayed message or notice."""
         xid, branch_id = wire.xid_of(request.xid), wire.branch_id_of(request.branch_id)
-        cancelled = await self._coordinator.cancel_delivery(xid, branch_id, _rights())
+        cancelled = await self._coordinator.initiators.cancel_delivery(xid, branch_id, _rights())
         return initiator_pb2.CancelDeliveryResponse(cancelled=cancelled)
 
     async def Get(
@@ -165,7 +169,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         """Return the state of a transaction."""
         call = wire.joined_call_of(request.call_id, request.secret) if request.call_id else None
         rights = _rights()
-        tx = await self._coordinator.get(wire.xid_of(request.xid), rights, call)
+        tx = await self._coordinator.initiators.get(wire.xid_of(request.xid), rights, call)
         outcome = wire.transaction_outcome(tx)
         if call is not None and not rights.owns(tx):
             for branch in outcome.branches:
@@ -178,7 +182,9 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
     ) -> initiator_pb2.WaitResponse:
         """Return the state of a transaction when it is decided or settled."""
         xid = wire.xid_of(request.xid)
-        tx = await self._coordinator.wait(xid, wire.wait_until_of(request.wait_until), _rights())
+        tx = await self._coordinator.initiators.wait(
+            xid, wire.wait_until_of(request.wait_until), _rights()
+        )
         return initiator_pb2.WaitResponse(outcome=wire.transaction_outcome(tx))
 
     async def GetDecision(
@@ -187,7 +193,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         """Return the decision for an xid."""
         xid = wire.xid_of(request.xid)
         return _decision(
-            await self._coordinator.decision(xid, request.cancel_if_unknown, _rights())
+            await self._coordinator.initiators.decision(xid, request.cancel_if_unknown, _rights())
         )
 
     async def GetDecisions(
@@ -195,7 +201,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
     ) -> initiator_pb2.GetDecisionsResponse:
         """Return the decisions for many xids."""
         xids, began_until = list(request.xids), request.began_until_us or NEVER
-        statuses = await self._coordinator.decisions(xids, _rights(), began_until)
+        statuses = await self._coordinator.initiators.decisions(xids, _rights(), began_until)
         return initiator_pb2.GetDecisionsResponse(decisions=map(_decision, statuses))
 
     async def ReportBranch(
@@ -205,7 +211,7 @@ class TransactionService(initiator_pb2_grpc.TransactionServiceServicer):
         xid, branch_id = wire.xid_of(request.xid), wire.branch_id_of(request.branch_id)
         # How far this clock is ahead of the caller's.
         ahead_us = self._coordinator.clock.now() - request.now_us if request.now_us else 0
-        decision, accepted = await self._coordinator.report(
+        decision, accepted = await self._coordinator.initiators.report(
             xid,
             branch_id,
             wire.operation_of(request.operation),

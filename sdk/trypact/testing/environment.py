@@ -35,13 +35,7 @@ from trypact_coordinator.server.registry_service import RegistryService
 from trypact_coordinator.server.transaction_service import TransactionService
 
 from trypact import clock
-from trypact.client._rpc import (
-    RpcClient,
-    RpcFailure,
-    RpcSteps,
-    SendRequest,
-    failure_of,
-)
+from trypact.client._rpc import RpcClient, RpcFailure, RpcSteps, SendRequest, failure_of
 from trypact.client.async_client import Client
 from trypact.enums import Operation
 from trypact.errors import CoordinatorUnavailable, InvalidRequest
@@ -210,7 +204,7 @@ class Environment(Client):
                 )
                 try:
                     instance = wire.instance_of(request, process.coordinator.clock.now())
-                    await process.call(process.coordinator.register(instance))
+                    await process.call(process.coordinator.registration.register(instance))
                 except CoordinatorError as error:
                     raise InvalidRequest(f"participant {name} was rejected: {error}") from error
 

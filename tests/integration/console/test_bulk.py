@@ -41,7 +41,7 @@ async def make_stuck(harness: Harness, branch_id: str, error: str, *xids: str) -
 
 
 async def skipped(harness: Harness, *xids: str) -> list[str]:
-    found = [await harness.coordinator.get(xid) for xid in xids]
+    found = [await harness.coordinator.initiators.get(xid) for xid in xids]
     return [tx.xid for tx in found if tx.branches[0].state is BranchState.SKIPPED]
 
 
@@ -136,7 +136,7 @@ async def test_bulk_commands_change_selected_rows_that_allow_them(
         assert "Not included: 1 transaction whose" in text_of(preview)
         assert "Finished: 2 changed" in await result_of(browser, await send(browser, preview))
 
-    found = [await harness.coordinator.get(xid) for xid in ("a", "b", "unselected")]
+    found = [await harness.coordinator.initiators.get(xid) for xid in ("a", "b", "unselected")]
     assert [tx.decided for tx in found] == [True, True, False]
 
 
@@ -154,7 +154,7 @@ async def test_bulk_command_needs_a_valid_form_and_can_be_stopped(
     assert "Pause is running" in await browser.open("/")
     page = await result_of(browser, await send(browser, preview, stop="1"))
 
-    paused = sum([(await harness.coordinator.get(xid)).paused for xid in xids])
+    paused = sum([(await harness.coordinator.initiators.get(xid)).paused for xid in xids])
     assert f"Stopped: {paused} changed, 0 rejected, {60 - paused} remaining." in page
 
 
@@ -221,7 +221,7 @@ async def test_bulk_pause_includes_scheduled_transactions(
     await result_of(browser, await send(browser, preview.text))
 
     page = await browser.open("/transaction?xid=x")
-    assert (await harness.coordinator.get("x")).paused
+    assert (await harness.coordinator.initiators.get("x")).paused
     assert "Paused" in page
     assert "due now" not in page
 

@@ -194,7 +194,7 @@ async def test_shutdown_ends_waiting_requests_with_an_unknown_outcome(harness: H
     async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
         async with running(settings) as server:
             instance = wire.instance_of(registration(harness.participant.endpoint), 0)
-            await server.coordinator.register(instance)
+            await server.coordinator.registration.register(instance)
             request = asyncio.create_task(
                 http.put(f"{server.http_url}/v1/transactions/t", json=ORDER)
             )

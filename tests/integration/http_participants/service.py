@@ -151,7 +151,7 @@ class Deployment:
             async with asyncio.timeout(SECONDS_MAX):
                 while True:
                     with contextlib.suppress(UnknownTransaction):
-                        tx = await self.server.coordinator.get(xid)
+                        tx = await self.server.coordinator.initiators.get(xid)
                         if failed := [entry for entry in tx.timeline if entry.failure]:
                             return failed[0]
                     await last_for(0.01)

@@ -68,7 +68,9 @@ async def test_answers_decide_as_over_grpc(deployment: Deployment, service: Serv
     await until(lambda: not len(coordinator))
     assert service.operations("ok") == ["try", "confirm"]
     assert service.operations("later") == service.operations("pending") == ["try", "try", "confirm"]
-    first, second = [e for e in (await coordinator.get("later")).timeline if e.answer][:2]
+    first, second = [e for e in (await coordinator.initiators.get("later")).timeline if e.answer][
+        :2
+    ]
     assert first.answer is AnswerKind.RETRY
     assert second.at - first.at >= 1_000_000
 
@@ -143,7 +145,7 @@ async def test_response_that_is_no_answer_decides_nothing_and_is_not_shown(
         for xid, (respond, _) in NO_ANSWERS.items():
             service.script[xid, "try"] = [respond]
             await deployment.client.execute("pay", USE, xid=xid)
-            tx = await deployment.server.coordinator.get(xid)
+            tx = await deployment.server.coordinator.initiators.get(xid)
             found[xid] = tx.decision, [entry.failure for entry in tx.timeline if entry.failure]
             shown += repr(tx)
 
@@ -183,7 +185,7 @@ async def test_connection_is_reused_without_cookies_or_proxy_and_its_closing_fai
     await deployment.client.execute("pay", USE, xid="first")
     await deployment.client.execute("pay", USE, xid="second")
 
-    tx = await deployment.server.coordinator.get("second")
+    tx = await deployment.server.coordinator.initiators.get("second")
     assert [entry for entry in tx.timeline if entry.failure] == []
     assert len({call.port for call in service.calls}) < len(service.calls)
     assert not any("cookie" in call.headers for call in service.calls)
@@ -287,7 +289,7 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         await deployment.client.execute("pay", [trypact.message("limits.tell", {})], xid="x")
         coordinator = deployment.server.coordinator
         async with asyncio.timeout(30):
-            while not (await coordinator.get("x")).branches[0].stuck:
+            while not (await coordinator.initiators.get("x")).branches[0].stuck:
                 await last_for(0.01)
         assert (await deployment.json("participant list"))[0]["breaker"] == "OPEN"
         assert "no connection" in (await deployment.command("participant ping limits", code=1)).out
@@ -317,7 +319,7 @@ async def test_dispatcher_limits_the_calls_in_flight_to_a_url(
     service.script = {(xid, "try"): [held] for xid in xids}
     async with deployed(tmp_path, participant_concurrency=2, call_timeout_ms="50s") as deployment:
         await deployment.add(service.url)
-        status = deployment.server.coordinator.queue_status
+        status = deployment.server.coordinator.operators.queue_status
         executing = asyncio.gather(*(deployment.client.execute("pay", USE, xid=x) for x in xids))
 
         await until(lambda: (len(service.calls), status("limits").queued) == (2, 3))

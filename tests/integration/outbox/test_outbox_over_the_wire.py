@@ -50,7 +50,7 @@ async def test_branch_publisher_returns_sent_while_the_participant_is_away(
             assert isinstance((await publisher.publish([before]))[0], Sent)
         (away,) = await publisher.publish([after])
         skip = SkipCommand(actor="ann", reason="credited by hand", branch_id="message")
-        await coordinator.coordinator.run_operator_command(before.id, skip)
+        await coordinator.coordinator.operators.run_command(before.id, skip)
         (skipped,) = await publisher.publish([before])
     assert isinstance(away, Sent)
     assert away.reason.startswith("its branch is deliver")

@@ -44,7 +44,7 @@ async def observed(world: World, spans: Spans) -> AsyncIterator[trypact.Client]:
 
 async def trace_parent(world: World, xid: str) -> str:
     assert world.coordinator is not None
-    return (await world.coordinator.coordinator.get(xid)).spec.trace_parent
+    return (await world.coordinator.coordinator.initiators.get(xid)).spec.trace_parent
 
 
 def parent_of(span: ReadableSpan) -> str:

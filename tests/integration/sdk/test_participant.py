@@ -458,7 +458,7 @@ async def test_participant_on_all_addresses_registers_local_address_of_its_conne
         assert server.endpoint == f"127.0.0.1:{port}"
         assert server.instance == f"no-such-host.invalid:{port}"
         assert world.coordinator is not None
-        [ping] = await world.coordinator.coordinator.ping("inventory")
+        [ping] = await world.coordinator.coordinator.registration.ping("inventory")
         assert (ping.endpoint, ping.error) == (server.endpoint, None)
     assert not caplog.text
 

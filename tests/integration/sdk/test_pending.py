@@ -325,7 +325,7 @@ async def test_reported_expiry_is_independent_of_the_callers_clock(
 
         assert world.coordinator is not None
         coordinator = world.coordinator.coordinator
-        deadline_at = (await coordinator.get("17")).deadline_at
+        deadline_at = (await coordinator.initiators.get("17")).deadline_at
         assert (deadline_at - coordinator.clock.now()) / 1e6 == pytest.approx(300, abs=15)
         await client.report("17", "charge-2", "try", refused="enough")
         with pytest.raises(trypact.TransactionCancelled):

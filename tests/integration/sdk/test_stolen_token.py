@@ -23,13 +23,7 @@ from trypact_coordinator.server import wire
 from trypact_coordinator.settings import Settings
 
 from tests.integration.sdk.test_call_key import call
-from tests.integration.server.harness import (
-    SETTINGS,
-    Harness,
-    branch,
-    registration,
-    run_harness,
-)
+from tests.integration.server.harness import SETTINGS, Harness, branch, registration, run_harness
 from tests.integration.server.scripted_participant import hangs
 from tests.servers.process import free_address
 
@@ -145,7 +139,9 @@ async def test_revoked_instance_is_removed_from_the_journal(
         coordinator = server.coordinator
         token, _ = await coordinator.tokens.create("old", SCOPES, "test")
         instance = wire.instance_of(registration("127.0.0.1:1"), 0)
-        await coordinator.register(replace(instance, credential=Credential(token.id, token.name)))
+        await coordinator.registration.register(
+            replace(instance, credential=Credential(token.id, token.name))
+        )
 
         await coordinator.tokens.revoke("old")
         await coordinator.registry_exchange.next()

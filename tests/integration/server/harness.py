@@ -181,7 +181,9 @@ async def run_harness(
         try:
             if registers:
                 # With the administrator's rights, so that it remains when tokens become required.
-                await coordinator.register(wire.instance_of(registration(participant.endpoint), 0))
+                await coordinator.registration.register(
+                    wire.instance_of(registration(participant.endpoint), 0)
+                )
             yield harness
         finally:
             _running.remove(harness)

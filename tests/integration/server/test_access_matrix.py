@@ -297,10 +297,10 @@ class Cluster:
     async def state(self, cell: Cell, route: str) -> object:
         """Return everything that a denied request must not change."""
         coordinator = (self.other if "forwarded" in route else self.driving).coordinator
-        tx = await self.driving.coordinator.get(cell.xid)
+        tx = await self.driving.coordinator.initiators.get(cell.xid)
         return (
             (tx.state, tx.branches, tx.ended_calls, tx.paused),
-            await coordinator.decisions([cell.new, f"order-{cell.new}"]),
+            await coordinator.initiators.decisions([cell.new, f"order-{cell.new}"]),
             [(view.name, view.topics, view.live) for view in coordinator.registry.overview()],
             [(token.id, token.scopes, token.revoked_at) for token in coordinator.tokens.overview()],
         )

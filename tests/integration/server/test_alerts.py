@@ -79,7 +79,7 @@ async def test_cause_has_one_signed_notification_for_all_its_transactions(
     summary = "inventory refused Confirm: card 4711 has expired (one example; numbers may differ)"
     assert sent.json["summary"] == summary
     assert "trypact tx" in sent.json["explanation"]
-    (cause,) = await harness.coordinator.causes()
+    (cause,) = await harness.coordinator.operators.causes()
     assert (
         sent.json["url"] == f"https://console.example/transactions?view=stuck&q=cause%3D{cause.id}"
     )

@@ -115,8 +115,8 @@ async def endpoint_that_was_permitted_before(attacker: Attacker) -> None:
     [stored] = [i for i in await coordinator._journal.objects.all(Instance) if i.instance == "one"]
     await coordinator.registry.register(replace(stored, endpoint="169.254.169.254:80"))
     await attacker.execute()
-    [ping] = await coordinator.ping("sms")
-    [called] = (await coordinator.get("x")).branches
+    [ping] = await coordinator.registration.ping("sms")
+    [called] = (await coordinator.initiators.get("x")).branches
     assert ping.error
     assert ping.error.failure is called.failure is Failure.ENDPOINT_NOT_PERMITTED
 
@@ -166,7 +166,7 @@ async def stream_with_a_flood_of_answers(attacker: Attacker) -> None:
         server.on("b", "Try", says(flood))
         await attacker.register(server.endpoint)
         await attacker.execute()
-    why = (await attacker.harness.coordinator.get("x")).cancellation
+    why = (await attacker.harness.coordinator.initiators.get("x")).cancellation
     assert why
     assert "more answers than calls" in why.detail
 
@@ -176,7 +176,7 @@ async def retries_without_a_pause(attacker: Attacker) -> None:
         server.on("b", "Try", retries(1))
         await attacker.register(server.endpoint)
         await attacker.execute(attempts=limits.FAST_RETRIES_MAX + 9)
-    timeline = (await attacker.harness.coordinator.get("x")).timeline
+    timeline = (await attacker.harness.coordinator.initiators.get("x")).timeline
     times = [entry.at for entry in timeline if entry.answer is AnswerKind.RETRY]
     assert times[-1] - times[-2] >= 80_000
 
@@ -195,7 +195,7 @@ async def repeated_reports(attacker: Attacker) -> None:
         answer=transaction_pb2.Answer(refused=transaction_pb2.Answer.Refused(reason="again")),
     )
     await attacker.call("ReportBranch", report)
-    assert (await attacker.harness.coordinator.get("x")).branches[0].reason == "no"
+    assert (await attacker.harness.coordinator.initiators.get("x")).branches[0].reason == "no"
 
 
 async def endpoint_of_another_participant(attacker: Attacker) -> None:
@@ -319,9 +319,9 @@ async def test_participant_warns_unless_the_ping_arrives(
     with capture_logs() as logged:
         async with serving as server:
             await server.wait_registered()
-            await asyncio.gather(*coordinator._callbacks)
+            await asyncio.gather(*coordinator.registration._callbacks)
             # On a busy machine, the first ping may time out.
-            while is_reachable and (await coordinator.ping("sms"))[0].error:
+            while is_reachable and (await coordinator.registration.ping("sms"))[0].error:
                 pass
             assert server._registration
             assert server._registration._ping_timer

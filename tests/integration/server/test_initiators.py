@@ -21,12 +21,7 @@ from tests.integration.server.harness import (
     refused,
     run_harness,
 )
-from tests.integration.server.scripted_participant import (
-    hangs,
-    ok,
-    pends,
-    refuses,
-)
+from tests.integration.server.scripted_participant import hangs, ok, pends, refuses
 
 TRYING, CANCELLING, CONFIRMED, CANCELLED = 1, 3, 4, 5
 
@@ -406,7 +401,7 @@ async def test_wait_until_begun_does_not_wait_for_try(harness: Harness) -> None:
 
     assert outcome.state == TRYING
     assert outcome.decision == Decision.DECISION_UNDECIDED
-    assert (await harness.coordinator.get("x")).spec.name == "test"
+    assert (await harness.coordinator.initiators.get("x")).spec.name == "test"
 
 
 async def test_wait_until_decided_does_not_wait_for_confirm(harness: Harness) -> None:

@@ -253,7 +253,7 @@ async def test_scarce_memory_rejects_only_calls_to_unavailable_participants(
             wait_until=initiator_pb2.WAIT_UNTIL_DECIDED,
         )
         await harness.transactions.Execute(request)
-    queue_status = harness.coordinator.queue_status
+    queue_status = harness.coordinator.operators.queue_status
     await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
     overload(harness, active_transactions=10_000)
 

@@ -47,7 +47,7 @@ async def test_hanging_participant_does_not_delay_others() -> None:
             harness.transactions.Execute(request_to_hanging(number, 100_000))
             for number in range(concurrency + 50)
         ]
-        queue_status = harness.coordinator.queue_status
+        queue_status = harness.coordinator.operators.queue_status
         await turns_until(
             lambda: (
                 queue_status("coupon").in_flight == concurrency
@@ -71,7 +71,7 @@ async def test_hanging_participant_opens_its_circuit(harness: Harness) -> None:
             harness.transactions.Execute(request_to_hanging(number, 5_000))
             for number in range(SETTINGS.breaker_failures)
         ]
-        queue_status = harness.coordinator.queue_status
+        queue_status = harness.coordinator.operators.queue_status
         await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
         outcomes = [(await one).outcome for one in waiting]
         assert {outcome.reason.partition(";")[0] for outcome in outcomes} == {"the deadline passed"}
@@ -86,12 +86,12 @@ async def test_failing_confirm_does_not_defer_new_transactions() -> None:
         harness.participant.on("bug", "Confirm", *[failed] * failures)
         await harness.execute(branch("bug"), wait_until=initiator_pb2.WAIT_UNTIL_DECIDED)
         async with asyncio.timeout(60):
-            while not (await harness.coordinator.get("x")).stuck:  # noqa: ASYNC110 - there is no event
+            while not (await harness.coordinator.initiators.get("x")).stuck:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(0)
 
         for number in range(5):
             assert (await harness.execute(branch(), xid=f"healthy{number}")).state == CONFIRMED
-            settled = await harness.coordinator.get(f"healthy{number}")
+            settled = await harness.coordinator.initiators.get(f"healthy{number}")
             assert not [entry for entry in settled.timeline if entry.answer is AnswerKind.RETRY]
 
 
@@ -109,5 +109,5 @@ async def test_circuit_breaker_opens_when_no_reply_can_be_decoded(
                 wait_until=initiator_pb2.WAIT_UNTIL_BEGUN,
             )
 
-        queue_status = harness.coordinator.queue_status
+        queue_status = harness.coordinator.operators.queue_status
         await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)

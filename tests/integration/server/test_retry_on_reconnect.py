@@ -28,7 +28,7 @@ async def test_stuck_branch_is_retried_when_participant_registers(harness: Harne
 
     async with ScriptedParticipant() as restarted:
         await harness.register(restarted.endpoint, "coupon")
-        settled = await coordinator.wait("x", WaitUntil.SETTLED)
+        settled = await coordinator.initiators.wait("x", WaitUntil.SETTLED)
 
     assert settled.state is State.CONFIRMED
     assert ("coordinator", "coupon has reconnected") in [
@@ -49,7 +49,7 @@ async def test_stuck_branch_is_retried_when_participant_restarts_at_its_address(
     async with ScriptedParticipant(port=stopped.port) as restarted:
         await harness.register(restarted.endpoint, "coupon")
         async with asyncio.timeout(10):
-            settled = await harness.coordinator.wait("x", WaitUntil.SETTLED)
+            settled = await harness.coordinator.initiators.wait("x", WaitUntil.SETTLED)
 
     assert settled.state is State.CONFIRMED
 
@@ -66,7 +66,7 @@ async def test_stuck_branch_is_retried_when_participant_answers_again() -> None:
         await commit_until_stuck(harness)
 
         await harness.execute(branch("another", action="coupon.reserve"), xid="y")
-        settled = await harness.coordinator.wait("x", WaitUntil.SETTLED)
+        settled = await harness.coordinator.initiators.wait("x", WaitUntil.SETTLED)
 
     assert settled.state is State.CONFIRMED
     assert ("coordinator", "coupon has reconnected") in [
@@ -76,8 +76,8 @@ async def test_stuck_branch_is_retried_when_participant_answers_again() -> None:
 
 async def commit_until_stuck(harness: Harness) -> None:
     decided = initiator_pb2.WAIT_UNTIL_DECIDED
-    tried = [each.spec.id for each in (await harness.coordinator.get("x")).branches]
+    tried = [each.spec.id for each in (await harness.coordinator.initiators.get("x")).branches]
     commit = initiator_pb2.CommitRequest(xid="x", branch_ids=tried, wait_until=decided)
     await harness.transactions.Commit(commit)
-    while not (await harness.coordinator.get("x")).stuck:  # noqa: ASYNC110 - there is no event
+    while not (await harness.coordinator.initiators.get("x")).stuck:  # noqa: ASYNC110 - there is no event
         await asyncio.sleep(0)

@@ -218,7 +218,7 @@ async def test_unexpected_exception_returns_internal_with_reference_id(
     async def explode(*_: object) -> None:
         raise ZeroDivisionError("a secret")
 
-    monkeypatch.setattr(harness.coordinator, "get", explode)
+    monkeypatch.setattr(harness.coordinator.initiators, "get", explode)
     with structlog.testing.capture_logs() as logs, refused("INTERNAL", "INTERNAL") as errors:
         await harness.transactions.Get(initiator_pb2.GetRequest(xid="x"))
 
@@ -234,7 +234,7 @@ async def test_violated_invariant_is_returned_and_logged(
     async def violate(*_: object) -> None:
         raise InvariantViolated("two decisions")
 
-    monkeypatch.setattr(harness.coordinator, "get", violate)
+    monkeypatch.setattr(harness.coordinator.initiators, "get", violate)
     with structlog.testing.capture_logs() as logs, refused("INTERNAL", "INVARIANT_VIOLATED"):
         await harness.transactions.Get(initiator_pb2.GetRequest(xid="x"))
 
@@ -247,7 +247,7 @@ async def test_overloaded_error_has_retry_delay(
     async def overloaded(*_: object) -> None:
         raise Overloaded(retry_after_ms=250)
 
-    monkeypatch.setattr(harness.coordinator, "execute", overloaded)
+    monkeypatch.setattr(harness.coordinator.initiators, "execute", overloaded)
     with refused("RESOURCE_EXHAUSTED", "OVERLOADED") as errors:
         await harness.execute(branch())
 

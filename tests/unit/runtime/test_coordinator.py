@@ -137,7 +137,7 @@ class Shop:
     ) -> asyncio.Task[Transaction]:
         """Start a one-shot transaction."""
         spec = spec_of(xid, *branches)
-        return asyncio.create_task(self.coordinator.execute(spec, branches, until))
+        return asyncio.create_task(self.coordinator.initiators.execute(spec, branches, until))
 
     def sent(self) -> list[tuple[str, str]]:
         return [(call.branch_id, call.operation.name) for call in self.transport.sent]
@@ -200,7 +200,7 @@ async def test_calls_have_the_timeout_of_their_action(shop: Shop) -> None:
     await shop.answer(Ok())
     await shop.answer(Unknown("no answer"))
     await turns_until(lambda: shop.transport.unanswered == 0)
-    await shop.coordinator.run_operator_command("x", RetryCommand("ops", "repaired"))
+    await shop.coordinator.operators.run_command("x", RetryCommand("ops", "repaired"))
     await turns_until(lambda: len(shop.transport.sent) == 5)
     assert timeouts()[4] == 5_000
     await shop.answer(Ok())
@@ -212,7 +212,7 @@ async def test_try_is_sent_after_begin_record_is_durable(shop: Shop) -> None:
     run = shop.execute("x", STOCK)
     await shop.journal.called.wait()
     assert shop.sent() == []
-    assert (await shop.coordinator.decision("other", cancel_if_unknown=False))[
+    assert (await shop.coordinator.initiators.decision("other", cancel_if_unknown=False))[
         0
     ] is Decision.UNKNOWN
     shop.journal.gate.set()
@@ -229,7 +229,7 @@ async def test_no_reply_or_call_leaves_before_decision_is_durable(shop: Shop) ->
     await shop.journal.called.wait()
     assert shop.sent() == [("stock", "TRY")]
     assert not run.done()
-    assert (await shop.coordinator.get("x")).decision is Decision.UNDECIDED
+    assert (await shop.coordinator.initiators.get("x")).decision is Decision.UNDECIDED
     shop.journal.gate.set()
     assert (await run).decision is Decision.CONFIRM
     await shop.answer(Ok())
@@ -269,7 +269,7 @@ async def test_registration_warns_when_open_branches_need_a_removed_action(shop:
 async def test_repeated_execute_joins_existing_transaction(shop: Shop) -> None:
     async def ask() -> State:
         spec = spec_of("x", STOCK)
-        return (await shop.coordinator.execute(spec, (STOCK,), WaitUntil.SETTLED)).state
+        return (await shop.coordinator.initiators.execute(spec, (STOCK,), WaitUntil.SETTLED)).state
 
     first, second = asyncio.create_task(ask()), asyncio.create_task(ask())
     await shop.answer(Ok(), calls=2)
@@ -283,17 +283,23 @@ async def test_execute_with_other_content_raises_xid_conflict(shop: Shop) -> Non
     run = shop.execute("x", STOCK)
     await turns_until(lambda: shop.transport.unanswered == 1)
     with pytest.raises(XidConflict):
-        await shop.coordinator.execute(spec_of("x", COUPON), (COUPON,), WaitUntil.SETTLED)
+        await shop.coordinator.initiators.execute(
+            spec_of("x", COUPON), (COUPON,), WaitUntil.SETTLED
+        )
     await shop.answer(Ok(), calls=2)
     await run
     with pytest.raises(XidConflict):
-        await shop.coordinator.execute(spec_of("x", COUPON), (COUPON,), WaitUntil.SETTLED)
+        await shop.coordinator.initiators.execute(
+            spec_of("x", COUPON), (COUPON,), WaitUntil.SETTLED
+        )
 
 
 async def test_execute_with_another_timeout_conflicts_only_with_other_content(shop: Shop) -> None:
     def repeat(branch: BranchSpec) -> asyncio.Task[Transaction]:
         spec = spec_of("x", branch, timeout_ms=4_321)
-        return asyncio.create_task(shop.coordinator.execute(spec, (branch,), WaitUntil.SETTLED))
+        return asyncio.create_task(
+            shop.coordinator.initiators.execute(spec, (branch,), WaitUntil.SETTLED)
+        )
 
     first, second = shop.execute("x", STOCK), repeat(STOCK)
     with pytest.raises(XidConflict, match=r"x \(trying\)"):
@@ -323,8 +329,12 @@ async def test_execute_rejects_unregistered_action(
     shop: Shop, branch: BranchSpec, error: type[Exception]
 ) -> None:
     with pytest.raises(error):
-        await shop.coordinator.execute(spec_of("x", branch), (branch,), WaitUntil.SETTLED)
-    assert (await shop.coordinator.decision("x", cancel_if_unknown=False))[0] is Decision.UNKNOWN
+        await shop.coordinator.initiators.execute(
+            spec_of("x", branch), (branch,), WaitUntil.SETTLED
+        )
+    assert (await shop.coordinator.initiators.decision("x", cancel_if_unknown=False))[
+        0
+    ] is Decision.UNKNOWN
 
 
 async def test_active_bytes_limit_rejects_only_new_transactions_until_bytes_are_released() -> None:
@@ -352,7 +362,7 @@ async def test_active_transaction_limit_rejects_only_new_transactions(shop: Shop
     runs = [shop.execute(f"x{n}", STOCK) for n in range(3)]
     await turns_until(lambda: shop.transport.unanswered == 3)
     with pytest.raises(Overloaded):
-        await shop.coordinator.execute(spec_of("x3", STOCK), (STOCK,), WaitUntil.SETTLED)
+        await shop.coordinator.initiators.execute(spec_of("x3", STOCK), (STOCK,), WaitUntil.SETTLED)
     again = shop.execute("x0", STOCK)
     await shop.answer(Ok(), calls=6)
     await asyncio.gather(*runs, again)
@@ -364,71 +374,80 @@ async def test_active_transaction_limit_rejects_only_new_transactions(shop: Shop
 
 async def test_first_try_starts_interactive_transaction(shop: Shop) -> None:
     spec = spec_of("x", interactive=True)
-    trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
+    trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     assert (await trying).result == b"7"
     committing = asyncio.create_task(
-        shop.coordinator.commit("x", CommitRequested((SMS,), ("stock",)), WaitUntil.SETTLED)
+        shop.coordinator.initiators.commit(
+            "x", CommitRequested((SMS,), ("stock",)), WaitUntil.SETTLED
+        )
     )
     await shop.answer(Ok(), calls=2)
     assert (await committing).state is State.CONFIRMED
     assert {id_ for id_, _ in shop.sent()} == {"stock", "sms"}
     with pytest.raises(AlreadyConfirmed):
-        await shop.coordinator.rollback("x", "", (), WaitUntil.SETTLED)
+        await shop.coordinator.initiators.rollback("x", "", (), WaitUntil.SETTLED)
     with pytest.raises(XidConflict):
-        await shop.coordinator.try_branch("x", None, COUPON)
+        await shop.coordinator.initiators.try_branch("x", None, COUPON)
 
 
 async def test_repeated_try_returns_first_result(shop: Shop) -> None:
     spec = spec_of("x", interactive=True)
-    trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
+    trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
-    assert (await shop.coordinator.try_branch("x", spec, STOCK)).result == b"7"
+    assert (await shop.coordinator.initiators.try_branch("x", spec, STOCK)).result == b"7"
     assert len(shop.transport.sent) == 1
     other = BranchSpec("stock", Kind.TCC, "coupon.use")
     with pytest.raises(BranchConflict):
-        await shop.coordinator.try_branch("x", None, other)
+        await shop.coordinator.initiators.try_branch("x", None, other)
 
 
 async def test_begin_joins_only_a_transaction_with_the_same_content(shop: Shop) -> None:
-    first = await shop.coordinator.begin(spec_of("x", interactive=True))
-    assert await shop.coordinator.begin(spec_of("x", interactive=True, timeout_ms=5_000)) == first
+    first = await shop.coordinator.initiators.begin(spec_of("x", interactive=True))
+    assert (
+        await shop.coordinator.initiators.begin(spec_of("x", interactive=True, timeout_ms=5_000))
+        == first
+    )
     with pytest.raises(XidConflict):
-        await shop.coordinator.execute(spec_of("x", STOCK), (STOCK,), WaitUntil.SETTLED)
-    await shop.coordinator.rollback("x", "done", (), WaitUntil.SETTLED)
+        await shop.coordinator.initiators.execute(spec_of("x", STOCK), (STOCK,), WaitUntil.SETTLED)
+    await shop.coordinator.initiators.rollback("x", "done", (), WaitUntil.SETTLED)
 
 
 async def test_commit_raises_try_unsettled(shop: Shop) -> None:
     spec = spec_of("x", interactive=True)
-    trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
+    trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await turns_until(lambda: shop.transport.unanswered == 1)
     with pytest.raises(TryUnsettled):
-        await shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED)
+        await shop.coordinator.initiators.commit(
+            "x", CommitRequested((), ("stock",)), WaitUntil.DECIDED
+        )
     rolling = asyncio.create_task(
-        shop.coordinator.rollback("x", "changed my mind", (), WaitUntil.SETTLED)
+        shop.coordinator.initiators.rollback("x", "changed my mind", (), WaitUntil.SETTLED)
     )
-    await shop.coordinator.wait("x", WaitUntil.DECIDED)
+    await shop.coordinator.initiators.wait("x", WaitUntil.DECIDED)
     await shop.answer(Ok())
     with pytest.raises(AlreadyCancelled):
         await trying
     await shop.answer(Ok())
     assert (await rolling).state is State.CANCELLED
     with pytest.raises(AlreadyCancelled):
-        await shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED)
+        await shop.coordinator.initiators.commit(
+            "x", CommitRequested((), ("stock",)), WaitUntil.DECIDED
+        )
 
 
 async def test_unknown_xid_cancelled_by_decision_rejects_later_execute(shop: Shop) -> None:
-    assert await shop.coordinator.decision("x", cancel_if_unknown=False) == (
+    assert await shop.coordinator.initiators.decision("x", cancel_if_unknown=False) == (
         Decision.UNKNOWN,
         False,
         False,
     )
-    decided = await shop.coordinator.decision("x", cancel_if_unknown=True)
+    decided = await shop.coordinator.initiators.decision("x", cancel_if_unknown=True)
     assert decided.decision is Decision.CANCEL
     with pytest.raises(AlreadyCancelled, match="before it was started"):
-        await shop.coordinator.execute(spec_of("x", STOCK), (STOCK,), WaitUntil.SETTLED)
-    assert await shop.coordinator.decision("x", cancel_if_unknown=False) == (
+        await shop.coordinator.initiators.execute(spec_of("x", STOCK), (STOCK,), WaitUntil.SETTLED)
+    assert await shop.coordinator.initiators.decision("x", cancel_if_unknown=False) == (
         Decision.CANCEL,
         True,
         True,
@@ -438,7 +457,7 @@ async def test_unknown_xid_cancelled_by_decision_rejects_later_execute(shop: Sho
 async def test_report_completes_pending_try(shop: Shop) -> None:
     run = shop.execute("x", STOCK)
     await shop.answer(Pending())
-    report = shop.coordinator.report
+    report = shop.coordinator.initiators.report
     _, accepted = await report("x", "stock", Operation.TRY, Ok(b"late"))
     assert accepted
     await shop.answer(Ok())
@@ -450,22 +469,22 @@ async def test_operator_can_decide_and_skip_but_not_reverse(shop: Shop) -> None:
     run = shop.execute("x", STOCK)
     await shop.answer(Pending())
     with pytest.raises(TryUnsettled):
-        await shop.coordinator.run_operator_command(
+        await shop.coordinator.operators.run_command(
             "x", DecideCommand("ann", "why", Decision.CONFIRM, ("stock",))
         )
-    await shop.coordinator.run_operator_command(
+    await shop.coordinator.operators.run_command(
         "x", DecideCommand("ann", "stuck for hours", Decision.CANCEL)
     )
     with pytest.raises(AlreadyCancelled):
-        await shop.coordinator.run_operator_command(
+        await shop.coordinator.operators.run_command(
             "x", DecideCommand("ann", "why", Decision.CONFIRM, ("stock",))
         )
-    await shop.coordinator.run_operator_command("x", SkipCommand("ann", "done by hand", "stock"))
+    await shop.coordinator.operators.run_command("x", SkipCommand("ann", "done by hand", "stock"))
     tx = await run
     assert tx.state is State.CANCELLED
     assert tx.branches[0].state is BranchState.SKIPPED
     with pytest.raises(InvalidArgument):
-        await shop.coordinator.run_operator_command("x", SkipCommand("ann", " ", "stock"))
+        await shop.coordinator.operators.run_command("x", SkipCommand("ann", " ", "stock"))
 
 
 async def test_stop_fails_waiting_and_new_requests() -> None:
@@ -477,7 +496,7 @@ async def test_stop_fails_waiting_and_new_requests() -> None:
     with pytest.raises(ShuttingDown):
         await run
     with pytest.raises((ShuttingDown, JournalUnavailable)):
-        await shop.coordinator.execute(spec_of("y", STOCK), (STOCK,), WaitUntil.SETTLED)
+        await shop.coordinator.initiators.execute(spec_of("y", STOCK), (STOCK,), WaitUntil.SETTLED)
 
 
 async def test_stopping_coordinator_loads_no_transaction_whose_record_is_pending() -> None:
@@ -494,17 +513,17 @@ async def test_stopping_coordinator_loads_no_transaction_whose_record_is_pending
         await run
     with pytest.raises(ShuttingDown):
         async with asyncio.timeout(5):
-            await shop.coordinator.wait("x", WaitUntil.SETTLED)
+            await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)
     shop.journal.gate.set()
     await stopping
 
 
 async def test_requests_for_unknown_xid_raise_unknown_transaction(shop: Shop) -> None:
     for asking in (
-        shop.coordinator.get("x"),
-        shop.coordinator.wait("x", WaitUntil.DECIDED),
-        shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED),
-        shop.coordinator.run_operator_command("x", SkipCommand("ann", "why", "b")),
+        shop.coordinator.initiators.get("x"),
+        shop.coordinator.initiators.wait("x", WaitUntil.DECIDED),
+        shop.coordinator.initiators.commit("x", CommitRequested((), ("stock",)), WaitUntil.DECIDED),
+        shop.coordinator.operators.run_command("x", SkipCommand("ann", "why", "b")),
     ):
         with pytest.raises(UnknownTransaction):
             await asking
@@ -519,13 +538,13 @@ async def test_idle_transaction_is_evicted_and_reloaded_by_sweeper() -> None:
     await run
     await shop.answer(Refused("cannot"))
     await memory_is_empty(shop)
-    assert (await shop.coordinator.get("x")).branches[0].stuck
+    assert (await shop.coordinator.initiators.get("x")).branches[0].stuck
     sent = shop.transport.next_send()
     shop.now_us += 40 * SECOND
     async with asyncio.timeout(5):
         await sent
     await shop.answer(Ok())
-    assert (await shop.coordinator.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
+    assert (await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
     await shop.coordinator.stop(grace_ms=0)
 
 
@@ -533,14 +552,14 @@ async def test_idle_interactive_transaction_is_evicted_with_its_results() -> Non
     shop = Shop(replace(SETTINGS, evict_after_ms=1))
     await shop.open()
     spec = spec_of("x", interactive=True)
-    trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK))
+    trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
     async with asyncio.timeout(5):
         await shop.coordinator._driver.wait_until_empty()
-    assert (await shop.coordinator.get("x")).branches[0].result == b"7"
+    assert (await shop.coordinator.initiators.get("x")).branches[0].result == b"7"
     committing = asyncio.create_task(
-        shop.coordinator.commit("x", CommitRequested((), ("stock",)), WaitUntil.SETTLED)
+        shop.coordinator.initiators.commit("x", CommitRequested((), ("stock",)), WaitUntil.SETTLED)
     )
     await shop.answer(Ok())
     assert (await committing).state is State.CONFIRMED
@@ -554,14 +573,16 @@ async def test_closed_transaction_cannot_be_paused_or_resumed(shop: Shop) -> Non
     await run
     for act in (PauseCommand("ann", "why"), ResumeCommand("ann", "why")):
         with pytest.raises(AlreadyConfirmed, match="and closed"):
-            await shop.coordinator.run_operator_command("x", act)
+            await shop.coordinator.operators.run_command("x", act)
 
 
 async def test_new_term_resumes_transactions_in_flight() -> None:
     shop = Shop()
     await shop.open()
     spec = spec_of("x", STOCK, COUPON)
-    run = asyncio.create_task(shop.coordinator.execute(spec, (STOCK, COUPON), WaitUntil.SETTLED))
+    run = asyncio.create_task(
+        shop.coordinator.initiators.execute(spec, (STOCK, COUPON), WaitUntil.SETTLED)
+    )
     await shop.answer(Ok(b"1"))
     await turns_until(lambda: shop.transport.unanswered == 1)
     # The process crashes: later writes have no effect.
@@ -576,7 +597,7 @@ async def test_new_term_resumes_transactions_in_flight() -> None:
     assert [call.attempt for call in successor.transport.sent] == [2, 2]
     await successor.answer(Ok(b"1"), calls=2)
     await successor.answer(Ok(), calls=2)
-    tx = await successor.coordinator.execute(spec, (STOCK, COUPON), WaitUntil.SETTLED)
+    tx = await successor.coordinator.initiators.execute(spec, (STOCK, COUPON), WaitUntil.SETTLED)
     assert tx.state is State.CONFIRMED
     await successor.coordinator.stop(grace_ms=0)
 
@@ -595,7 +616,7 @@ async def test_rejected_record_is_recovered_by_next_scan() -> None:
     async with asyncio.timeout(5):
         await sent
     await shop.answer(Ok(), calls=2)
-    assert (await shop.coordinator.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
+    assert (await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
     await shop.coordinator.stop(grace_ms=0)
 
 

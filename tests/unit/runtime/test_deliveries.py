@@ -39,15 +39,15 @@ async def test_repeated_deliveries_are_accepted_without_live_participant(
     subscribed = replace(points, topics=(("order.paid", "add"),))
     await shop.coordinator.registry.register(subscribed)
     spec = spec_of("x", interactive=True)
-    trying = asyncio.create_task(shop.coordinator.try_branch("x", spec, STOCK, (paid,)))
+    trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK, (paid,)))
     await shop.answer(Ok())
     await trying
     await shop.coordinator.registry.register(points)
     await shop.coordinator.registry.deregister("points", "1")
 
-    await shop.coordinator.try_branch("x", spec, STOCK, (paid,))
+    await shop.coordinator.initiators.try_branch("x", spec, STOCK, (paid,))
     for _ in range(2):
-        tx = await shop.coordinator.commit(
+        tx = await shop.coordinator.initiators.commit(
             "x", CommitRequested((paid,), ("stock",)), WaitUntil.DECIDED
         )
     assert [branch.spec.id for branch in tx.branches] == ["stock", "paid#1"]
@@ -67,22 +67,24 @@ async def test_every_request_accepts_deliveries_without_a_live_receiver(
         await coordinator.registry.renew("inventory", "1")
 
     spec = spec_of("try", interactive=True)
-    trying = asyncio.create_task(coordinator.try_branch("try", spec, STOCK, (delivery,)))
+    trying = asyncio.create_task(coordinator.initiators.try_branch("try", spec, STOCK, (delivery,)))
     await shop.answer(Ok())
     await trying
-    await coordinator.commit("try", CommitRequested((), ("stock", "sms")), WaitUntil.DECIDED)
+    await coordinator.initiators.commit(
+        "try", CommitRequested((), ("stock", "sms")), WaitUntil.DECIDED
+    )
     await shop.answer(Ok(), calls=2 if is_deregistered else 1)
     for xid in ("commit", "rollback"):
-        await coordinator.begin(spec_of(xid, interactive=True))
-    await coordinator.commit("commit", CommitRequested((delivery,)), WaitUntil.DECIDED)
-    await coordinator.rollback("rollback", "", (delivery,), WaitUntil.DECIDED)
+        await coordinator.initiators.begin(spec_of(xid, interactive=True))
+    await coordinator.initiators.commit("commit", CommitRequested((delivery,)), WaitUntil.DECIDED)
+    await coordinator.initiators.rollback("rollback", "", (delivery,), WaitUntil.DECIDED)
     await shop.execute("execute", delivery)
 
     delivered = [call.xid for call in shop.transport.sent if call.branch == delivery]
     # A lapsed receiver gets no calls.
     assert delivered == (["try", "commit", "rollback", "execute"] if is_deregistered else [])
     for xid in ("try", "commit", "rollback", "execute"):
-        assert (await coordinator.get(xid)).branch("sms") is not None
+        assert (await coordinator.initiators.get(xid)).branch("sms") is not None
     with pytest.raises(UnknownAction, match="did you mean 'send'"):
         await shop.execute("misspelt", replace(delivery, action="sms.sent"))
 
@@ -92,9 +94,9 @@ async def test_try_branch_as_delivery_is_rejected(
 ) -> None:
     spec = spec_of("x", interactive=True)
     with pytest.raises(InvalidArgument, match=r"deliveries\[0\]\.kind: is tcc"):
-        await shop.coordinator.try_branch("x", spec, STOCK, (COUPON,))
+        await shop.coordinator.initiators.try_branch("x", spec, STOCK, (COUPON,))
     with pytest.raises(UnknownTransaction):
-        await shop.coordinator.get("x")
+        await shop.coordinator.initiators.get("x")
 
 
 async def test_topic_subscribers_count_towards_branch_limit(shop: Shop) -> None:
@@ -106,13 +108,13 @@ async def test_topic_subscribers_count_towards_branch_limit(shop: Shop) -> None:
             Instance(f"points{number}", "1", f"points:{number}", actions, 0, topics=topics)
         )
     with pytest.raises(LimitExceeded, match="branches: would be 257; allowed: at most 256"):
-        await shop.coordinator.execute(spec_of("x"), (STOCK, paid), WaitUntil.DECIDED)
+        await shop.coordinator.initiators.execute(spec_of("x"), (STOCK, paid), WaitUntil.DECIDED)
     with pytest.raises(UnknownTransaction):
-        await shop.coordinator.get("x")
+        await shop.coordinator.initiators.get("x")
 
     await registry.register(Instance("points0", "1", "points:0", (("add", (Kind.MESSAGE,)),), 0))
     executed = asyncio.create_task(
-        shop.coordinator.execute(spec_of("x"), (STOCK, paid), WaitUntil.DECIDED)
+        shop.coordinator.initiators.execute(spec_of("x"), (STOCK, paid), WaitUntil.DECIDED)
     )
     await shop.answer(Ok())
     assert len((await executed).branches) == BRANCHES_MAX

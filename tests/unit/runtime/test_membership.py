@@ -94,7 +94,7 @@ async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one
     async with asyncio.timeout(5):
         await sent
     await successor.answer(Ok(), calls=2)
-    settled = await successor.coordinator.wait("x", WaitUntil.SETTLED)
+    settled = await successor.coordinator.initiators.wait("x", WaitUntil.SETTLED)
     assert settled.state is State.CONFIRMED
 
     # It continues.
@@ -144,7 +144,7 @@ async def test_no_call_is_sent_after_a_pause_before_the_lease_is_renewed() -> No
     shop.journal.cluster.renew = wait_and_renew  # type: ignore[method-assign]
     shop.now_us += 3 * SECOND
     await shop.answer(Ok())
-    await turns_until(lambda: shop.coordinator.queue_status("inventory").queued == 1)
+    await turns_until(lambda: shop.coordinator.operators.queue_status("inventory").queued == 1)
     assert shop.sent() == [("stock", "TRY")]
 
     renewals.release()

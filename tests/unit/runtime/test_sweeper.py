@@ -24,8 +24,8 @@ async def test_sweeper_ignores_outdated_page() -> None:
     await run
     await shop.answer(Refused("cannot"))
     await memory_is_empty(shop)
-    stale = await shop.coordinator.get("x")
-    await shop.coordinator.report("x", STOCK.id, Operation.CONFIRM, Ok())
+    stale = await shop.coordinator.initiators.get("x")
+    await shop.coordinator.initiators.report("x", STOCK.id, Operation.CONFIRM, Ok())
     await memory_is_empty(shop)
     pages = 0
     taken = asyncio.Event()
@@ -43,8 +43,8 @@ async def test_sweeper_ignores_outdated_page() -> None:
     async with asyncio.timeout(5):
         await taken.wait()
 
-    assert (await shop.coordinator.get("x")).state is State.CONFIRMED
-    assert await shop.coordinator.decision("x", cancel_if_unknown=False) == (
+    assert (await shop.coordinator.initiators.get("x")).state is State.CONFIRMED
+    assert await shop.coordinator.initiators.decision("x", cancel_if_unknown=False) == (
         Decision.CONFIRM,
         True,
         True,
@@ -59,7 +59,7 @@ async def test_sweeper_reads_a_transaction_again_after_waiting_for_memory() -> N
     await failed.open()
     run = failed.execute("x", STOCK)
     await turns_until(lambda: failed.transport.unanswered == 1)
-    stale = await failed.coordinator.get("x")
+    stale = await failed.coordinator.initiators.get("x")
     await failed.answer(Ok(), calls=2)
     await run
     await memory_is_empty(failed)

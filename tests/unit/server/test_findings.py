@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import Coordinator
 from trypact_coordinator.ports import TrafficCounts
-from trypact_coordinator.runtime.participants.registry import ParticipantView
+from trypact_coordinator.runtime.participants.view import ParticipantView
 from trypact_coordinator.runtime.stats import ANONYMOUS
 from trypact_coordinator.server.explain.findings import (
     FENCE_CLEANUP_LAG_MS_MAX,

@@ -1,24 +1,16 @@
 """The instances of one participant: which of them get calls, and what they serve."""
 
-import base64
-import secrets
 from collections import Counter
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 from trypact.protocol import limits
-from trypact.protocol.signatures import SECRET_PREFIX
 
 from trypact_coordinator.core.scopes import NO_RIGHTS, PARTICIPANT, Rights, rights_of
 from trypact_coordinator.core.transaction import BranchSpec, Kind
-from trypact_coordinator.ports import (
-    Clock,
-    Credential,
-    Endpoint,
-    Heartbeat,
-    Instance,
-)
+from trypact_coordinator.ports import Clock, Credential, Endpoint, Heartbeat, Instance
 from trypact_coordinator.runtime.access.tokens import Tokens
+from trypact_coordinator.runtime.participants.call_keys import keys_in_use, new_call_key
 
 _NEVER = 1 << 63
 
@@ -280,19 +272,3 @@ def _serves(instance: Instance, branch: BranchSpec) -> bool:
 
 def _may_register(rights: Rights, instance: Instance) -> bool:
     return rights.has(f"{PARTICIPANT}:{instance.participant}")
-
-
-def keys_in_use(instance: Instance, now: int) -> tuple[str, ...]:
-    """Return the keys that a call to an instance carries, or that sign it."""
-    is_rotated = instance.is_http and now >= instance.previous_key_until
-    return instance.call_keys[-1:] if is_rotated else instance.call_keys
-
-
-def new_signing_secret() -> str:
-    """Return a random secret in the form of Standard Webhooks."""
-    return SECRET_PREFIX + base64.b64encode(secrets.token_bytes(32)).decode()
-
-
-def new_call_key() -> str:
-    """Return a random key."""
-    return secrets.token_urlsafe(32)

@@ -17,10 +17,8 @@ heartbeats, and its call keys are signing secrets, which the registry never retu
 import asyncio
 import difflib
 import hashlib
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 from trypact.protocol import limits
@@ -40,15 +38,11 @@ from trypact_coordinator.core.errors import (
 )
 from trypact_coordinator.core.policy import MILLISECOND, Policy
 from trypact_coordinator.core.topics import fan_out
-from trypact_coordinator.core.transaction import SETTLED, BranchSpec, Kind
+from trypact_coordinator.core.transaction import BranchSpec, Kind
 from trypact_coordinator.core.validation import (
     check_http_payload,
-    check_id,
     check_lifetime,
-    check_participant,
     check_signing_secret,
-    check_size,
-    check_topic,
 )
 from trypact_coordinator.ports import (
     HTTP_INSTANCE,
@@ -65,44 +59,30 @@ from trypact_coordinator.ports import (
 )
 from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.dispatch.dispatcher import Route, not_served
-from trypact_coordinator.runtime.participants.instance_names import with_suffix
-from trypact_coordinator.runtime.participants.participant_instances import (
-    ParticipantInstances,
-    keys_in_use,
+from trypact_coordinator.runtime.participants.call_keys import (
+    SECRET_OVERLAP_MS,
+    accepted_key,
     new_call_key,
     new_signing_secret,
+    with_key,
+    with_secret,
 )
+from trypact_coordinator.runtime.participants.instance_names import with_suffix
+from trypact_coordinator.runtime.participants.participant_instances import ParticipantInstances
+from trypact_coordinator.runtime.participants.validation import (
+    check_registration,
+    log_heartbeat_problems,
+    warn_of_differing_instances,
+    warn_of_open_branches,
+)
+from trypact_coordinator.runtime.participants.view import ParticipantView, view_of
 from trypact_coordinator.runtime.settings import RuntimeSettings
+from trypact_coordinator.text import listed
 
 log = structlog.get_logger(__name__)
 
-# The number of open transactions that are searched for removed actions.
-_SEARCHED_MAX = 1_000
 _NO_CREDENTIAL = Credential()
 _DEFAULT_TIMEOUT_MS = Policy().call_timeout_ms
-# The time in which calls are still signed with a secret that a registration has replaced.
-SECRET_OVERLAP_MS = 24 * 3600 * 1000
-
-
-class ParticipantView(msgspec.Struct, frozen=True):
-    """A participant for display; `live` has the names of the live instances."""
-
-    name: str
-    actions: tuple[tuple[str, tuple[Kind, ...]], ...]
-    instances: tuple[Instance, ...]
-    live: frozenset[str]
-    topics: tuple[tuple[str, str], ...] = ()
-    call_timeouts_ms: tuple[tuple[str, int], ...] = ()
-    # How far the clock of the live instance with the largest difference is ahead of this one.
-    clock_ahead_us: int = 0
-    # Transactions with a reservation that no Confirm or Cancel will end.
-    orphaned_xids: tuple[str, ...] = ()
-    # Their number, including those that `orphaned_xids` omits.
-    orphaned: int = 0
-    # The longest time since a live instance began a complete run of fence cleanup.
-    cleanup_lag_ms: int = 0
-    # The names of the instances whose credential has lost its right.
-    revoked: frozenset[str] = frozenset()
 
 
 class Registry:
@@ -154,6 +134,8 @@ class Registry:
         self._saved_times: dict[tuple[str, str], int] = {}
         self._new_since = 0
         self._exchange_interval_us = settings.registry_exchange_interval_ms * MILLISECOND
+        # The time after which all coordinators have loaded a new call key.
+        self._key_overlap_ms = 2 * settings.registry_exchange_interval_ms
         # Action -> its participant, and the kinds of branches that it serves.
         self._served: dict[str, tuple[ParticipantInstances, tuple[Kind, ...]]] = {}
         # Action -> the timeout of its calls, if it has one of its own; see `Policy`.
@@ -286,7 +268,7 @@ class Registry:
         `audit` is called first, unless a credential with this name has registered the endpoint
         before. Raises InvalidArgument, LimitExceeded or NotAllowed.
         """
-        _check(instance)
+        check_registration(instance)
         async with self._changing:
             return await self._register(instance, audit)
 
@@ -308,7 +290,9 @@ class Registry:
         now = self._clock.now()
         instance = replace(instance, renewed_at=now, registered_at=now, draining=False)
         key = known.current_key(instance.credential) if known else new_call_key()
-        instance = self._with_key(instance, key, earlier.get(instance.instance))
+        instance = with_key(
+            instance, key, earlier.get(instance.instance), now, self._key_overlap_ms
+        )
         await self._objects.save(instance)
         return await self._on_registered(instance)
 
@@ -336,8 +320,12 @@ class Registry:
         self._put(instance, registers=True)
         # A live instance does not register again, so this process has just started.
         self._on_reconnect(instance.participant)
-        removed = _kinds(served_before) - _kinds(dict(instance.actions))
-        warnings = (self._warning(instance), await self._warn_of_open_branches(instance, removed))
+        warnings = (
+            warn_of_differing_instances(
+                instance, self._participants[instance.participant], self._clock.now()
+            ),
+            await warn_of_open_branches(instance, served_before, self._find),
+        )
         return "; ".join(filter(None, warnings))
 
     async def register_url(
@@ -348,14 +336,14 @@ class Registry:
         Both may be "". Without a secret in `call_keys`, a valid registration keeps its secret.
         Raises InvalidArgument, LimitExceeded or NotAllowed.
         """
-        _check(instance)
+        check_registration(instance)
         async with self._changing:
             while True:
                 stored, valid = await self._load_url(instance.participant, instance.credential)
                 await self._require_room(instance)
                 known = instance.call_keys or (valid.call_keys if valid else ())
                 secret = known[-1] if known else new_signing_secret()
-                row = self._with_secret(instance, secret, valid, SECRET_OVERLAP_MS)
+                row = with_secret(instance, secret, valid, self._clock.now(), SECRET_OVERLAP_MS)
                 if valid and valid == replace(
                     row, renewed_at=valid.renewed_at, registered_at=valid.registered_at
                 ):
@@ -390,7 +378,7 @@ class Registry:
                 if valid.credential.name == SETTINGS_FILE:
                     why = f"the next start would restore the secret of {name!r}"
                     raise InvalidArgument("participant", why, "a new secret in the settings file")
-                row = self._with_secret(valid, secret or generated, valid, overlap_ms)
+                row = with_secret(valid, secret or generated, valid, self._clock.now(), overlap_ms)
                 if await self._objects.compare_and_set(valid, row, audit):
                     self._put(row, registers=False)
                     self._on_reconnect(name)
@@ -416,76 +404,6 @@ class Registry:
 
     def _is_revoked(self, row: Instance) -> bool:
         return row.instance in self._participants[row.participant].revoked
-
-    def _with_secret(
-        self, instance: Instance, secret: str, previous: Instance | None, overlap_ms: int
-    ) -> Instance:
-        """Return an instance with a signing secret, and with the secrets of its previous row."""
-        if previous is None:
-            return replace(instance, call_keys=(secret,))
-        keys, until, now = previous.call_keys, previous.previous_key_until, self._clock.now()
-        if keys[-1] != secret:
-            earlier = [key for key in keys_in_use(previous, now) if key != secret]
-            keys = (*earlier[-limits.EARLIER_CALL_KEYS_MAX :], secret)
-            until = now + overlap_ms * MILLISECOND
-        return replace(instance, call_keys=keys, previous_key_until=until)
-
-    def _with_key(self, instance: Instance, key: str, previous: Instance | None) -> Instance:
-        """Return an instance with its current key, and with the keys of its previous row."""
-        if previous is None:
-            return replace(instance, call_keys=(key,))
-        keys, until = previous.call_keys, previous.previous_key_until
-        if keys[-1:] != (key,):
-            keys = (*keys[-limits.EARLIER_CALL_KEYS_MAX :], key)
-            until = self._clock.now() + 2 * self._exchange_interval_us
-        return replace(instance, call_keys=keys, previous_key_until=until)
-
-    async def _warn_of_open_branches(
-        self, instance: Instance, removed: set[tuple[str, Kind]]
-    ) -> str:
-        """Return and log a warning if open branches need actions or kinds that were removed."""
-        if not removed:
-            return ""
-        query = Query(participant=instance.participant, open=True)
-        page = await self._find(query, "", _SEARCHED_MAX)
-        needed = Counter(
-            f"{branch.spec.action} ({branch.spec.kind.name.lower()})"
-            for transaction in page.transactions
-            for branch in transaction.branches
-            if branch.state not in SETTLED
-            and branch.spec.participant == instance.participant
-            and (branch.spec.action.partition(".")[2], branch.spec.kind) in removed
-        )
-        if not needed:
-            return ""
-        warning = (
-            f"{instance.instance} does not serve actions of open branches: "
-            f"{_listed(f'{count} of {name}' for name, count in needed.items())}. They can only be "
-            "settled while another instance serves them. Remove an action only when `trypact tx "
-            f"list --open --participant {instance.participant}` shows no transaction that uses it"
-        )
-        log.warning("open branches need a removed action", why=warning)
-        return warning
-
-    def _warning(self, instance: Instance) -> str:
-        """Return and log a warning if live instances serve different actions or topics."""
-        now, known = self._clock.now(), self._participants[instance.participant]
-        can = (dict(instance.actions), dict(instance.topics))
-        others = [
-            i.instance
-            for i in known.instances.values()
-            if known.is_live(i, now) and (dict(i.actions), dict(i.topics)) != can
-        ]
-        if not others:
-            return ""
-        warning = (
-            f"other instances of {instance.participant!r} are live and serve other actions: "
-            f"{_listed(others)}; each call goes to an instance that serves its action. "
-            "All instances of a participant must belong to one service; their actions may differ "
-            "only during a rollout"
-        )
-        log.warning("instances differ", participant=instance.participant, why=warning)
-        return warning
 
     async def renew(
         self,
@@ -520,7 +438,7 @@ class Registry:
             participant, instance, now, clock_ahead_us, xids, cleanup_lag_ms, more_orphaned
         )
         known = self._participants[participant]
-        _log_problems(heartbeat, known.heartbeats.get(instance))
+        log_heartbeat_problems(heartbeat, known.heartbeats.get(instance))
         known.heartbeats[instance] = self._received[participant, instance] = heartbeat
         was_live = known.is_live(row, now)
         is_late = now - row.renewed_at > 1.5 * self.heartbeat_interval_ms * MILLISECOND
@@ -624,12 +542,12 @@ class Registry:
             if instance not in stored:
                 raise UnknownParticipant(
                     f"no instance {instance!r} of {participant!r} is registered; registered: "
-                    f"{_listed(stored)}"
+                    f"{listed(stored)}"
                 )
             if len(stored) == 1 and (topics := self._participants[participant].topics):
                 raise ParticipantInUse(
                     f"{instance!r} is the last instance of {participant!r}, which would miss the "
-                    f"messages of {_listed(topics)}. Start another instance first, or remove the "
+                    f"messages of {listed(topics)}. Start another instance first, or remove the "
                     "whole participant"
                 )
             await self._objects.delete(stored[instance], audit)
@@ -660,7 +578,7 @@ class Registry:
             instances = participant.instances.values()
             running = (i for i in instances if participant.is_live(i, now) and not i.is_http)
             if live := [i.instance for i in running]:
-                raise ParticipantInUse(f"{name!r} has live instances: {_listed(live)}")
+                raise ParticipantInUse(f"{name!r} has live instances: {listed(live)}")
             # Before the search, so that no transaction can start with it afterwards.
             self._take(name)
             try:
@@ -721,7 +639,7 @@ class Registry:
             if spec.kind not in kinds:
                 raise KindNotServed(
                     f"branch {spec.id!r}: {spec.action} serves no {spec.kind.name.lower()} "
-                    f"branches; it serves: {_listed(kind.name.lower() for kind in kinds)}"
+                    f"branches; it serves: {listed(kind.name.lower() for kind in kinds)}"
                 )
             if not participant.live(now, spec) and not spec.is_delivery:
                 raise self._unavailable(spec, participant)
@@ -750,11 +668,11 @@ class Registry:
             here = [each for each, known in self._participants.items() if not known.is_deregistered]
             return UnknownParticipant(
                 f"branch {spec.id!r}: no participant {name!r} is registered"
-                f"{_nearest(name, here)}; registered: {_listed(self._participants)}"
+                f"{_nearest(name, here)}; registered: {listed(self._participants)}"
             )
         return UnknownAction(
             f"branch {spec.id!r}: participant {name!r} has no action {verb!r}"
-            f"{_nearest(verb, participant.kinds_of)}; it has: {_listed(participant.kinds_of)}"
+            f"{_nearest(verb, participant.kinds_of)}; it has: {listed(participant.kinds_of)}"
         )
 
     async def rotate_call_key(self, name: str, audit: AuditEntry | None = None) -> None:
@@ -773,7 +691,8 @@ class Registry:
                 raise InvalidArgument("participant", why, "`trypact participant rotate-secret`")
             keys = {each.credential: new_call_key() for each in processes}
             for instance in processes:
-                row = self._with_key(instance, keys[instance.credential], instance)
+                key, now = keys[instance.credential], self._clock.now()
+                row = with_key(instance, key, instance, now, self._key_overlap_ms)
                 await self._objects.save(row, audit)
                 audit = None
                 self._put(row, registers=False)
@@ -784,10 +703,7 @@ class Registry:
     ) -> str:
         """Return the key with which an instance accepts calls; "" if it is not the caller's."""
         row = self._own_row(participant, instance, credential)
-        if row is None or not row.call_keys:
-            return ""
-        is_changing = self._clock.now() < row.previous_key_until
-        return row.call_keys[-2:][0] if is_changing else row.call_keys[-1]
+        return accepted_key(row, self._clock.now()) if row else ""
 
     def route(self, participant: str) -> Route | None:
         """Return the route of a participant, valid until it is removed; None if unregistered."""
@@ -824,29 +740,7 @@ class Registry:
         """Return every participant, by name."""
         now = self._clock.now()
         return tuple(
-            ParticipantView(
-                name=name,
-                actions=tuple(participant.kinds_of.items()),
-                instances=tuple(participant.instances.values()),
-                live=frozenset(
-                    i.instance
-                    for i in participant.instances.values()
-                    if participant.is_live(i, now)
-                ),
-                topics=tuple(participant.topics.items()),
-                call_timeouts_ms=tuple(participant.call_timeouts_ms.items()),
-                clock_ahead_us=max(
-                    (each.clock_ahead_us for each in participant.live_heartbeats(now)),
-                    key=abs,
-                    default=0,
-                ),
-                orphaned_xids=participant.live_orphaned_xids(now),
-                orphaned=participant.count_orphaned(now),
-                revoked=frozenset(participant.revoked),
-                cleanup_lag_ms=max(
-                    (each.cleanup_lag_ms for each in participant.live_heartbeats(now)), default=0
-                ),
-            )
+            view_of(name, participant, now)
             for name, participant in sorted(self._participants.items())
         )
 
@@ -910,81 +804,6 @@ class Registry:
         self._remove(oldest.participant, [oldest.instance])
 
 
-def _log_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
-    """Log the problems that a heartbeat reports, unless the last one has reported them too."""
-    most_us = limits.CLOCK_DIFFERENCE_MS_MAX * MILLISECOND
-    if abs(heartbeat.clock_ahead_us) > most_us >= abs(last.clock_ahead_us if last else 0):
-        log.warning(
-            "a participant's clock differs from the coordinator's",
-            participant=heartbeat.participant,
-            instance=heartbeat.instance,
-            ahead_seconds=heartbeat.clock_ahead_us / 1e6,
-        )
-    if heartbeat.orphaned_xids and not (last and last.orphaned_xids):
-        log.warning(
-            "a participant has orphaned reservations",
-            participant=heartbeat.participant,
-            remedy=f"see `trypact participant orphans {heartbeat.participant}`",
-        )
-
-
-def _check(instance: Instance) -> None:
-    check_participant(instance.participant)
-    check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
-    check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
-    check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
-    for secret in instance.call_keys if instance.is_http else ():
-        check_signing_secret(secret)
-    if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
-        raise InvalidArgument(
-            "actions", f"has {len(instance.actions)}", f"1 to {limits.ACTIONS_MAX}"
-        )
-    verbs = [verb for verb, _ in instance.actions]
-    if len(set(verbs)) != len(verbs):
-        raise InvalidArgument("actions", "contains a verb twice")
-    for index, (verb, kinds) in enumerate(instance.actions):
-        check_size(f"actions[{index}].verb", verb, limits.ACTION_HALF_BYTES_MAX)
-        if not verb.isidentifier() or not verb.isascii() or verb != verb.lower():
-            raise InvalidArgument(
-                f"actions[{index}].verb", f"{verb!r} is not a lower-case identifier"
-            )
-        if not kinds:
-            raise InvalidArgument(f"actions[{index}].kinds", "is empty", "at least one kind")
-    for verb, timeout_ms in instance.call_timeouts_ms:
-        if not limits.CALL_TIMEOUT_MS_MIN <= timeout_ms <= limits.CALL_TIMEOUT_MS_MAX:
-            raise InvalidArgument(
-                f"actions[{verbs.index(verb)}].call_timeout_ms",
-                f"is {timeout_ms}",
-                f"{limits.CALL_TIMEOUT_MS_MIN} to {limits.CALL_TIMEOUT_MS_MAX}",
-            )
-    _check_topics(instance)
-
-
-def _check_topics(instance: Instance) -> None:
-    if len(instance.topics) > limits.ACTIONS_MAX:
-        count = len(instance.topics)
-        raise LimitExceeded("actions.topics", f"has {count}", f"at most {limits.ACTIONS_MAX}")
-    kinds_of, taken = dict(instance.actions), set()
-    for topic, verb in instance.topics:
-        check_topic("actions.topics", topic)
-        if Kind.MESSAGE not in kinds_of.get(verb, ()):
-            why = f"maps {topic!r} to {verb!r}, which does not serve messages"
-            raise InvalidArgument("actions.topics", why)
-        if topic in taken:
-            raise InvalidArgument(
-                "actions.topics", f"contains {topic!r} twice", "one action for each topic"
-            )
-        taken.add(topic)
-
-
-def _kinds(actions: dict[str, tuple[Kind, ...]]) -> set[tuple[str, Kind]]:
-    return {(verb, kind) for verb, kinds in actions.items() for kind in kinds}
-
-
 def _nearest(name: str, names: Iterable[str]) -> str:
     near = difflib.get_close_matches(name, names, 1)
     return f" (did you mean {near[0]!r}?)" if near else ""
-
-
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(sorted(names)) or "none"

@@ -13,7 +13,8 @@ from trypact.v1 import admin_pb2
 from trypact_coordinator.core.errors import JournalError
 from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.ports import Member
-from trypact_coordinator.runtime.coordinator import PING_TIMEOUT_MS, Coordinator
+from trypact_coordinator.runtime.api.registration import PING_TIMEOUT_MS
+from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.server.explain.findings import RECENT_MS, Facts, findings
 from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.monitoring.backlog_cache import BACKLOG_TIMEOUT_S, BacklogCache
@@ -117,7 +118,7 @@ class CoordinatorStatus:
         if not self._coordinator.readiness.lacks_journal:
             members = await _read(membership.read_members(), _MEMBERS_TIMEOUT_S)
         if members and count_open:
-            open_transactions = await self._coordinator.open_by_coordinator()
+            open_transactions = await self._coordinator.operators.open_by_coordinator()
         members = members or membership.members
         return await asyncio.gather(
             *(self._describe(each, open_transactions, context) for each in members)

@@ -29,7 +29,7 @@ class LabelKeys:
     async def latest(self) -> tuple[str, ...]:
         """Return at most 64 keys. Reads new transactions at most every 10 seconds."""
         if time.monotonic() >= self._read_again_at:
-            page = await self._coordinator.find(Query(), "", _TRANSACTIONS_READ)
+            page = await self._coordinator.operators.find(Query(), "", _TRANSACTIONS_READ)
             self._read_again_at = time.monotonic() + _INTERVAL_S
             for tx in reversed(page.transactions):
                 for key, _ in tx.spec.labels:

@@ -68,7 +68,9 @@ class ReconciliationMethods:
         if page.first_epoch is not None and history.precedes_loss(page.first_epoch):
             return True
         older = Query(created_before=since + 1)
-        return not (page.next_cursor or (await self._coordinator.find(older, "", 1)).transactions)
+        return not (
+            page.next_cursor or (await self._coordinator.operators.find(older, "", 1)).transactions
+        )
 
     async def RepairTransaction(
         self, request: admin_pb2.RepairTransactionRequest, context: object

@@ -131,7 +131,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         async with self._searching():
             summaries, cursor = await self._find(query, cursor, limit, request.command_kind)
             is_counted = cursor and request.count_remaining
-            remaining = await self._coordinator.count(query, cursor) if is_counted else 0
+            remaining = await self._coordinator.operators.count(query, cursor) if is_counted else 0
         return admin_pb2.ListTransactionsResponse(
             transactions=summaries,
             remaining=remaining,
@@ -146,7 +146,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         found: list[admin_pb2.TransactionSummary] = []
         # The journal cannot distinguish transactions with calls from some that only wait.
         for _ in range(JOURNAL_PAGES_MAX):
-            page = await self._coordinator.find(query, cursor, limit - len(found))
+            page = await self._coordinator.operators.find(query, cursor, limit - len(found))
             for number, tx in enumerate(page.transactions, 1):
                 if query.due_before is None or not is_waiting(tx, blocking_branches(tx)):
                     found.append(summary(tx, self._coordinator.clock.now()))
@@ -184,7 +184,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
     ) -> admin_pb2.ShowTransactionResponse:
         """Return one transaction with its branches, its timeline and an explanation."""
         try:
-            tx = await self._coordinator.get(wire.xid_of(request.xid))
+            tx = await self._coordinator.initiators.get(wire.xid_of(request.xid))
         except UnknownTransaction as error:
             if not self._coordinator.history.precedes_loss(epoch=1):
                 raise
@@ -230,12 +230,12 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         """Count all stuck transactions by their cause, and describe the most frequent causes."""
         limit = _page_size(request.page_size)
         async with self._searching():
-            counts = await self._coordinator.causes()
+            counts = await self._coordinator.operators.causes()
             # A cause has no examples if it was resolved after the count.
             causes = [
                 describe_cause(count, examples)
                 for count in counts[:limit]
-                if (examples := await self._coordinator.examples(count))
+                if (examples := await self._coordinator.operators.examples(count))
             ]
         return admin_pb2.ListCausesResponse(
             causes=causes,
@@ -326,7 +326,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         # A caller with a token cannot act under another name.
         actor = current_caller().name or request.actor or ACTOR_DEFAULT
         event = command(actor=actor, reason=request.reason, audit=entry, **fields)
-        tx = await self._coordinator.run_operator_command(wire.xid_of(request.xid), event)
+        tx = await self._coordinator.operators.run_command(wire.xid_of(request.xid), event)
         return detail(tx, self._coordinator.clock.now())
 
     async def SendTestAlert(
@@ -343,7 +343,7 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
         self, request: admin_pb2.PingParticipantRequest, context: object
     ) -> admin_pb2.PingParticipantResponse:
         """Check the health of every instance of a participant."""
-        pings = await self._coordinator.ping(request.participant)
+        pings = await self._coordinator.registration.ping(request.participant)
         return admin_pb2.PingParticipantResponse(
             pings=[
                 admin_pb2.Ping(
@@ -366,10 +366,10 @@ class AdminService(ReconciliationMethods, admin_pb2_grpc.AdminServiceServicer):
             entry = audit_entry(
                 coordinator, context, "remove instance", name, detail=request.instance
             )
-            await coordinator.remove_instance(name, request.instance, entry)
+            await coordinator.registration.remove_instance(name, request.instance, entry)
         else:
             entry = audit_entry(coordinator, context, "remove participant", name)
-            await coordinator.remove_participant(name, entry)
+            await coordinator.registration.remove_participant(name, entry)
         return admin_pb2.RemoveParticipantResponse()
 
 

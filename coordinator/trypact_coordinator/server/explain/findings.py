@@ -14,7 +14,7 @@ from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.transaction import participant_of
 from trypact_coordinator.durations import in_words
 from trypact_coordinator.ports import TrafficCounts
-from trypact_coordinator.runtime.participants.registry import ParticipantView
+from trypact_coordinator.runtime.participants.view import ParticipantView
 from trypact_coordinator.runtime.stats import ANONYMOUS, SERIES_ERRORS, SERIES_OK, SERIES_REFUSED
 from trypact_coordinator.server.monitoring.traffic_history import count_of
 from trypact_coordinator.text import plural

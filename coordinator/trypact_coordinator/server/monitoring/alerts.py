@@ -99,13 +99,13 @@ class Alerts:
         now = self._clock.now()
         if now < self._next_at:
             return
-        causes = {count.id: count for count in await self._coordinator.causes()}
+        causes = {count.id: count for count in await self._coordinator.operators.causes()}
         alerts = {alert.cause: alert for alert in await self._storage.all(Alert)}
         self._last_found = {key: self._last_found.get(key, now) for key in alerts}
         self._last_found |= dict.fromkeys(causes, now)
         for key, count in causes.items():
             event = _due_event(alerts.get(key), now)
-            if event and (examples := await self._coordinator.examples(count)):
+            if event and (examples := await self._coordinator.operators.examples(count)):
                 body = self._body_of_cause(event, describe_cause(count, examples), examples[0], now)
                 body["other_causes"] = others = len(causes) - 1
                 if others:

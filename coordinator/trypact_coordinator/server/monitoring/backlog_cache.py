@@ -52,7 +52,7 @@ class BacklogCache:
     async def _count(self) -> Backlog | None:
         started = time.monotonic()
         try:
-            backlog = await self._coordinator.backlog()
+            backlog = await self._coordinator.operators.backlog()
         except JournalError as error:
             if not self._failing:
                 _log.warning("cannot count open transactions", error=str(error))

@@ -9,11 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, ProcessCollector
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-)
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
@@ -147,7 +143,9 @@ class _RuntimeCollector(Collector):
 
     def _participants(self) -> Iterator[Family]:
         views = self._coordinator.registry.overview()
-        queues = {(view.name,): self._coordinator.queue_status(view.name) for view in views}
+        queues = {
+            (view.name,): self._coordinator.operators.queue_status(view.name) for view in views
+        }
         yield _family(
             "trypact_participant_queue_length",
             {name: queue.queued for name, queue in queues.items()},

@@ -1,0 +1,365 @@
+"""The requests of initiators, and those of participants about single transactions.
+
+Methods with an argument `rights` raise NotAllowed if the caller lacks a right to the transaction,
+or to something that the request names.
+"""
+
+from collections.abc import Sequence
+from functools import cache
+
+from trypact.protocol.limits import PAGE_SIZE_MAX, REASON_BYTES_MAX, RESULT_BYTES_MAX
+
+from trypact_coordinator.core.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    UnknownBranch,
+    UnknownTransaction,
+)
+from trypact_coordinator.core.events import (
+    CallEnded,
+    CancelDeliveryRequested,
+    CommitRequested,
+    Ok,
+    Refused,
+    Registered,
+    Reported,
+    RollbackRequested,
+)
+from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.scopes import INITIATOR, UNRESTRICTED, JoinedCall, Rights
+from trypact_coordinator.core.sentences import already_cancelled
+from trypact_coordinator.core.state_machine import OUTSTANDING_OPERATION
+from trypact_coordinator.core.step import tombstone
+from trypact_coordinator.core.topics import is_never_sent, not_yet_admitted
+from trypact_coordinator.core.transaction import (
+    NEVER,
+    Branch,
+    BranchSpec,
+    Decision,
+    Operation,
+    Spec,
+    Transaction,
+)
+from trypact_coordinator.core.validation import check_deliveries, check_size, check_xid
+from trypact_coordinator.ports import DecisionStatus, Journal
+from trypact_coordinator.runtime.access.tokens import Tokens
+from trypact_coordinator.runtime.admission.starter import Starter
+from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.participants.registry_exchange import RegistryExchange
+from trypact_coordinator.runtime.transactions.driver import Driver
+from trypact_coordinator.runtime.transactions.wait_conditions import (
+    CONDITION_FOR,
+    WaitUntil,
+    decision_status,
+    exists,
+    settled_or_conflicting,
+    tried,
+)
+
+
+class Initiators:
+    """Checks requests, and converts them into events for the driver.
+
+    Args:
+        journal: has the transactions that are not in memory.
+        driver: runs the transactions.
+        starter: starts new transactions.
+        registry: has the participants and topics.
+        registry_exchange: loads the registrations with other coordinators.
+        tokens: reserve prefixes of xids.
+        clock: the journal's time.
+        policy: the core's durations and budgets.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        driver: Driver,
+        starter: Starter,
+        registry: Registry,
+        registry_exchange: RegistryExchange,
+        tokens: Tokens,
+        clock: JournalClock,
+        policy: Policy,
+    ) -> None:
+        self._journal = journal
+        self._driver = driver
+        self._starter = starter
+        self._registry = registry
+        self._registry_exchange = registry_exchange
+        self._tokens = tokens
+        self._clock = clock
+        self._policy = policy
+
+    async def execute(
+        self,
+        spec: Spec,
+        branches: tuple[BranchSpec, ...],
+        until: WaitUntil,
+        rights: Rights = UNRESTRICTED,
+    ) -> Transaction:
+        """Run a one-shot transaction, or join the existing one with the same xid and content.
+
+        Returns it when it is decided or settled. Raises CallerError, Overloaded, ShuttingDown or
+        JournalError.
+        """
+        return await self._starter.submit_and_wait(
+            spec, branches, settled_or_conflicting(spec, branches, until, rights), rights
+        )
+
+    async def begin(self, spec: Spec, rights: Rights = UNRESTRICTED) -> Transaction:
+        """Start an interactive transaction, or join the existing one with the same content."""
+        return await self._starter.submit_and_wait(spec, (), exists, rights)
+
+    async def try_branch(
+        self,
+        xid: str,
+        spec: Spec | None,
+        branch: BranchSpec,
+        deliveries: tuple[BranchSpec, ...] = (),
+        rights: Rights = UNRESTRICTED,
+        call: JoinedCall | None = None,
+    ) -> Branch:
+        """Register a branch durably, call its Try, and return the branch with the answer.
+
+        A repeated request returns the same answer, even after the decision, so that a repeated run
+        of the initiator takes the same path.
+
+        Args:
+            xid: the id of an interactive transaction.
+            spec: starts the transaction if it does not exist, in the same record as the branch.
+            branch: tcc or saga.
+            deliveries: registered with the branch, in case the decision precedes Commit or
+                Rollback.
+            rights: of the caller.
+            call: the incoming call of a joined service; None for the initiator.
+
+        Raises AlreadyCancelled if the transaction is cancelled before the participant answers, or
+        because the participant cannot process the call.
+        """
+        if spec is not None and spec.xid != xid:
+            raise InvalidArgument("begin.xid", f"is {spec.xid!r}, but xid is {xid!r}")
+        if branch.is_delivery:
+            raise InvalidArgument("branch.kind", "has no Try", "tcc or saga; commit takes others")
+        if call is not None:
+            _check_joining(call, spec, branch, deliveries)
+        if spec is None:
+            tx = await self.get(xid, rights, call)
+        else:
+            check_deliveries(deliveries)
+            tx = await self._starter.submit_and_wait(spec, (branch, *deliveries), exists, rights)
+        is_new = tx.branch(branch.id) is None and not tx.decided
+        # A repeated Try returns the result.
+        if is_new or not rights.owns(tx):
+            rights.require_branches((branch,))
+        if is_new:
+            await self._registry_exchange.check_registered(lambda: self._registry.check((branch,)))
+        new = await self._new_deliveries(xid, deliveries, rights)
+        await self._driver.initiator_request(
+            xid, Registered(branch, new, rights.name if call else "")
+        )
+        tx = await self._driver.wait(xid, lambda tx: tx.decided or tried(tx, branch.id))
+        registered = tx.branch(branch.id)
+        if registered is None:
+            raise UnknownBranch(f"transaction {xid} has no branch {branch.id!r}")
+        if tx.decision is Decision.CANCEL and not (
+            tx.refused_branch_id == branch.id or registered.tried
+        ):
+            raise already_cancelled(tx)
+        return registered
+
+    async def end_call(
+        self, xid: str, ended: CallEnded, rights: Rights = UNRESTRICTED, secret: str = ""
+    ) -> None:
+        """Record that a call is complete. Raises XidConflict if it has other branches."""
+        await self._authorize(xid, rights, JoinedCall(ended.call_id, secret))
+        await self._driver.initiator_request(xid, ended)
+
+    async def fail_call(self, xid: str, call: JoinedCall, reason: str, rights: Rights) -> None:
+        """Decide Cancel, because a joined service has failed. Raises AlreadyConfirmed."""
+        check_size("failure", reason, REASON_BYTES_MAX)
+        await self._authorize(xid, rights, call)
+        await self._driver.initiator_request(xid, RollbackRequested(reason, actor=rights.name))
+
+    async def commit(
+        self, xid: str, run: CommitRequested, until: WaitUntil, rights: Rights = UNRESTRICTED
+    ) -> Transaction:
+        """Decide Confirm.
+
+        Raises AlreadyCancelled, XidConflict unless the transaction has exactly the branches of the
+        run, or TryUnsettled unless every Try is OK.
+        """
+        await self._authorize(xid, rights)
+        new = await self._new_deliveries(xid, run.deliveries, rights)
+        branch_ids = (*run.branch_ids, *(delivery.id for delivery in run.deliveries))
+        await self._driver.initiator_request(xid, CommitRequested(new, branch_ids, run.call_ids))
+        return await self._driver.wait(xid, CONDITION_FOR[until])
+
+    async def rollback(
+        self,
+        xid: str,
+        reason: str,
+        deliveries: tuple[BranchSpec, ...],
+        until: WaitUntil,
+        rights: Rights = UNRESTRICTED,
+    ) -> Transaction:
+        """Decide Cancel. Raises AlreadyConfirmed."""
+        check_size("reason", reason, REASON_BYTES_MAX)
+        await self._authorize(xid, rights)
+        new = await self._new_deliveries(xid, deliveries, rights)
+        await self._driver.initiator_request(xid, RollbackRequested(reason, new))
+        return await self._driver.wait(xid, CONDITION_FOR[until])
+
+    async def cancel_delivery(
+        self, xid: str, branch_id: str, rights: Rights = UNRESTRICTED
+    ) -> bool:
+        """Cancel a delayed delivery durably; return False if it may have been sent."""
+        await self._authorize(xid, rights)
+        tx = await self._driver.request(xid, CancelDeliveryRequested(branch_id, rights.name))
+        return is_never_sent(tx.branches, branch_id)
+
+    async def get(
+        self, xid: str, rights: Rights = UNRESTRICTED, call: JoinedCall | None = None
+    ) -> Transaction:
+        """Return the durable state of a transaction to its owner, or to the service of a call.
+
+        Raises UnknownTransaction.
+        """
+        tx = await self._find(xid)
+        if call is None:
+            rights.require_owner(tx)
+        else:
+            rights.require_call(tx, call)
+        return tx
+
+    async def _authorize(self, xid: str, rights: Rights, call: JoinedCall | None = None) -> None:
+        """Check the caller before a request. The owner never changes, so this is no race."""
+        if not rights.is_unrestricted:
+            await self.get(xid, rights, call)
+
+    async def _find(self, xid: str) -> Transaction:
+        check_xid(xid)
+        tx = self._driver.peek(xid)
+        if tx is not None:
+            return tx
+        if xid in self._driver:
+            return await self._driver.wait(xid, exists)
+        loaded = await self._journal.load(xid)
+        if loaded is None:
+            raise UnknownTransaction(f"transaction {xid} does not exist")
+        return loaded
+
+    async def wait(self, xid: str, until: WaitUntil, rights: Rights = UNRESTRICTED) -> Transaction:
+        """Return the transaction when it is decided or settled. Raises UnknownTransaction."""
+        check_xid(xid)
+        await self._authorize(xid, rights)
+        return await self._driver.wait(xid, CONDITION_FOR[until])
+
+    async def decision(
+        self, xid: str, cancel_if_unknown: bool, rights: Rights = UNRESTRICTED
+    ) -> DecisionStatus:
+        """Return the decision for an xid, and whether it is durably settled and closed.
+
+        An xid that does not exist is UNKNOWN, which does not mean Cancel: it may still be started.
+        With `cancel_if_unknown` it is durably cancelled first, so that it cannot be started later.
+        """
+        check_xid(xid)
+        if cancel_if_unknown:
+            rights.require(INITIATOR)
+        if xid not in self._driver and await self._journal.load(xid) is None:
+            if not cancel_if_unknown:
+                return DecisionStatus(Decision.UNKNOWN)
+            if xid not in self._driver:
+                rights.require_xid(xid, self._tokens.reserved_prefixes())
+                now, epoch = self._clock.now(), self._driver.epoch
+                self._driver.open(xid, tombstone(xid, now, epoch, self._policy, rights.name))
+        tx = await self._driver.wait(xid, exists)
+        rights.require_decision(tx)
+        stored = await self._journal.load(xid) if tx.settled else None
+        if stored is not None:
+            await self._journal.flush(xid)
+        return decision_status(tx, stored)
+
+    async def decisions(
+        self, xids: Sequence[str], rights: Rights = UNRESTRICTED, began_until: int = NEVER
+    ) -> list[DecisionStatus]:
+        """Return the durable status of each xid. Raises InvalidArgument or LimitExceeded.
+
+        A status that the caller may not read is WITHHELD. An error would end the cleanup of a fence
+        that several participants share. A transaction that began after `began_until` is reported
+        as not settled.
+        """
+        if len(xids) > PAGE_SIZE_MAX:
+            raise LimitExceeded("xids", f"has {len(xids)}", f"at most {PAGE_SIZE_MAX}")
+        for xid in xids:
+            check_xid(xid)
+        unknown, withheld = DecisionStatus(Decision.UNKNOWN), DecisionStatus(Decision.WITHHELD)
+        # Most transactions have the same initiator and participants.
+        may_read = cache(rights.may_read_decision)
+        found: dict[str, DecisionStatus] = {}
+        for xid, stored in (await self._journal.decisions(xids)).items():
+            if not may_read(stored.initiator, stored.participants):
+                found[xid] = withheld
+            elif stored.created_at > began_until:
+                found[xid] = DecisionStatus(stored.status.decision)
+            else:
+                found[xid] = stored.status
+        return [found.get(xid, unknown) for xid in xids]
+
+    async def report(
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation,
+        answer: Ok | Refused,
+        rights: Rights = UNRESTRICTED,
+    ) -> tuple[Decision, bool]:
+        """Complete a PENDING operation with the participant's answer.
+
+        Returns the decision, and whether the operation was outstanding.
+        """
+        if isinstance(answer, Ok):
+            check_size("answer.ok.result", answer.result, RESULT_BYTES_MAX)
+        else:
+            check_size("answer.refused.reason", answer.reason, REASON_BYTES_MAX)
+        tx = await self._find(xid)
+        rights.require_decision(tx)
+        branch = tx.branch(branch_id)
+        if branch is None:
+            raise UnknownBranch(f"transaction {xid} has no branch {branch_id!r}")
+        rights.require_participant(branch.spec.participant)
+        is_outstanding = OUTSTANDING_OPERATION.get(branch.state) is operation
+        tx = await self._driver.request(xid, Reported(branch_id, operation, answer))
+        return tx.decision, is_outstanding
+
+    async def _new_deliveries(
+        self, xid: str, deliveries: tuple[BranchSpec, ...], rights: Rights
+    ) -> tuple[BranchSpec, ...]:
+        """Return the deliveries that the transaction does not have, one for each subscriber."""
+        if not deliveries:
+            return ()
+        check_deliveries(deliveries)
+        tx = await self.get(xid)
+        new = not_yet_admitted(tx, deliveries)
+        if tx.decided:
+            # The core rejects them with the decision, which is a better answer than the registry's.
+            return new
+        rights.require_branches(new)
+        return await self._registry_exchange.check_registered(lambda: self._expand_deliveries(new))
+
+    def _expand_deliveries(self, deliveries: tuple[BranchSpec, ...]) -> tuple[BranchSpec, ...]:
+        expanded = self._registry.expand_topics(deliveries, "deliveries")
+        self._registry.check(expanded)
+        return expanded
+
+
+def _check_joining(
+    call: JoinedCall, spec: Spec | None, branch: BranchSpec, deliveries: tuple[BranchSpec, ...]
+) -> None:
+    if spec is not None or deliveries:
+        raise InvalidArgument("call_id", "is set together with a begin or deliveries")
+    for field, ids in (("id", (branch.id,)), ("after", branch.after)):
+        if not all(map(call.contains, ids)):
+            allowed = f"ids that begin with {call.id}/"
+            raise InvalidArgument(f"branch.{field}", "is outside of the call", allowed)

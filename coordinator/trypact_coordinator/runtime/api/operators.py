@@ -1,0 +1,104 @@
+"""The commands and searches of operators."""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+
+from trypact.protocol.limits import (
+    ACTOR_BYTES_MAX,
+    PAGE_SIZE_MAX,
+    REASON_BYTES_MAX,
+    REMAINING_COUNT_MAX,
+)
+
+from trypact_coordinator.core.errors import InvalidArgument, NothingToChange
+from trypact_coordinator.core.events import DecideCommand, OperatorCommand
+from trypact_coordinator.core.transaction import Transaction
+from trypact_coordinator.core.validation import check_size, check_xid
+from trypact_coordinator.ports import Backlog, CauseCount, Journal, Page, Query
+from trypact_coordinator.runtime.access.audit_log import AuditLog
+from trypact_coordinator.runtime.api.initiators import Initiators
+from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher, QueueStatus
+from trypact_coordinator.runtime.reconciliation.repair import Repairer
+from trypact_coordinator.runtime.transactions.driver import Driver
+
+
+class Operators:
+    """Passes commands to the driver, and searches to the journal.
+
+    Args:
+        journal: is searched.
+        driver: runs the transactions.
+        dispatcher: has the queues of the participants.
+        initiators: reads a transaction that a command has not changed.
+        repairer: inspects a transaction in doubt before an operator decides it.
+        audit: records each command.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        driver: Driver,
+        dispatcher: Dispatcher,
+        initiators: Initiators,
+        repairer: Repairer,
+        audit: AuditLog,
+    ) -> None:
+        self._journal = journal
+        self._driver = driver
+        self._dispatcher = dispatcher
+        self._initiators = initiators
+        self._repairer = repairer
+        self._audit = audit
+
+    async def run_command(self, xid: str, command: OperatorCommand) -> Transaction:
+        """Execute an operator's command; its reason is added to the timeline."""
+        with contextlib.suppress(NothingToChange):
+            async with self._audit.command(command.audit):
+                check_xid(xid)
+                if not command.reason.strip():
+                    remedy = "why you do this, for the timeline"
+                    raise InvalidArgument("reason", "is missing", remedy)
+                check_size("reason", command.reason, REASON_BYTES_MAX)
+                check_size("actor", command.actor, ACTOR_BYTES_MAX)
+                if isinstance(command, DecideCommand):
+                    await self._repairer.inspect_if_in_doubt(xid)
+                return await self._driver.request(xid, command)
+        return await self._initiators.get(xid)
+
+    async def find(self, query: Query, cursor: str, limit: int) -> Page:
+        """Search the journal; transactions in memory are returned in their current state."""
+        if not 1 <= limit <= PAGE_SIZE_MAX:
+            raise InvalidArgument("page_size", f"is {limit}", f"1 to {PAGE_SIZE_MAX}")
+        page = await self._journal.find(query, cursor, limit)
+        current = tuple(self._driver.peek(tx.xid) or tx for tx in page.transactions)
+        return Page(current, page.next_cursor)
+
+    async def count(self, query: Query, cursor: str) -> int:
+        """Count the matches of a search after a cursor, up to REMAINING_COUNT_MAX."""
+        return await self._journal.count(query, cursor, REMAINING_COUNT_MAX)
+
+    async def open_by_coordinator(self) -> Mapping[int, int]:
+        """Return the number of open transactions that each coordinator drives, by its epoch."""
+        if cluster := self._journal.cluster:
+            return await cluster.open_by_coordinator()
+        return {self._driver.epoch: sum(each.count for each in (await self.backlog()).open)}
+
+    async def backlog(self) -> Backlog:
+        """Count the open and the stuck transactions in the journal."""
+        return await self._journal.backlog()
+
+    async def causes(self) -> Sequence[CauseCount]:
+        """Count the stuck transactions in the journal by their cause."""
+        return await self._journal.causes()
+
+    async def examples(self, cause: CauseCount) -> Sequence[Transaction]:
+        """Return the three newest transactions of a cause and its oldest one, as stored."""
+        newest = await self._journal.find(Query(cause=cause.id), "", 3)
+        if not newest.next_cursor:
+            return newest.transactions
+        oldest = Query(cause=cause.id, created_before=cause.oldest_at + 1)
+        return newest.transactions + (await self._journal.find(oldest, "", 1)).transactions
+
+    def queue_status(self, participant: str) -> QueueStatus:
+        """Return the state of a participant's queue."""
+        return self._dispatcher.queue_status(participant)

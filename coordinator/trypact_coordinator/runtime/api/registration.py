@@ -1,0 +1,183 @@
+"""The requests that register, remove and ping participants."""
+
+import asyncio
+from functools import partial
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+from trypact.protocol import connection_faults
+from trypact.protocol.connection_faults import Fault
+
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.errors import InvalidArgument, ParticipantInUse, UnknownParticipant
+from trypact_coordinator.core.events import Unknown
+from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure
+from trypact_coordinator.ports import Instance, Journal, Query, Transport
+from trypact_coordinator.runtime.access.audit_log import AuditLog
+from trypact_coordinator.runtime.clock import JournalClock
+from trypact_coordinator.runtime.cluster.membership import Membership
+from trypact_coordinator.runtime.participants.instance_names import with_free_name
+from trypact_coordinator.runtime.participants.registry import Registry
+from trypact_coordinator.runtime.transactions.group_commit import GroupCommit
+
+log = structlog.get_logger(__name__)
+
+PING_TIMEOUT_MS = 2_000
+
+
+class PingResult(msgspec.Struct, frozen=True):
+    """The result of a health check of one participant instance."""
+
+    instance: str
+    endpoint: str
+    # None if the instance is serving.
+    error: Unknown | None
+    round_trip_us: int
+
+
+class Registration:
+    """Adds checks of endpoints and of open transactions to the changes of the registry.
+
+    Args:
+        journal: has the open transactions.
+        writer: is flushed before the search for them.
+        transport: checks and pings endpoints.
+        registry: has the participants.
+        membership: shows when the other coordinators have loaded a change.
+        audit: records each change.
+        clock: the journal's time.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        writer: GroupCommit,
+        transport: Transport,
+        registry: Registry,
+        membership: Membership,
+        audit: AuditLog,
+        clock: JournalClock,
+    ) -> None:
+        self._journal = journal
+        self._writer = writer
+        self._transport = transport
+        self._registry = registry
+        self._membership = membership
+        self._audit = audit
+        self._clock = clock
+        self._callbacks: set[asyncio.Task[str]] = set()
+
+    async def register(
+        self, instance: Instance, audit: AuditEntry | None = None, *, conceals: bool = False
+    ) -> tuple[str, str]:
+        """Register an instance durably and call it back; return its name, and a warning or "".
+
+        Without the call, an address that only the participant can reach would be noticed when its
+        first transactions time out. With `conceals`, the call follows in the background, so that
+        neither the result nor the duration shows what listens at an endpoint.
+
+        `audit` is written if the endpoint is new. Raises InvalidArgument, LimitExceeded or
+        NotAllowed.
+        """
+        if instance.is_http:
+            raise InvalidArgument("endpoint", "is a URL", "HOST:PORT, or `trypact participant add`")
+        await self._transport.check_endpoint(instance.endpoint)
+        instance = await self._registry.with_own_name(instance)
+        holder = self._registry.holder_of_name(instance)
+        instance, renamed = await with_free_name(
+            instance, holder, None if conceals else self._transport
+        )
+        write_audit = partial(self._audit.write, audit) if audit else None
+        differs = await self._registry.register(instance, write_audit)
+        warning = "; ".join(filter(None, (renamed, differs)))
+        if conceals:
+            calling = asyncio.create_task(self._call_back(instance))
+            self._callbacks.add(calling)
+            calling.add_done_callback(self._callbacks.discard)
+            return instance.instance, warning
+        unreachable = await self._call_back(instance)
+        return instance.instance, "; ".join(filter(None, (unreachable, warning)))
+
+    async def register_url(self, instance: Instance, audit: AuditEntry) -> tuple[str, str]:
+        """Register a participant that is called over HTTP; see `Registry.register_url`."""
+        async with self._audit.command(audit):
+            if not instance.is_http:
+                raise InvalidArgument("url", "does not start with https:// or http://")
+            await self._transport.check_endpoint(instance.endpoint)
+            # Only now, because an invalid URL may contain a password.
+            audit = replace(audit, detail=instance.endpoint)
+            return await self._registry.register_url(instance, audit)
+
+    async def _call_back(self, instance: Instance) -> str:
+        """Return and log a warning if a new instance cannot be called."""
+        failed = await self._transport.ping(instance.endpoint, PING_TIMEOUT_MS)
+        # The health service is optional.
+        if failed is None or failed.failure is Failure.NO_HANDLER:
+            return ""
+        remedy = connection_faults.PARTICIPANT.remedy(
+            CONNECTION_FAULTS.get(failed.failure, Fault.UNREACHABLE)
+        )
+        log.warning(
+            "registered instance cannot be called",
+            participant=instance.participant,
+            instance=instance.instance,
+            endpoint=instance.endpoint,
+            why=failed.error,
+            remedy=remedy,
+        )
+        return (
+            f"the coordinator cannot call {instance.participant!r} at {instance.endpoint}: "
+            f"{failed.error}. Transactions that call it will fail; {remedy}"
+        )
+
+    async def remove_participant(self, name: str, audit: AuditEntry | None = None) -> None:
+        """Remove a participant from the registry. Raises UnknownParticipant or ParticipantInUse."""
+
+        async def has_open_transactions() -> bool:
+            await self._writer.flush()
+            page = await self._journal.find(Query(participant=name, open=True), "", 1)
+            return bool(page.transactions)
+
+        async with self._audit.command(audit):
+            removed = await self._registry.remove(name, has_open_transactions, audit)
+            # Other coordinators start transactions with it until they have loaded the removal.
+            await self.wait_for_other_coordinators()
+            if await has_open_transactions():
+                await self._registry.restore(removed)
+                raise ParticipantInUse(
+                    f"open transactions call {name!r}, which another coordinator has started "
+                    "during its removal. It is registered again, but may have missed messages "
+                    "to its topics"
+                )
+
+    async def wait_for_other_coordinators(self) -> None:
+        """Return once they have loaded the registrations that were saved until now."""
+        await self._membership.wait_for_registries(self._clock.now())
+
+    async def remove_instance(
+        self, participant: str, instance: str, audit: AuditEntry | None = None
+    ) -> None:
+        """Remove one instance from the registry. Raises UnknownParticipant."""
+        async with self._audit.command(audit):
+            await self._registry.remove_instance(participant, instance, audit)
+
+    async def ping(self, participant: str, timeout_ms: int = PING_TIMEOUT_MS) -> list[PingResult]:
+        """Check the health of all instances of a participant. Raises UnknownParticipant."""
+        for view in self._registry.overview():
+            if view.name == participant:
+                pings = (self._ping(instance, timeout_ms) for instance in view.instances)
+                return await asyncio.gather(*pings)
+        raise UnknownParticipant(f"no participant {participant!r} is registered")
+
+    async def _ping(self, instance: Instance, timeout_ms: int) -> PingResult:
+        sent_at = self._clock.elapsed()
+        failed = await self._transport.ping(instance.endpoint, timeout_ms)
+        round_trip_us = round((self._clock.elapsed() - sent_at) * 1e6)
+        return PingResult(instance.instance, instance.endpoint, failed, round_trip_us)
+
+    async def close(self) -> None:
+        """Cancel the calls to new instances that run in the background."""
+        for calling in self._callbacks:
+            calling.cancel()
+        await asyncio.gather(*self._callbacks, return_exceptions=True)

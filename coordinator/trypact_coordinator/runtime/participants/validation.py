@@ -1,0 +1,149 @@
+"""Rejects invalid registrations, and warns of valid ones that indicate a mistake."""
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+import structlog
+from trypact.protocol import limits
+
+from trypact_coordinator.core.errors import InvalidArgument, LimitExceeded
+from trypact_coordinator.core.policy import MILLISECOND
+from trypact_coordinator.core.transaction import SETTLED, Kind
+from trypact_coordinator.core.validation import (
+    check_id,
+    check_participant,
+    check_signing_secret,
+    check_size,
+    check_topic,
+)
+from trypact_coordinator.ports import Heartbeat, Instance, Page, Query
+from trypact_coordinator.runtime.participants.participant_instances import ParticipantInstances
+from trypact_coordinator.text import listed
+
+log = structlog.get_logger(__name__)
+
+# The number of open transactions that are searched for removed actions.
+_SEARCHED_MAX = 1_000
+
+
+def check_registration(instance: Instance) -> None:
+    """Raise InvalidArgument or LimitExceeded unless all fields of a registration are valid."""
+    check_participant(instance.participant)
+    check_id("instance", instance.instance, limits.INSTANCE_BYTES_MAX)
+    check_size("process_id", instance.process_id, limits.INSTANCE_BYTES_MAX)
+    check_id("endpoint", instance.endpoint, limits.ENDPOINT_BYTES_MAX)
+    for secret in instance.call_keys if instance.is_http else ():
+        check_signing_secret(secret)
+    if not 1 <= len(instance.actions) <= limits.ACTIONS_MAX:
+        raise InvalidArgument(
+            "actions", f"has {len(instance.actions)}", f"1 to {limits.ACTIONS_MAX}"
+        )
+    verbs = [verb for verb, _ in instance.actions]
+    if len(set(verbs)) != len(verbs):
+        raise InvalidArgument("actions", "contains a verb twice")
+    for index, (verb, kinds) in enumerate(instance.actions):
+        check_size(f"actions[{index}].verb", verb, limits.ACTION_HALF_BYTES_MAX)
+        if not verb.isidentifier() or not verb.isascii() or verb != verb.lower():
+            raise InvalidArgument(
+                f"actions[{index}].verb", f"{verb!r} is not a lower-case identifier"
+            )
+        if not kinds:
+            raise InvalidArgument(f"actions[{index}].kinds", "is empty", "at least one kind")
+    for verb, timeout_ms in instance.call_timeouts_ms:
+        if not limits.CALL_TIMEOUT_MS_MIN <= timeout_ms <= limits.CALL_TIMEOUT_MS_MAX:
+            raise InvalidArgument(
+                f"actions[{verbs.index(verb)}].call_timeout_ms",
+                f"is {timeout_ms}",
+                f"{limits.CALL_TIMEOUT_MS_MIN} to {limits.CALL_TIMEOUT_MS_MAX}",
+            )
+    _check_topics(instance)
+
+
+def _check_topics(instance: Instance) -> None:
+    if len(instance.topics) > limits.ACTIONS_MAX:
+        count = len(instance.topics)
+        raise LimitExceeded("actions.topics", f"has {count}", f"at most {limits.ACTIONS_MAX}")
+    kinds_of, taken = dict(instance.actions), set()
+    for topic, verb in instance.topics:
+        check_topic("actions.topics", topic)
+        if Kind.MESSAGE not in kinds_of.get(verb, ()):
+            why = f"maps {topic!r} to {verb!r}, which does not serve messages"
+            raise InvalidArgument("actions.topics", why)
+        if topic in taken:
+            raise InvalidArgument(
+                "actions.topics", f"contains {topic!r} twice", "one action for each topic"
+            )
+        taken.add(topic)
+
+
+async def warn_of_open_branches(
+    instance: Instance,
+    served_before: dict[str, tuple[Kind, ...]],
+    find: Callable[[Query, str, int], Awaitable[Page]],
+) -> str:
+    """Return and log a warning if open branches need actions or kinds that were removed."""
+    removed = _kinds(served_before) - _kinds(dict(instance.actions))
+    if not removed:
+        return ""
+    query = Query(participant=instance.participant, open=True)
+    page = await find(query, "", _SEARCHED_MAX)
+    needed = Counter(
+        f"{branch.spec.action} ({branch.spec.kind.name.lower()})"
+        for transaction in page.transactions
+        for branch in transaction.branches
+        if branch.state not in SETTLED
+        and branch.spec.participant == instance.participant
+        and (branch.spec.action.partition(".")[2], branch.spec.kind) in removed
+    )
+    if not needed:
+        return ""
+    warning = (
+        f"{instance.instance} does not serve actions of open branches: "
+        f"{listed(f'{count} of {name}' for name, count in needed.items())}. They can only be "
+        "settled while another instance serves them. Remove an action only when `trypact tx "
+        f"list --open --participant {instance.participant}` shows no transaction that uses it"
+    )
+    log.warning("open branches need a removed action", why=warning)
+    return warning
+
+
+def _kinds(actions: dict[str, tuple[Kind, ...]]) -> set[tuple[str, Kind]]:
+    return {(verb, kind) for verb, kinds in actions.items() for kind in kinds}
+
+
+def warn_of_differing_instances(instance: Instance, known: ParticipantInstances, now: int) -> str:
+    """Return and log a warning if live instances serve different actions or topics."""
+    can = (dict(instance.actions), dict(instance.topics))
+    others = [
+        i.instance
+        for i in known.instances.values()
+        if known.is_live(i, now) and (dict(i.actions), dict(i.topics)) != can
+    ]
+    if not others:
+        return ""
+    warning = (
+        f"other instances of {instance.participant!r} are live and serve other actions: "
+        f"{listed(others)}; each call goes to an instance that serves its action. "
+        "All instances of a participant must belong to one service; their actions may differ "
+        "only during a rollout"
+    )
+    log.warning("instances differ", participant=instance.participant, why=warning)
+    return warning
+
+
+def log_heartbeat_problems(heartbeat: Heartbeat, last: Heartbeat | None) -> None:
+    """Log the problems that a heartbeat reports, unless the last one has reported them too."""
+    most_us = limits.CLOCK_DIFFERENCE_MS_MAX * MILLISECOND
+    if abs(heartbeat.clock_ahead_us) > most_us >= abs(last.clock_ahead_us if last else 0):
+        log.warning(
+            "a participant's clock differs from the coordinator's",
+            participant=heartbeat.participant,
+            instance=heartbeat.instance,
+            ahead_seconds=heartbeat.clock_ahead_us / 1e6,
+        )
+    if heartbeat.orphaned_xids and not (last and last.orphaned_xids):
+        log.warning(
+            "a participant has orphaned reservations",
+            participant=heartbeat.participant,
+            remedy=f"see `trypact participant orphans {heartbeat.participant}`",
+        )

@@ -1,0 +1,53 @@
+"""A snapshot of a participant, for operators and for metrics."""
+
+import msgspec
+
+from trypact_coordinator.core.transaction import Kind
+from trypact_coordinator.ports import Instance
+from trypact_coordinator.runtime.participants.participant_instances import ParticipantInstances
+
+
+class ParticipantView(msgspec.Struct, frozen=True):
+    """A participant for display; `live` has the names of the live instances."""
+
+    name: str
+    actions: tuple[tuple[str, tuple[Kind, ...]], ...]
+    instances: tuple[Instance, ...]
+    live: frozenset[str]
+    topics: tuple[tuple[str, str], ...] = ()
+    call_timeouts_ms: tuple[tuple[str, int], ...] = ()
+    # How far the clock of the live instance with the largest difference is ahead of this one.
+    clock_ahead_us: int = 0
+    # Transactions with a reservation that no Confirm or Cancel will end.
+    orphaned_xids: tuple[str, ...] = ()
+    # Their number, including those that `orphaned_xids` omits.
+    orphaned: int = 0
+    # The longest time since a live instance began a complete run of fence cleanup.
+    cleanup_lag_ms: int = 0
+    # The names of the instances whose credential has lost its right.
+    revoked: frozenset[str] = frozenset()
+
+
+def view_of(name: str, participant: ParticipantInstances, now: int) -> ParticipantView:
+    """Return the state of a participant at an instant."""
+    return ParticipantView(
+        name=name,
+        actions=tuple(participant.kinds_of.items()),
+        instances=tuple(participant.instances.values()),
+        live=frozenset(
+            i.instance for i in participant.instances.values() if participant.is_live(i, now)
+        ),
+        topics=tuple(participant.topics.items()),
+        call_timeouts_ms=tuple(participant.call_timeouts_ms.items()),
+        clock_ahead_us=max(
+            (each.clock_ahead_us for each in participant.live_heartbeats(now)),
+            key=abs,
+            default=0,
+        ),
+        orphaned_xids=participant.live_orphaned_xids(now),
+        orphaned=participant.count_orphaned(now),
+        revoked=frozenset(participant.revoked),
+        cleanup_lag_ms=max(
+            (each.cleanup_lag_ms for each in participant.live_heartbeats(now)), default=0
+        ),
+    )
