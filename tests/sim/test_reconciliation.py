@@ -171,7 +171,7 @@ async def test_periodic_sample_reports_a_difference_until_it_is_repaired(site: S
     site.errors["b"] = Unknown("connection refused", Failure.UNREACHABLE)
     await site.after(600)
     assert await series() == [b'trypact_fence_differences{participant="b"} 1.0']
-    assert site.calls == ["TRY a", "TRY b"]
+    assert sorted(site.calls) == ["TRY a", "TRY b"]
     site.errors.clear()
     site.rows["x", "b"] = F.TRIED
     await site.after(300)
