@@ -1,4 +1,4 @@
-"""Selects gRPC's classic poller for the coordinator's process.
+"""Selects gRPC's classic poller for the coordinator's process, and disables its fork handlers.
 
 gRPC's event engine passes every message to a thread pool. The classic poller reads and writes on
 the waiting thread, which takes a third less time and CPU for a single message:
@@ -7,6 +7,7 @@ first and must not import gRPC.
 """
 
 import os
+import sys
 from collections.abc import MutableMapping
 from importlib.metadata import version
 
@@ -28,3 +29,13 @@ def use_classic_poller(
     if _FIRST <= (int(major), int(minor)) <= _LAST:
         experiments = "-event_engine_client,-event_engine_listener"
         environment.setdefault("GRPC_EXPERIMENTS", experiments)
+
+
+def disable_fork_handlers() -> None:
+    """Keep gRPC inactive in a child process, unless gRPC has read its settings already.
+
+    uvloop starts the console with fork and exec, and so runs gRPC's fork handlers. With them, about
+    one in six connections that arrived at that moment failed on a busy host.
+    """
+    if "grpc" not in sys.modules:
+        os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -10,7 +10,7 @@ import click
 from trypact.protocol.urls import hide_secrets
 
 from trypact_coordinator.cli.errors import from_error_code
-from trypact_coordinator.cli.grpc_poller import use_classic_poller
+from trypact_coordinator.cli.grpc_poller import disable_fork_handlers, use_classic_poller
 from trypact_coordinator.core.errors import CoordinatorError
 from trypact_coordinator.settings import (
     DEV_CONSOLE_LISTEN,
@@ -116,6 +116,7 @@ def dev(config: Path | None, **flags: object) -> None:
 def _run(settings: Settings, ready: Callable[["RunningServer"], None]) -> None:
     # The poller must be selected before the first import of gRPC.
     use_classic_poller()
+    disable_fork_handlers()
     from trypact_coordinator.bootstrap import configure_logging, run
     from trypact_coordinator.bootstrap import serve as serve_until_stopped
     from trypact_coordinator.server.supervisor import wait_for_end_of_stdin, with_watchdog
