@@ -134,7 +134,7 @@ async def test_mounted_participant_answers_inspect_while_its_handler_blocks(fron
     assert answer(running)[0] == 200
     assert isinstance(page, FencePage), page
     assert [(row.xid, row.status) for row in page.rows] == [(tried, FenceStatus.TRIED)]
-    assert of_another == Unknown("HTTP 500: handler_failed", Failure.HANDLER_FAILED)
+    assert of_another == Unknown("HTTP 500: see the participant's log", Failure.PARTICIPANT_ERROR)
     assert isinstance(forged, Unknown)
     assert forged.failure is Failure.CALL_KEY_REJECTED
     await transport.close()
