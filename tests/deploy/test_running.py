@@ -141,10 +141,10 @@ def test_compose_shop_places_and_pays_an_order(compose: Compose, podman: Podman)
     assert addresses.count("STREAM") == 3
 
     # A second start keeps the tokens and the data, and does not seed again.
-    before = compose.operator("shop", "accounts")
+    before = compose.operator("shop", "call", "balance.ListAccounts")
     compose.run("down")
     compose.up()
-    assert compose.operator("shop", "accounts") == before
+    assert compose.operator("shop", "call", "balance.ListAccounts") == before
 
 
 # ---------------------------------------------------------------- Kubernetes
