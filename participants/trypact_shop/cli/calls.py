@@ -1,5 +1,6 @@
 """Calls the methods of the shop's services as the operator, and the command `call`."""
 
+import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +22,8 @@ from trypact_shop.runtime.endpoints import endpoint_of
 
 # How long a command waits for an answer, in seconds: longer than a transaction may take.
 TIMEOUT_S = 60.0
+# The methods that replace a stored object, with the field that contains it.
+_REPLACING = {"inventory.AddStock": "goods", "inventory.SaveShop": "shop"}
 
 
 def _operator_methods() -> dict[str, Any]:
@@ -89,6 +92,12 @@ def _parse(method: str, body: str | bytes) -> Any:
     except (json_format.ParseError, UnicodeError, Invalid) as error:
         why, fix = str(error).splitlines()[0], f"Pass a JSON object with {_describe(message)}."
         raise Failure(f"{method} was not called", why, fix, USAGE) from None
+    if (name := _REPLACING.get(method)) and request.HasField(name):
+        given, fields = json.loads(body)[name], getattr(request, name).DESCRIPTOR.fields
+        if omitted := [f.name for f in fields if given.get(f.name, given.get(f.json_name)) is None]:
+            why = f"it replaces all fields of `{name}`, and would erase {', '.join(omitted)}"
+            fix = "Pass all fields; inventory.GetGoods and inventory.GetShops print them."
+            raise Failure(f"{method} was not called", why, fix, USAGE)
     if defaults and request.request_id == defaults["request_id"]:
         click.echo(f"request_id: {request.request_id}", err=True)
     return request

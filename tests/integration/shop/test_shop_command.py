@@ -273,8 +273,11 @@ def test_call_reads_the_account_of_a_seller_from_stdin(
     assert register(12)[0] == CONFLICT
 
 
-def test_call_accepts_a_shop_as_it_has_printed_it(call: Call) -> None:
-    call("inventory.SaveShop", shop={"shop_id": 9001, "shop_name": "Cups", "commission_bp": 250})
+def test_call_accepts_only_a_complete_shop(call: Call, run: Run) -> None:
+    cups = {"shop_id": 9001, "shop_name": "Cups", "ship_expense_cents": 0, "free_from_cents": 0}
+    call("inventory.SaveShop", shop=cups | {"commission_bp": 250})
+    code, _, err = run("call", "inventory.SaveShop", {"shop": cups})
+    assert (code, "commission_bp" in err) == (2, True)
     (shop,) = call("inventory.GetShops", shop_ids=[9001])["shops"]
     call("inventory.SaveShop", shop=shop | {"shop_name": "Cups & Pots"})
     (shop,) = call("inventory.GetShops", shop_ids=[9001])["shops"]
@@ -328,7 +331,8 @@ def test_deposit_without_a_response_shows_its_request_id(
 
 def _goods(sku_id: int, name: str, cents: int) -> dict[str, object]:
     prices = {"price_cents": cents, "list_price_cents": cents}
-    return {"sku_id": sku_id, "shop_id": 1, "goods_name": name} | prices
+    details = {"goods_desc": "", "image": "", "packing": "", "order_type": 1}
+    return details | {"sku_id": sku_id, "shop_id": 1, "goods_name": name} | prices
 
 
 def test_shop_command_adds_stock_deposits_and_coupons(buyer: Buyer, run: Run, call: Call) -> None:
