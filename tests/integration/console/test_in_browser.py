@@ -129,7 +129,7 @@ async def test_stuck_transaction_is_settled_in_a_dialog(
 
 
 async def test_commands_work_without_javascript(coordinator: Harness, open_page: Open) -> None:
-    await coordinator.initiators.begin("plain")
+    await coordinator.begin("plain")
     page = await open_page("/transaction?xid=plain", java_script_enabled=False)
 
     await page.get_by_role("link", name="Cancel").click()
@@ -143,7 +143,7 @@ async def test_page_updates_itself_and_reports_when_it_cannot(
     coordinator: Harness, open_page: Open, errors: list[str]
 ) -> None:
     page = await open_page("/transactions")
-    await coordinator.initiators.execute(branch(), xid="new")
+    await coordinator.execute(branch(), xid="new")
     await page.clock.run_for(UPDATE_INTERVAL_MS)
     await expect(page.get_by_role("link", name="new", exact=True)).to_be_visible()
 
@@ -169,7 +169,7 @@ async def test_focus_stays_on_a_transaction_while_the_page_updates(
     focused = page.locator("a:focus")
     xid = await focused.inner_text()
 
-    await coordinator.initiators.execute(branch(), xid="later")
+    await coordinator.execute(branch(), xid="later")
     async with page.expect_response("**/transactions"):
         await page.clock.run_for(UPDATE_INTERVAL_MS)
     await expect(focused).to_have_text(xid)
@@ -200,7 +200,7 @@ async def test_page_leads_to_sign_in_when_its_token_is_revoked(chromium: Browser
 async def test_foreign_page_can_neither_send_forms_nor_embed_the_console(
     coordinator: Harness, chromium: Browser, address: str
 ) -> None:
-    await coordinator.initiators.begin("target")
+    await coordinator.begin("target")
     page = await chromium.new_page()
     target = f"{address}/command/cancel?xid=target"
     await page.set_content(
@@ -221,8 +221,8 @@ async def test_long_branch_name_stays_in_its_column(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:
     name = "ledger" * 8
-    await coordinator.registration.register(coordinator.participant.endpoint, name)
-    await coordinator.initiators.execute(branch(name, action=f"{name}.reserve"), xid=f"long-{view}")
+    await coordinator.register(coordinator.participant.endpoint, name)
+    await coordinator.execute(branch(name, action=f"{name}.reserve"), xid=f"long-{view}")
     page = await open_page(f"/transaction?xid=long-{view}", **VIEWS[view])
 
     overflows = "cell => cell.scrollWidth > cell.clientWidth"
@@ -270,7 +270,7 @@ async def test_labels_of_axes_do_not_overlap(
     coordinator: Harness, open_page: Open, view: str
 ) -> None:
     xid = f"axis-{view}"
-    await coordinator.initiators.execute(*(branch(f"b{n}") for n in range(12)), xid=xid)
+    await coordinator.execute(*(branch(f"b{n}") for n in range(12)), xid=xid)
     page = await open_page("/", **VIEWS[view])
 
     for path in (f"/transaction?xid={xid}", *(f"/?range={each}" for each in RANGES)):
