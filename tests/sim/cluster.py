@@ -367,7 +367,9 @@ class ClusterSimulation(Simulation):
     def _check_readiness(self) -> None:
         """Check that a coordinator without acknowledged heartbeats serves no requests."""
         for process in self.processes:
-            if process.is_ready and (renewed_us := process.journal.cluster.renewed_us):
+            # During a shutdown, a server reports NOT_SERVING and no longer checks its readiness.
+            is_ready = process.is_ready and not process.coordinator.starter.is_stopping
+            if is_ready and (renewed_us := process.journal.cluster.renewed_us):
                 waited_us = self.loop.now_us - renewed_us
                 message = f"{process.name} is ready {waited_us} us after its last heartbeat"
                 self.oracle.check(waited_us <= 1200 * LEASE_MS, "ready", message)
