@@ -26,8 +26,8 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 from sqlalchemy import Connection
 from trypact import Action, Call, tcc
+from trypact.contrib.http import status_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.http import status_of
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 

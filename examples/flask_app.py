@@ -23,8 +23,8 @@ import flask
 import trypact
 from sqlalchemy import Connection
 from trypact import Call, tcc
+from trypact.contrib.http import status_of
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.http import status_of
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 

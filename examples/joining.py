@@ -18,8 +18,8 @@ import trypact
 from google.protobuf.wrappers_pb2 import Int32Value
 from sqlalchemy import Connection
 from trypact import Action, Call
+from trypact.contrib.interceptors import ClientInterceptor
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.interceptors import ClientInterceptor
 
 COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 HOLD = Action("theatre.hold", request=Int32Value, result=Int32Value)

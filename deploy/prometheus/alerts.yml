@@ -179,7 +179,7 @@ groups:
           description: "Its fence table grows. The participant's log has the errors."
 
       - alert: TrypactPurgeLags
-        # Services export this metric with `trypact.otel.observe_purge_lag`.
+        # Services export this metric with `trypact.contrib.otel.observe_purge_lag`.
         expr: trypact_purge_lag_seconds > 3600
         for: 5m
         labels: {severity: ticket}

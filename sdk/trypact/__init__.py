@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from trypact._optional_imports import lazy_exports
 
 if TYPE_CHECKING:
-    from trypact import context, errors, fence, interceptors
+    from trypact import errors, fence, instrumentation
     from trypact.action import Action
     from trypact.call import PENDING, Call, Reserved
     from trypact.client.async_client import Client
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from trypact.client.sync_client import SyncClient
     from trypact.client.sync_transaction import SyncJoinedTransaction, SyncTransaction
     from trypact.client.transaction import JoinedTransaction, Transaction
+    from trypact.contrib.joining import joins
     from trypact.enums import (
         BranchState,
         Decision,
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
         TrypactError,
     )
     from trypact.ids import new_xid
-    from trypact.joining import joins
     from trypact.participant._handlers import batch_handler
     from trypact.participant.participant import Participant
     from trypact.participant.statements import statement
@@ -94,10 +94,9 @@ __all__ = [
     "TrypactError",
     "WaitUntil",
     "batch_handler",
-    "context",
     "errors",
     "fence",
-    "interceptors",
+    "instrumentation",
     "joins",
     "message",
     "new_xid",
@@ -148,11 +147,10 @@ __getattr__ = lazy_exports(
         "TrypactError": "errors",
         "WaitUntil": "enums",
         "batch_handler": "participant._handlers",
-        "context": "context",
         "errors": "errors",
         "fence": "fence",
-        "interceptors": "interceptors",
-        "joins": "joining",
+        "instrumentation": "instrumentation",
+        "joins": "contrib.joining",
         "message": "client.branches",
         "new_xid": "ids",
         "notice": "client.branches",

@@ -430,7 +430,7 @@ class AlreadyConfirmed(RequestRefused):
     A repeated run of an interactive transaction gets it after the retention, when the coordinator
     has only the outcome, and no results of Tries.
 
-    >>> trypact.http.status_of(errors.AlreadyConfirmed()).status
+    >>> trypact.contrib.http.status_of(errors.AlreadyConfirmed()).status
     410
     """
 

@@ -1,18 +1,144 @@
-"""Observers, which surround handlers and transactions, for example with spans (`trypact.otel`).
+"""Logging and tracing: the current transaction, and observers.
 
->>> observed = Client("127.0.0.1:7000", observer=trypact.otel.ClientSpans())
+`current()` returns the branch of a running handler, and the transaction of a running `execute` or
+`transaction` block. It is a context variable: new tasks inherit it, threads need
+`contextvars.copy_context`.
+
+    logging.basicConfig(format="%(xid)s %(action)s %(operation)s %(message)s")
+    logging.getLogger().handlers[0].addFilter(trypact.instrumentation.LogFilter())
+
+    structlog.configure(processors=[trypact.instrumentation.add_context, ...])
+
+The context is only for logging and error messages. It is never sent, and does not affect
+transactions.
+
+    >>> async with client.transaction("order", xid="order-18"):
+    ...     print(instrumentation.current().xid)
+    order-18
+
+Observers surround handlers and transactions, for example with the spans of `trypact.contrib.otel`.
 """
 
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Iterator, MutableMapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any, Protocol, runtime_checkable
+from contextvars import ContextVar
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from trypact.call import Call
-from trypact.context import Context, bound
 from trypact.enums import Operation
 from trypact.v1 import initiator_pb2
 
-__all__ = ["HandlerObserver", "LockWaitObserver", "OverdueObserver", "TransactionObserver"]
+__all__ = [
+    "Context",
+    "HandlerObserver",
+    "LockWaitObserver",
+    "LogFilter",
+    "OverdueObserver",
+    "TransactionObserver",
+    "add_context",
+    "bound",
+    "current",
+]
+
+
+class Context(NamedTuple):
+    """A transaction, and in participants also the branch and operation of the current call.
+
+    >>> reserving = Context("order-17", "reserve", "inventory.reserve", Operation.TRY)
+    >>> f"{reserving.action} {reserving.operation} of {reserving.xid}"
+    'inventory.reserve try of order-17'
+    """
+
+    # Empty in a batch handler, which has calls of many transactions.
+    xid: str
+    # Empty in the initiator and in a batch handler.
+    branch_id: str = ""
+    # "participant.verb"; empty in the initiator.
+    action: str = ""
+    # None in the initiator.
+    operation: Operation | None = None
+
+
+_current: ContextVar[Context | None] = ContextVar("trypact.context", default=None)
+
+
+def current() -> Context | None:
+    """Return the current context; None outside of handlers and transactions.
+
+    >>> print(current())
+    None
+    >>> with bound(Context("order-17")):
+    ...     current().xid
+    'order-17'
+    """
+    return _current.get()
+
+
+@contextmanager
+def bound(context: Context) -> Iterator[None]:
+    """Set the current context inside the block.
+
+    >>> with bound(Context("order-17")):
+    ...     with bound(Context("order-18")):
+    ...         print(current().xid)
+    ...     print(current().xid)
+    order-18
+    order-17
+    """
+    token = _current.set(context)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+class LogFilter(logging.Filter):
+    """Adds `xid`, `branch_id`, `action` and `operation` to log records; empty outside of calls.
+
+    Add it to a `logging` handler, not to a logger, so that it sees the records of all loggers. It
+    drops no records and keeps existing attributes.
+
+    >>> import logging
+    >>> record = logging.makeLogRecord({"msg": "looking"})
+    >>> with bound(Context("order-17")):
+    ...     LogFilter().filter(record)
+    True
+    >>> logging.Formatter("%(xid)s: %(message)s").format(record)
+    'order-17: looking'
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Add the attributes and return True."""
+        for name, value in _fields().items():
+            if not hasattr(record, name):
+                setattr(record, name, value)
+        return True
+
+
+def add_context(
+    logger: Any, method: str, event: MutableMapping[str, Any]
+) -> MutableMapping[str, Any]:
+    """Add the non-empty fields of the context to an event; a structlog processor.
+
+    >>> with bound(Context("order-17")):
+    ...     add_context(None, "info", {"event": "looking"})
+    {'event': 'looking', 'xid': 'order-17'}
+    """
+    for name, value in _fields().items():
+        if value:
+            event.setdefault(name, value)
+    return event
+
+
+_NOTHING = Context("")
+
+
+def _fields() -> dict[str, str]:
+    return {name: str(value or "") for name, value in (current() or _NOTHING)._asdict().items()}
+
+
+# ---------------------------------------------------------------- observers
 
 
 class HandlerObserver(Protocol):

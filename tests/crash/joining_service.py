@@ -21,7 +21,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import trypact
-from trypact.interceptors import ClientInterceptor
+from trypact.contrib.interceptors import ClientInterceptor
 from trypact.participant.server import AddServices
 from trypact.payload import decode, encode
 

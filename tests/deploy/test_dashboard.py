@@ -18,7 +18,7 @@ DASHBOARD = ROOT / "deploy/grafana/trypact.json"
 VARIABLES = {"$__rate_interval": "5m", "$job": "trypact", "$instance": ".*"}
 # Metrics of Prometheus and its client library.
 STANDARD_METRICS = {"up", "process_cpu_seconds_total", "process_resident_memory_bytes"}
-# The gauge of `trypact.otel.observe_purge_lag`, as Prometheus names it.
+# The gauge of `trypact.contrib.otel.observe_purge_lag`, as Prometheus names it.
 SDK_METRICS = {"trypact_purge_lag_seconds"}
 
 

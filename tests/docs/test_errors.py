@@ -10,9 +10,9 @@ import trypact_coordinator
 from trypact import Decision, Outcome, State
 from trypact import errors as sdk_errors
 from trypact.call import FenceRequest, IncomingCall, Refused
+from trypact.contrib.joining import status_of
 from trypact.enums import Kind, Operation
 from trypact.fence.rules import Row, Status, resolve
-from trypact.joining import status_of
 from trypact.participant._answers import _error
 from trypact.v1 import admin_pb2, initiator_pb2
 from trypact_coordinator.cli.error_help import entries
@@ -56,7 +56,7 @@ SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {
     ),
     "NO_TRANSACTION": sdk_errors.NoTransaction(
         "this method needs a transaction; call it inside a transaction's block, over a channel "
-        "with trypact.interceptors.ClientInterceptor"
+        "with trypact.contrib.interceptors.ClientInterceptor"
     ),
     "PAYLOAD_ERROR": sdk_errors.PayloadError(
         "payload.lines[0].price", "is nan, which JSON does not support"

@@ -163,11 +163,11 @@ def unconfigured() -> Iterator[list[logging.Handler]]:
         root.handlers = kept
 
 
-def formatted(handlers: list[logging.Handler], context: trypact.context.Context) -> str:
+def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.Context) -> str:
     """Format a log record with the only handler of the root logger."""
     (handler,) = handlers
     record = logging.makeLogRecord({"msg": "message"})
-    with trypact.context.bound(context):
+    with trypact.instrumentation.bound(context):
         handler.filter(record)
     return handler.format(record)
 
@@ -290,7 +290,7 @@ async def test_frameworks_page_log_format_includes_transaction(
     await run(traces, names)
     await names["client"].close()
 
-    context = trypact.context.Context("order-17", "pay")
+    context = trypact.instrumentation.Context("order-17", "pay")
     assert formatted(handlers, context) == "order-17 pay message"
 
 
@@ -375,13 +375,15 @@ async def test_async_handlers_page_log_format_includes_transaction(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     logs, structured = fragments("docs/how-to/async-handlers.md", "Logging")
-    context = trypact.context.Context("order-17", "hold", "purse.hold", trypact.Operation.TRY)
+    context = trypact.instrumentation.Context(
+        "order-17", "hold", "purse.hold", trypact.Operation.TRY
+    )
     with unconfigured() as handlers:
         await run(logs, NAMES.copy())
     assert formatted(handlers, context).endswith(" order-17 purse.hold try message")
 
     await run(structured, NAMES.copy())
-    with trypact.context.bound(context):
+    with trypact.instrumentation.bound(context):
         structlog.get_logger().info("message")
     structlog.reset_defaults()
     assert json.loads(capsys.readouterr().out)["xid"] == "order-17"

@@ -3,7 +3,7 @@
 from typing import Any
 
 from redis import Redis
-from trypact.outbox.redis_streams import stream_of
+from trypact.outbox.brokers.redis_streams import stream_of
 
 from trypact_shop.contracts.events import GROUPS
 from trypact_shop.runtime.redis_storage import server_url

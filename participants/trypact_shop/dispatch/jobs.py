@@ -10,7 +10,6 @@ import grpc.aio
 import trypact
 from sqlalchemy import Connection, Engine, bindparam, select
 from trypact import Action, message
-from trypact.grouping import Grouped
 from trypact.outbox import Delivered, PublishResult
 
 from trypact_shop.contracts import warehouse
@@ -25,6 +24,7 @@ from trypact_shop.dispatch.splitting import Destination, split
 from trypact_shop.dispatch.tables import dispatch_item, dispatch_order, split_order
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import in_thread
+from trypact_shop.runtime.grouping import Grouped
 from trypact_shop.runtime.topic_publisher import TopicPublisher
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc, order_pb2, order_pb2_grpc
 

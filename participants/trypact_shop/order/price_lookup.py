@@ -10,13 +10,13 @@ from dataclasses import dataclass
 
 import grpc
 from grpc.aio import AioRpcError, Channel
-from trypact.grouping import Grouped
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.errors import Invalid, NotAnswering, NotFound, ShopError
 from trypact_shop.contracts.inventory import Line
 from trypact_shop.contracts.order import Coupon, Item, ShippingFee
 from trypact_shop.order.submit import Offer
+from trypact_shop.runtime.grouping import Grouped
 from trypact_shop.v1 import (
     coupon_pb2,
     coupon_pb2_grpc,

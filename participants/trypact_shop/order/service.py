@@ -8,7 +8,6 @@ from typing import Any
 import trypact
 from sqlalchemy import Engine
 from trypact.clock import now_us
-from trypact.grouping import Grouped
 
 from trypact_shop.access import WAREHOUSE
 from trypact_shop.contracts.business import Business
@@ -29,6 +28,7 @@ from trypact_shop.order.order_numbers import OrderNumbers
 from trypact_shop.order.submit import OrderRequest, PricedOrder, Prices, Submission
 from trypact_shop.runtime import callers
 from trypact_shop.runtime.database import in_thread, reading
+from trypact_shop.runtime.grouping import Grouped
 from trypact_shop.runtime.rpc import threaded
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from trypact.client.branches import Branch, with_ids
-from trypact.context import Context, bound, current
 from trypact.errors import BranchConflict, InvalidRequest, NoTransaction
+from trypact.instrumentation import Context, bound, current
 from trypact.protocol.call_secrets import derive_secret
 from trypact.protocol.ids import free_id
 

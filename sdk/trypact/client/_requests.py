@@ -7,8 +7,8 @@ from typing import Any
 from grpc_health.v1 import health_pb2
 
 from trypact import errors
-from trypact._result_encoding import encode_value
 from trypact._validation import require_number, require_text
+from trypact.call import encode_value
 from trypact.client import _rpc
 from trypact.client._rpc import RpcClient, RpcSteps
 from trypact.client.branches import Branch, parse_enum, with_ids, write_branch

@@ -44,7 +44,7 @@ class Client:
             of 20 s ends before a web server's usual limit of 30 s. It does not cancel the
             transaction, which has its own `timeout`. A request that starts a transaction fails
             within 10 s if there is no connection.
-        observer: wraps each transaction, for example `trypact.otel.ClientSpans()`.
+        observer: wraps each transaction, for example `trypact.contrib.otel.ClientSpans()`.
         installation: the id of the only installation whose coordinators may process the requests.
             The default is that of the first coordinator that responds. Other coordinators reject
             them with OtherInstallation.
@@ -188,7 +188,7 @@ class Client:
 
         Args:
             metadata: the call's metadata, `context.invocation_metadata()`. Not needed in a handler
-                behind `trypact.interceptors.ServerInterceptor` or `trypact.joins`.
+                behind `trypact.contrib.interceptors.ServerInterceptor` or `trypact.joins`.
 
         Raises NoTransaction if the call has no transaction. A repeated call raises XidConflict
         unless it adds the same branches as the first call.

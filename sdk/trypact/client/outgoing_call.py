@@ -1,6 +1,6 @@
 """Outgoing calls over HTTP, or another protocol with headers, that propagate a transaction.
 
-For gRPC, `trypact.interceptors` does this automatically.
+For gRPC, `trypact.contrib.interceptors` does this automatically.
 """
 
 from trypact.client._propagation import TransactionContext

@@ -134,7 +134,7 @@ class _Block(BranchRegistrar):
         """Return the headers that let a service called over HTTP join the transaction.
 
         Pass the response's status to `set_status`; the block does not commit without it. gRPC
-        channels with `trypact.interceptors.ClientInterceptor` do both automatically.
+        channels with `trypact.contrib.interceptors.ClientInterceptor` do both automatically.
 
         Args:
             name: the called method, "inventory/reserve"; the last part becomes the call's id.

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Table
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from trypact._local_transactions.asynchronous import in_greenlet
+from trypact._database.handlers.asynchronous import in_greenlet
 from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.client.async_client import Client
 from trypact.client.outcome import DecisionStatus

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from sqlalchemy import Table, text
 
 from trypact._database.compiled import Parameters, compiled, table_name
-from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
+from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact.fence.rules import FenceRow, Key, Row, Status
 
 _COLUMNS = ", ".join(FenceRow._fields)

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import click
 
-from trypact import SyncClient
 from trypact._optional_imports import requires_extra
 from trypact.client.outcome import DecisionStatus
+from trypact.client.sync_client import SyncClient
 from trypact.errors import TrypactError
 from trypact.fence import FenceCleaner, routines
 from trypact.protocol.durations import parse_ms, write_ms

@@ -10,9 +10,9 @@ from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import InvalidatePoolError
 
 from trypact._database.engine_connections import watch_engine
+from trypact._database.handlers.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._database.sqlite_file import LOG
 from trypact._database.sqlite_writers import BUSY_TIMEOUT_MS, begin_immediate
-from trypact._local_transactions.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
 from trypact._optional_imports import requires_extra
 from trypact.protocol.private_files import create_private
 from trypact.protocol.urls import url_problem

@@ -12,8 +12,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 from trypact._database.errors import ErrorClass, driver_message, is_lock_wait
-from trypact._result_encoding import encode_checked
-from trypact.call import Answer, FenceRequest, Ok, Refused
+from trypact.call import Answer, FenceRequest, Ok, Refused, encode_checked
 from trypact.enums import Operation
 from trypact.errors import (
     FenceUnavailable,

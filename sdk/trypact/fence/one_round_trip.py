@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import Any
 
 from trypact._database.compiled import Parameters, compiled, table_name
+from trypact._database.handlers.guard import SqlConnection, send_together
 from trypact._database.queries import Result
-from trypact._local_transactions.guard import SqlConnection, send_together
 from trypact.call import Answer
 from trypact.enums import Operation
 from trypact.errors import Refuse

@@ -5,7 +5,7 @@ from inspect import isasyncgenfunction, iscoroutinefunction, unwrap
 
 from sqlalchemy import MetaData
 
-from trypact._local_transactions.psycopg import Connect, PsycopgDatabase
+from trypact._database.handlers.psycopg import Connect, PsycopgDatabase
 from trypact.clock import now_us
 from trypact.fence.sql import BatchingSqlFence
 from trypact.fence.table import fence_table

@@ -35,8 +35,7 @@ from trypact._database.redis import (
     is_server_error,
     require_cluster_support,
 )
-from trypact._local_transactions.results import ENDED_TRANSACTION, require_finished
-from trypact.call import FenceRequest
+from trypact.call import ENDED_TRANSACTION, FenceRequest, require_finished
 from trypact.clock import now_us
 from trypact.errors import FenceUnavailable, ParticipantError
 from trypact.fence import rules

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from sqlalchemy import Table
 
 from trypact._database.errors import ErrorClass, error_code
-from trypact._local_transactions.guard import MYSQL, SqlDatabase, SqlTransaction
+from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction
 from trypact.call import FenceRequest
 from trypact.errors import ParticipantError
 from trypact.fence.bulk_statements import BulkStatements, bulk_statements, row_of

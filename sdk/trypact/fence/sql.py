@@ -8,8 +8,8 @@ from typing import Any
 from sqlalchemy import Engine, MetaData, Table, event
 
 from trypact._database.errors import driver_message, is_lock_wait
-from trypact._local_transactions.guard import MYSQL, SqlDatabase
-from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
+from trypact._database.handlers.guard import MYSQL, SqlDatabase
+from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
 from trypact.clock import now_us
 from trypact.fence import rules
 from trypact.fence.batch import run_batch

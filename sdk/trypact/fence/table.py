@@ -24,8 +24,8 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
+from trypact._database.handlers.guard import MYSQL
 from trypact._database.locking import by_primary_key
-from trypact._local_transactions.guard import MYSQL
 from trypact.fence import rules
 from trypact.fence.rules import FenceRow, Status
 

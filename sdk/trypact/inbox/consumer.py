@@ -13,10 +13,10 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.util import greenlet_spawn
 
 from trypact._database.errors import cancel_as_outage, driver_message, is_outage
+from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.transactions import LocalDatabase
-from trypact._local_transactions.sqlalchemy import SqlAlchemyDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
 from trypact.outbox.message import Message, validate_text
@@ -338,7 +338,7 @@ class Consumer:
         handler: Callable[[Any], Any] = partial(self._handler, message)
         if isinstance(self._engine, Engine):
             return await asyncio.to_thread(self._take_and_commit, message, handler, subject)
-        from trypact._local_transactions.asynchronous import in_greenlet
+        from trypact._database.handlers.asynchronous import in_greenlet
 
         handler = in_greenlet(self._engine, handler, subject)
         try:

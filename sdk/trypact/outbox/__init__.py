@@ -22,28 +22,32 @@ from trypact.outbox.publisher import Delivered, Failed, Publisher, PublishResult
 
 if TYPE_CHECKING:
     from trypact.outbox.branches import BranchPublisher
-    from trypact.outbox.jetstream import (
+    from trypact.outbox.brokers.jetstream import (
         JetStreamDelivery,
         JetStreamPublisher,
         JetStreamSubscription,
         connect_nats,
     )
-    from trypact.outbox.kafka import KafkaDelivery, KafkaPublisher, KafkaSubscription
-    from trypact.outbox.outbox import Count, Entry, Outbox
-    from trypact.outbox.rabbitmq import (
+    from trypact.outbox.brokers.kafka import KafkaDelivery, KafkaPublisher, KafkaSubscription
+    from trypact.outbox.brokers.rabbitmq import (
         RabbitDelivery,
         RabbitPublisher,
         RabbitSubscription,
         connect_rabbitmq,
     )
-    from trypact.outbox.redis_streams import RedisDelivery, RedisPublisher, RedisSubscription
-    from trypact.outbox.relay import Relay, RelayConfig
-    from trypact.outbox.rocketmq import (
+    from trypact.outbox.brokers.redis_streams import (
+        RedisDelivery,
+        RedisPublisher,
+        RedisSubscription,
+    )
+    from trypact.outbox.brokers.rocketmq import (
         RocketMqConnection,
         RocketMqDelivery,
         RocketMqPublisher,
         RocketMqSubscription,
     )
+    from trypact.outbox.outbox import Count, Entry, Outbox
+    from trypact.outbox.relay import Relay, RelayConfig
     from trypact.outbox.tables import outbox_table
     from trypact.outbox.transactions import transaction_message
 
@@ -90,27 +94,27 @@ __getattr__ = lazy_exports(
         "BranchPublisher": "branches",
         "Count": "outbox",
         "Entry": "outbox",
-        "JetStreamDelivery": "jetstream",
-        "JetStreamPublisher": "jetstream",
-        "JetStreamSubscription": "jetstream",
-        "KafkaDelivery": "kafka",
-        "KafkaPublisher": "kafka",
-        "KafkaSubscription": "kafka",
+        "JetStreamDelivery": "brokers.jetstream",
+        "JetStreamPublisher": "brokers.jetstream",
+        "JetStreamSubscription": "brokers.jetstream",
+        "KafkaDelivery": "brokers.kafka",
+        "KafkaPublisher": "brokers.kafka",
+        "KafkaSubscription": "brokers.kafka",
         "Outbox": "outbox",
-        "RabbitDelivery": "rabbitmq",
-        "RabbitPublisher": "rabbitmq",
-        "RabbitSubscription": "rabbitmq",
+        "RabbitDelivery": "brokers.rabbitmq",
+        "RabbitPublisher": "brokers.rabbitmq",
+        "RabbitSubscription": "brokers.rabbitmq",
         "RelayConfig": "relay",
-        "RedisDelivery": "redis_streams",
-        "RedisPublisher": "redis_streams",
-        "RedisSubscription": "redis_streams",
+        "RedisDelivery": "brokers.redis_streams",
+        "RedisPublisher": "brokers.redis_streams",
+        "RedisSubscription": "brokers.redis_streams",
         "Relay": "relay",
-        "RocketMqConnection": "rocketmq",
-        "RocketMqDelivery": "rocketmq",
-        "RocketMqPublisher": "rocketmq",
-        "RocketMqSubscription": "rocketmq",
-        "connect_nats": "jetstream",
-        "connect_rabbitmq": "rabbitmq",
+        "RocketMqConnection": "brokers.rocketmq",
+        "RocketMqDelivery": "brokers.rocketmq",
+        "RocketMqPublisher": "brokers.rocketmq",
+        "RocketMqSubscription": "brokers.rocketmq",
+        "connect_nats": "brokers.jetstream",
+        "connect_rabbitmq": "brokers.rabbitmq",
         "outbox_table": "tables",
         "transaction_message": "transactions",
     },

@@ -5,8 +5,7 @@ import logging
 import traceback
 
 from trypact._database.outage_log import OutageLog
-from trypact._result_encoding import decode_result
-from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
+from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused, decode_result
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import Overloaded

@@ -24,12 +24,12 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, NamedTuple, Protocol
 
-from trypact._accumulation import Accumulation
 from trypact.call import Answer, IncomingCall
 from trypact.enums import Kind, Operation
 from trypact.errors import RetryLater
 from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.fence.rules import Key, key_of
+from trypact.participant._accumulation import Accumulation
 
 logger = logging.getLogger("trypact.participant")
 

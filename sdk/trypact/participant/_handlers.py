@@ -20,10 +20,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from trypact._database.loaded_types import is_loaded_type
-from trypact._local_transactions.results import require_finished
 from trypact._numbers import after_try
-from trypact._result_encoding import decode_result, encode_checked
-from trypact.call import Call, FenceRequest, IncomingCall, PendingType
+from trypact.call import (
+    Call,
+    FenceRequest,
+    IncomingCall,
+    PendingType,
+    decode_result,
+    encode_checked,
+    require_finished,
+)
 from trypact.enums import Kind, Operation
 from trypact.errors import (
     HandlerAnswer,

@@ -20,8 +20,7 @@ from contextvars import Context
 from typing import Any, Protocol
 
 from trypact._database.outage_log import OutageLog
-from trypact._result_encoding import decode_result, require_json
-from trypact.call import Answer, IncomingCall, Ok
+from trypact.call import Answer, IncomingCall, Ok, decode_result, require_json
 from trypact.client._routes import split_endpoint
 from trypact.clock import now_us
 from trypact.errors import InvalidRequest, ParticipantError, TryTooLate

@@ -89,7 +89,7 @@ def _with_sync_session(function: Callable[..., Any], session_type: Any) -> Calla
 
 
 def _with_async_session(function: Callable[..., Any], session_type: Any) -> Callable[..., Any]:
-    from trypact._local_transactions.asynchronous import with_checked_awaits
+    from trypact._database.handlers.asynchronous import with_checked_awaits
 
     session_type = with_checked_awaits(session_type)
 
@@ -125,7 +125,7 @@ def _original_errors() -> Iterator[None]:
     MySQL removes all savepoints after a deadlock. The session then fails to roll back, and this
     error would hide the deadlock, after which the fence must retry.
     """
-    from trypact._local_transactions.guard import savepoint_problem
+    from trypact._database.handlers.guard import savepoint_problem
 
     try:
         yield

@@ -12,7 +12,7 @@ from decimal import MAX_PREC, Context, Decimal
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from trypact._local_transactions.guard import SqlConnection
+    from trypact._database.handlers.guard import SqlConnection
 
 # The type of a column with a domain is the domain's base type.
 _POSTGRES_COLUMNS = """SELECT attname,

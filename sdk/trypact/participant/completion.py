@@ -20,8 +20,7 @@ from collections.abc import Callable
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from trypact._result_encoding import decode_result, encode_checked
-from trypact.call import PENDING, Ok, Refused
+from trypact.call import PENDING, Ok, Refused, decode_result, encode_checked
 from trypact.client.outcome import ReportResult
 from trypact.enums import Decision, Operation
 from trypact.errors import (

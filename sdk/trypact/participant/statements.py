@@ -14,18 +14,17 @@ from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hin
 from uuid import UUID
 
 from trypact._database.errors import driver_message, is_violation
+from trypact._database.handlers.sql_text import without_quoted, without_strings
 from trypact._database.queries import Result
-from trypact._local_transactions.sql_text import without_quoted, without_strings
 from trypact._optional_imports import requires_extra
-from trypact._result_encoding import decode_result
-from trypact.call import Call
+from trypact.call import Call, decode_result
 from trypact.enums import Operation
 from trypact.errors import ParticipantError, PayloadError, Refuse
 from trypact.participant._statement_columns import Columns, decimal_places
 from trypact.payload import decode, encode
 
 if TYPE_CHECKING:
-    from trypact._local_transactions.guard import SqlConnection
+    from trypact._database.handlers.guard import SqlConnection
 
 # Parameters that come from the call, whatever the request contains.
 _OF_CALL = ("xid", "branch_id")
@@ -512,7 +511,7 @@ def _row_limits(rows: Rows | None) -> tuple[int, float]:
 
 
 def _transaction_of(connection: Any) -> "SqlConnection":
-    from trypact._local_transactions.join import transaction_of
+    from trypact._database.handlers.join import transaction_of
 
     return transaction_of(connection)
 

@@ -3,8 +3,7 @@
 from typing import Any
 
 import pytest
-from trypact._result_encoding import EncodedResult, decode_result, encode_result
-from trypact.call import PENDING, Ok, Pending, Refused
+from trypact.call import PENDING, EncodedResult, Ok, Pending, Refused, decode_result, encode_result
 from trypact.enums import Operation
 from trypact.errors import (
     CancelledBeforeCompletion,

@@ -14,9 +14,8 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, inspect, make_url
-from trypact._result_encoding import decode_result, encode_result
 from trypact.call import PENDING as RETURNS_PENDING
-from trypact.call import Answer, FenceRequest, Ok, Refused
+from trypact.call import Answer, FenceRequest, Ok, Refused, decode_result, encode_result
 from trypact.clock import now_us
 from trypact.enums import Kind, Operation
 from trypact.errors import (

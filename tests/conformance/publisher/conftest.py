@@ -36,7 +36,7 @@ from trypact.outbox import (
     RocketMqSubscription,
     Unknown,
 )
-from trypact.outbox.redis_streams import stream_of
+from trypact.outbox.brokers.redis_streams import stream_of
 from trypact_coordinator.bootstrap import running
 from trypact_coordinator.settings import Settings
 

@@ -21,9 +21,9 @@ from trypact.outbox import (
     RocketMqPublisher,
     RocketMqSubscription,
     Unknown,
-    _rocketmq_client,
 )
-from trypact.outbox.rocketmq import rocketmq_topic
+from trypact.outbox.brokers import _rocketmq_client
+from trypact.outbox.brokers.rocketmq import rocketmq_topic
 
 from tests.integration.outbox.test_kafka import until
 from tests.servers.process import free_address

@@ -27,7 +27,7 @@ class Till:
         self.inside = asyncio.Event()
         self.release = asyncio.Event()
         self.cancelled = 0
-        self.contexts: list[trypact.context.Context | None] = []
+        self.contexts: list[trypact.instrumentation.Context | None] = []
 
     async def create(self) -> None:
         await self.fence.create_tables()
@@ -45,7 +45,7 @@ class Till:
         await connection.execute(change, {"f": free, "h": held})
 
     async def try_(self, call: Call[dict[str, Any]], connection: AsyncConnection) -> Any:
-        self.contexts.append(trypact.context.current())
+        self.contexts.append(trypact.instrumentation.current())
         if call.request.get("pending"):
             return trypact.PENDING
         await self.move(connection, -30, 30)

@@ -6,8 +6,8 @@ import dataclasses
 import pytest
 import trypact
 from trypact import errors, message, notice, saga, tcc
+from trypact.contrib.http import status_of
 from trypact.enums import BranchState, Decision, State
-from trypact.http import status_of
 
 from tests.integration.sdk.conftest import World
 from tests.servers.process import free_address

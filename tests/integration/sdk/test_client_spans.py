@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
-from trypact import context, tcc
-from trypact.otel import ClientSpans
+from trypact import instrumentation, tcc
+from trypact.contrib.otel import ClientSpans
 
 from tests.integration.sdk.conftest import World
 from tests.integration.sdk.test_client import freeze
@@ -85,13 +85,13 @@ class ContextRecorder:
     """An observer that records the logging context around each transaction."""
 
     def __init__(self) -> None:
-        self.contexts: list[context.Context | None] = []
+        self.contexts: list[instrumentation.Context | None] = []
 
     @contextlib.contextmanager
     def transaction_span(self, name: str, xid: str, /) -> Iterator[str]:
-        self.contexts.append(context.current())
+        self.contexts.append(instrumentation.current())
         yield ""
-        self.contexts.append(context.current())
+        self.contexts.append(instrumentation.current())
 
 
 async def test_logging_context_is_bound_during_client_transactions(world: World) -> None:
@@ -102,15 +102,15 @@ async def test_logging_context_is_bound_during_client_transactions(world: World)
     recorder = ContextRecorder()
     async with trypact.Client(world.endpoint, request_timeout=5.0, observer=recorder) as client:
         await client.execute("order", [tcc("bank.freeze", freeze(1))], xid="one")
-        assert context.current() is None
+        assert instrumentation.current() is None
         async with client.transaction("trip", xid="three"):
-            assert context.current() == context.Context("three")
+            assert instrumentation.current() == instrumentation.Context("three")
     await asyncio.to_thread(work)
 
     assert [one.xid for one in recorder.contexts if one] == ["one"] * 2 + ["three"] * 2 + [
         "two"
     ] * 2
-    assert context.current() is None
+    assert instrumentation.current() is None
 
 
 class Broken:
@@ -126,7 +126,7 @@ async def test_failing_observer_leaves_no_logging_context(world: World) -> None:
             async with client.transaction("order"):
                 pass
 
-        assert context.current() is None
+        assert instrumentation.current() is None
         with pytest.raises(trypact.NoTransaction):
             client.joined()
 

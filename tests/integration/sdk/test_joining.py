@@ -13,14 +13,14 @@ import grpc.aio
 import pytest
 import trypact
 from google.protobuf.struct_pb2 import Struct
-from trypact import Action, context, errors
-from trypact.enums import Decision
-from trypact.interceptors import (
+from trypact import Action, errors, instrumentation
+from trypact.contrib.interceptors import (
     ClientInterceptor,
     ServerInterceptor,
     SyncClientInterceptor,
     SyncServerInterceptor,
 )
+from trypact.enums import Decision
 
 from tests.integration.sdk.conftest import World
 
@@ -191,7 +191,7 @@ async def test_client_joined_adds_several_branches(world: World, client: trypact
         async with client.joined() as tx:
             await tx.try_(FREEZE, request)
             await tx.try_(FREEZE, amount(2), id="fee")
-            seen.append((tx.xid, context.current()))
+            seen.append((tx.xid, instrumentation.current()))
         return request
 
     async with (
@@ -199,12 +199,12 @@ async def test_client_joined_adds_several_branches(world: World, client: trypact
         calling(address, "Sell") as call,
         client.transaction("order", xid="17") as tx,
     ):
-        here = context.current()
+        here = instrumentation.current()
         await call(amount(30))
 
     assert [b.id for b in tx.outcome.branches] == ["Sell/freeze", "Sell/fee"]
-    assert seen == [("17", context.Context("17"))]
-    assert (here, context.current()) == (context.Context("17"), None)
+    assert seen == [("17", instrumentation.Context("17"))]
+    assert (here, instrumentation.current()) == (instrumentation.Context("17"), None)
     assert world.bank.account == (68, 0)
 
 

@@ -17,7 +17,7 @@ from trypact.fence import CleanupResult, FenceCleaner, RedisFence
 from trypact.fence import cleanup as cleanup_module
 from trypact.fence.rules import InspectQuery
 from trypact.outbox import Delivered, Failed, Message, RedisPublisher, RedisSubscription, Unknown
-from trypact.outbox.redis_streams import stream_of
+from trypact.outbox.brokers.redis_streams import stream_of
 
 from tests.conformance.fence.databases import Clock, Decisions
 from tests.connections.cell import last_for

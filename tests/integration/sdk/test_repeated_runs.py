@@ -12,7 +12,7 @@ import pytest
 import trypact
 from google.protobuf.struct_pb2 import Struct
 from trypact import errors
-from trypact.http import status_of
+from trypact.contrib.http import status_of
 
 from tests.integration.sdk import test_joining as over_grpc
 from tests.integration.sdk import test_joining_over_http as over_http

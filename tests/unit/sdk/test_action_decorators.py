@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 import trypact
-from trypact import Action, Call, context
-from trypact._result_encoding import decode_result
-from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused
+from trypact import Action, Call, instrumentation
+from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused, decode_result
 from trypact.clock import now_us
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError
@@ -111,19 +110,19 @@ class AsyncCallable:
 async def test_async_handler_runs_with_async_fence(
     async_shop: trypact.Participant,
 ) -> None:
-    seen: list[context.Context | None] = []
+    seen: list[instrumentation.Context | None] = []
 
     @async_shop.saga(RESERVE)
     class Reserves:
         async def try_(self, call: Call[Reserve], connection: Any) -> str:
-            seen.append(context.current())
+            seen.append(instrumentation.current())
             return call.request.sku
 
         async def cancel(self, call: Any, connection: Any) -> None: ...
 
     assert await async_shop.answer_async(incoming(kind=Kind.SAGA)) == Ok(b'"a"')
     assert seen == [("x", "b", "shop.reserve", "try")]
-    assert context.current() is None
+    assert instrumentation.current() is None
     assert async_shop.batch_key(incoming(kind=Kind.SAGA)) is None
     with pytest.raises(TypeError, match="StatelessAsyncFence is async; use `answer_async`"):
         async_shop.answer(incoming(kind=Kind.SAGA))

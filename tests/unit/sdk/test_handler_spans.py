@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 from trypact import Call
 from trypact.call import FenceRequest, IncomingCall, Ok, Pending, Refused
+from trypact.contrib.otel import HandlerSpans, observe_purge_lag
 from trypact.enums import Decision, Kind, Operation
 from trypact.fence import (
     AsyncSqlAlchemyFence,
@@ -24,7 +25,6 @@ from trypact.fence import (
     sqlite_engine,
 )
 from trypact.instrumentation import OverdueObserver
-from trypact.otel import HandlerSpans, observe_purge_lag
 from trypact.outbox import BranchPublisher, Outbox, Relay
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"

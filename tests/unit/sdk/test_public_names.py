@@ -24,7 +24,7 @@ NOT_IMPORTED = {
     "uvicorn",
 }  # fmt: skip
 # Each takes several milliseconds of the 250 that an import may take.
-NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.otel", "trypact.testing"}
+NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.contrib.otel", "trypact.testing"}
 # All exported names together load 67 modules of trypact; a few more are acceptable.
 MODULES_MAX = 70
 

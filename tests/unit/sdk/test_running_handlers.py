@@ -9,8 +9,8 @@ import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from trypact.call import Call, FenceRequest
+from trypact.contrib.otel import HandlerSpans
 from trypact.enums import Kind, Operation
-from trypact.otel import HandlerSpans
 from trypact.participant import _handlers
 from trypact.participant._handlers import RunningHandlers
 

@@ -114,8 +114,8 @@ def _without_transaction(required: bool) -> bool:
     if current_transaction() is None and required:
         raise NoTransaction(
             "this method needs a transaction; call it inside a transaction's block, over a channel "
-            "with trypact.interceptors.ClientInterceptor; in another thread, make the call with "
-            "contextvars.copy_context().run; to serve calls without a transaction, use "
+            "with trypact.contrib.interceptors.ClientInterceptor; in another thread, make the "
+            "call with contextvars.copy_context().run; to serve calls without a transaction, use "
             "joins(..., required=False)"
         )
     return current_transaction() is None

@@ -6,9 +6,9 @@ from sqlalchemy import Connection
 
 from trypact._database.django import is_django_connection
 from trypact._database.errors import not_a_connection
+from trypact._database.handlers.guard import SqlTransaction
+from trypact._database.handlers.sqlalchemy import SqlAlchemyTransaction
 from trypact._database.loaded_types import is_loaded_type, is_orm_session
-from trypact._local_transactions.guard import SqlTransaction
-from trypact._local_transactions.sqlalchemy import SqlAlchemyTransaction
 
 
 def transaction_of(handle: Any) -> SqlTransaction:
@@ -19,11 +19,11 @@ def transaction_of(handle: Any) -> SqlTransaction:
     if isinstance(handle, Connection):
         return SqlAlchemyTransaction(handle)
     if is_django_connection(handle):
-        from trypact._local_transactions.django import DjangoTransaction
+        from trypact._database.handlers.django import DjangoTransaction
 
         return DjangoTransaction(handle)
     if is_loaded_type(handle, "psycopg", "Connection"):
-        from trypact._local_transactions.psycopg import PsycopgTransaction
+        from trypact._database.handlers.psycopg import PsycopgTransaction
 
         return PsycopgTransaction(handle)
     raise not_a_connection(handle, "a connection of SQLAlchemy, Django or psycopg")

@@ -15,7 +15,7 @@ from trypact._database.outage_log import OutageLog
 from trypact._database.redis import Replicas, block_s, is_server_error
 from trypact._validation import require_number
 from trypact.errors import InvalidRequest, TrypactError
-from trypact.outbox._redis_routing import Command, router_of
+from trypact.outbox.brokers._redis_routing import Command, router_of
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 

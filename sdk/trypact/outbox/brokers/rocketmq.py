@@ -24,8 +24,8 @@ from trypact._database.outage_log import OutageLog
 from trypact._validation import require_number
 from trypact.errors import InvalidRequest
 from trypact.ids import new_xid
-from trypact.outbox import _rocketmq_client as apache
-from trypact.outbox._rocketmq_client import definitions, service
+from trypact.outbox.brokers import _rocketmq_client as apache
+from trypact.outbox.brokers._rocketmq_client import definitions, service
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
 from trypact.outbox.publisher import NOT_FOR_BROKERS, Delivered, Failed, PublishResult, Unknown
 from trypact.protocol.certificate import ClientTls

@@ -18,19 +18,19 @@ from trypact._database.errors import (
     classify,
     not_a_connection,
 )
-from trypact._database.locking import begin_read_committed, is_in_transaction
-from trypact._database.schema import create_table, lacking
-from trypact._database.sqlite_writers import begin_immediate
-from trypact._database.transactions import is_autocommit, schemas_of
-from trypact._local_transactions.guard import (
+from trypact._database.handlers.guard import (
     IDLE,
     MYSQL,
     SqlDatabase,
     SqlTransaction,
     is_sync_psycopg,
 )
-from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
-from trypact._local_transactions.session_events import defer_commit_events
+from trypact._database.handlers.session_events import defer_commit_events
+from trypact._database.locking import begin_read_committed, is_in_transaction
+from trypact._database.schema import create_table, lacking
+from trypact._database.sqlite_writers import begin_immediate
+from trypact._database.transactions import is_autocommit, schemas_of
+from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 # Keys in the `info` of a pooled connection to SQLite: settings that need no further check.

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from trypact._local_transactions.guard import SqlTransaction
+from trypact._database.handlers.guard import SqlTransaction
 
 
 class _DeferredEvent:

@@ -5,10 +5,10 @@ import threading
 from collections.abc import Sequence
 
 import pytest
-from trypact import grouping
-from trypact.grouping import Grouped
+from trypact_shop.runtime import grouping
+from trypact_shop.runtime.grouping import Grouped
 
-from tests.unit.sdk.conftest import StoppedClock
+from tests.unit.conftest import StoppedClock
 
 
 class Doubler:

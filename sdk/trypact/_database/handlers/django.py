@@ -24,15 +24,15 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
-from trypact._database.locking import SET_READ_COMMITTED
-from trypact._database.sqlite_file import SqliteFile
-from trypact._local_transactions.guard import (
+from trypact._database.handlers.guard import (
     SqlDatabase,
     SqlTransaction,
     log_failed_hook,
 )
-from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
-from trypact._local_transactions.sql_text import is_write
+from trypact._database.handlers.sql_text import is_write
+from trypact._database.locking import SET_READ_COMMITTED
+from trypact._database.sqlite_file import SqliteFile
+from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
 _in_users_thread = ContextVar("trypact_in_users_thread", default=False)

@@ -3,10 +3,6 @@
 A service that starts transactions usually reads and writes a few rows for each request. A separate
 query for each of them needs a connection, a thread and a round trip. `Grouped` collects the
 requests that arrive while a query runs, and handles them all with the next query.
-
-    >>> double = trypact.grouping.Grouped(lambda numbers: [number * 2 for number in numbers])
-    >>> await double(4)
-    8
 """
 
 import asyncio
@@ -15,10 +11,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from inspect import iscoroutinefunction
 from typing import Generic, NamedTuple, TypeVar, cast
-
-from trypact._accumulation import Accumulation
-
-__all__ = ["Grouped"]
 
 # How long queued items wait for the running group before the next one starts beside it.
 GROUP_WAIT_MAX_S = 0.2
@@ -49,15 +41,6 @@ class Grouped(Generic[ItemT, ResultT]):
         size: the maximum number of items in a group.
 
     Use an instance in one event loop only.
-
-    >>> import asyncio
-    >>> def read_names(ids):
-    ...     print("reading", len(ids), "rows")  # SELECT ... WHERE id IN (...)
-    ...     return [f"customer {id}" for id in ids]
-    >>> name_of = trypact.grouping.Grouped(read_names)
-    >>> await asyncio.gather(name_of(1), name_of(2), name_of(3))
-    reading 3 rows
-    ['customer 1', 'customer 2', 'customer 3']
     """
 
     def __init__(
@@ -78,7 +61,8 @@ class Grouped(Generic[ItemT, ResultT]):
         self._tasks: set[Task[None]] = set()
         # The group that the next one waits for.
         self._blocking: Task[None] | None = None
-        self._accumulation = Accumulation(self._start, ACCUMULATION_MAX_S)
+        # Set while the next group waits for more items.
+        self._accumulation: asyncio.TimerHandle | None = None
 
     async def __call__(self, item: ItemT) -> ResultT:
         """Return the function's result for this item, or raise its exception."""
@@ -91,9 +75,11 @@ class Grouped(Generic[ItemT, ResultT]):
         """Start the next group, unless one runs, nothing is queued, or it waits for more items."""
         if self._blocking is not None or not self._queued:
             return
-        if self._accumulation.is_active and len(self._queued) < self._size:
-            return
-        self._accumulation.cancel()
+        if self._accumulation is not None:
+            if len(self._queued) < self._size:
+                return
+            self._accumulation.cancel()
+            self._accumulation = None
         loop = asyncio.get_running_loop()
         # The task starts in the next iteration of the loop, so that a burst forms one group.
         task = self._blocking = loop.create_task(self._run())
@@ -101,6 +87,10 @@ class Grouped(Generic[ItemT, ResultT]):
         timer = loop.call_later(GROUP_WAIT_MAX_S, self._unblock, task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: timer.cancel())
+
+    def _end_accumulation(self) -> None:
+        self._accumulation = None
+        self._start()
 
     def _unblock(self, task: "Task[None] | None") -> None:
         if task is self._blocking:
@@ -115,7 +105,8 @@ class Grouped(Generic[ItemT, ResultT]):
         try:
             failed = await self._answer(group)
             if count > 1 and task is self._blocking:
-                self._accumulation.begin(loop, loop.time() - started_at)
+                delay_s = min(loop.time() - started_at, ACCUMULATION_MAX_S)
+                self._accumulation = loop.call_later(delay_s, self._end_accumulation)
             self._unblock(task)
             await asyncio.gather(*(self._answer([queued]) for queued in failed))
         finally:

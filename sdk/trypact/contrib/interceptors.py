@@ -36,8 +36,8 @@ from trypact.client._propagation import (
     TransactionContext,
     current_transaction,
 )
+from trypact.contrib.joining import bind_incoming
 from trypact.errors import InvalidRequest
-from trypact.joining import bind_incoming
 
 _Handler = Any
 

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import await_only
 
-from trypact._local_transactions.results import NEVER_AWAITED
+from trypact.call import NEVER_AWAITED
 from trypact.errors import ParticipantError
 
 ResultT = TypeVar("ResultT")

@@ -24,7 +24,7 @@ from trypact.errors import (
     TransactionFailed,
 )
 
-with requires_extra("trypact.otel"):
+with requires_extra("trypact.contrib.otel"):
     from opentelemetry import metrics, trace
     from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
     from opentelemetry.trace import SpanKind, Status, StatusCode, TracerProvider

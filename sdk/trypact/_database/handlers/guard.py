@@ -19,13 +19,13 @@ from sqlalchemy import Dialect, Table
 
 from trypact._database.compiled import Parameters, Schemas, compiled, table_name
 from trypact._database.errors import ErrorClass, driver_message, error_code
+from trypact._database.handlers.sql_text import find_transaction_end
 from trypact._database.queries import Result, result_of
-from trypact._local_transactions.results import (
+from trypact.call import (
     ENDED_TRANSACTION,
     HID_DATABASE_ERROR,
     require_finished,
 )
-from trypact._local_transactions.sql_text import find_transaction_end
 from trypact.errors import FenceUnavailable, ParticipantError
 
 logger = logging.getLogger("trypact.fence")
@@ -199,7 +199,7 @@ class SqlTransaction(SqlConnection):
     def _watched_driver(self) -> AbstractContextManager[None]:
         if not self._has_status:
             return nullcontext()
-        from trypact._local_transactions.psycopg import watched
+        from trypact._database.handlers.psycopg import watched
 
         return watched(self.psycopg, self)
 
@@ -370,7 +370,7 @@ def send_together(
     driver = connection.psycopg
     if driver is None or len(statements) == 1:
         return [connection.send(*statement) for statement in statements]
-    from trypact._local_transactions.psycopg import run_pipeline
+    from trypact._database.handlers.psycopg import run_pipeline
 
     with connection.wrapped_errors(statements[0][0]):
         return run_pipeline(driver, statements)

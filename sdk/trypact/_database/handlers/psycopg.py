@@ -22,11 +22,11 @@ from trypact._database.errors import (
     not_a_connection,
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
+from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
-from trypact._local_transactions.guard import SqlDatabase, SqlTransaction
-from trypact._local_transactions.results import ENDED_TRANSACTION, HID_DATABASE_ERROR
+from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError, WrongTable
 
 # Returns a context manager that provides a connection.

@@ -1,0 +1,1 @@
+"""Integrations with gRPC services, web frameworks and OpenTelemetry."""

@@ -1,0 +1,1 @@
+"""Publishers and subscriptions for Redis Streams, NATS JetStream, RabbitMQ, Kafka and RocketMQ."""
