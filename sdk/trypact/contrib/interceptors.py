@@ -15,7 +15,7 @@ Calls outside of a block are not changed.
 
     >>> import grpc
     >>> channel = grpc.aio.insecure_channel("127.0.0.1:1", interceptors=[
-    ...     interceptors.ClientInterceptor()
+    ...     ClientInterceptor()
     ... ])
     >>> await channel.close()
 """

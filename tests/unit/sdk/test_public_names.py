@@ -14,7 +14,7 @@ NAMES = [
     "Overloaded", "PENDING", "Participant", "PayloadError", "Refuse", "ReportResult",
     "RequestRefused", "Reserved", "RetryLater", "State", "SyncClient", "SyncJoinedTransaction",
     "SyncTransaction", "Transaction", "TransactionCancelled", "TransactionFailed",
-    "TrypactError", "WaitUntil", "batch_handler", "context", "errors", "fence", "interceptors",
+    "TrypactError", "WaitUntil", "batch_handler", "errors", "fence", "instrumentation",
     "joins", "message", "new_xid", "notice", "saga", "statement", "tcc",
 ]  # fmt: skip
 # Optional libraries, and those of the coordinator and of tests.
