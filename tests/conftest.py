@@ -13,6 +13,10 @@ import grpc
 import hypothesis
 import pytest
 
+# This must precede the first import of these packages.
+# ruff: noqa: E402
+pytest.register_assert_rewrite("tests.support", "trypact_coordinator.journal_conformance")
+
 from tests.servers.galera import GaleraCluster
 from tests.servers.kafka import KafkaServer
 from tests.servers.mysql import MariaDbServer, MySqlServer
@@ -23,7 +27,6 @@ from tests.servers.redis import RedisCluster, RedisSentinel, RedisServer
 from tests.servers.rocketmq import RocketMqServer
 
 pytest_plugins = ["tests.tiers"]
-pytest.register_assert_rewrite("trypact_coordinator.journal_conformance")
 
 # The tests start about a thousand Python processes. With this variable, each of them would compile
 # the modules again, and pytest would rewrite the assertions of all tests in each run.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 SAMPLE = """
 import subprocess, sys

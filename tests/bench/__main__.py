@@ -32,7 +32,7 @@ from tests.bench.slowdown import slowdown
 from tests.bench.soak import soak
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.case import transfer
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 CASES: dict[str, Callable[[Plan], Iterator[Step]]] = {
     "transfer": transfer,

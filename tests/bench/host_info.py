@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 
 def cpu_ms(pid: int, with_children: bool = False) -> float:

@@ -21,7 +21,7 @@ from tests.bench.plan import Plan, Step
 from tests.bench.processes import Processes, load_result, path_of, pids_of, temporary_folder
 from tests.bench.results import BenchmarkResults, Load
 from tests.servers.process import ServerProcess, start_coordinator
-from tests.unit.shop.keys import credentials
+from tests.support.shop.keys import credentials
 
 # The participants of an order that the balance pays. Each group needs the addresses of the earlier
 # ones. `checkout` runs the Redis server for the order numbers.

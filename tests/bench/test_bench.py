@@ -38,7 +38,7 @@ from tests.bench.transfer import accounts
 from tests.bench.transfer import case as transfer_case
 from tests.bench.transfer import tables as transfer_tables
 from tests.bench.transfer.loads import HANDLERS, loads_of
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 TINY = Plan(
     clients=(4,),

@@ -12,9 +12,9 @@ import trypact
 from sqlalchemy import select
 
 from tests.cluster.load import Load
-from tests.crash.counting_participant import Account, effects
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess
+from tests.support.counting_participant import Account, effects
+from tests.support.repository import ROOT
 
 NAMES = ("account", "stock")
 TOTAL = 1_000_000_000
@@ -74,7 +74,7 @@ class Orders(Load):
                 await asyncio.to_thread(process.kill)
 
     def _command(self, name: str) -> list[str | Path]:
-        module, listen = "tests.crash.counting_participant", f"unix:{self._folder}/{name}.sock"
+        module, listen = "tests.support.counting_participant", f"unix:{self._folder}/{name}.sock"
         database = self._folder / f"{name}.db"
         return [sys.executable, "-m", module, database, self._coordinators, listen, name]
 

@@ -5,10 +5,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.integration.cli.process import run
-from tests.integration.console.conftest import overview_of
 from tests.servers.postgres import PostgresServer
-from tests.servers.process import SECONDS_MAX, start_coordinator
+from tests.servers.process import start_coordinator
+from tests.support.cli import run
+from tests.support.console import overview_of
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.postgres
 

@@ -11,12 +11,12 @@ import re
 import sys
 import time
 import traceback
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.connections.table import Connection, Fault, Row, rows_of
 from tests.servers import process
+from tests.support.waiting import last_for
 
 RESULT_FILE = "result.json"
 # Twice the intended 10 s, because the machine may be busy. The table shows the measured time.
@@ -38,13 +38,6 @@ class Result:
     pause_s: float
     failures: int
     lines: list[str]
-
-
-async def last_for(seconds: float) -> None:
-    """Let a fault last. Never use this to wait for a condition."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await asyncio.Event().wait()
 
 
 class _Log(logging.Handler):

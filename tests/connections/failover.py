@@ -11,10 +11,10 @@ from typing import Any
 
 from trypact_coordinator.cli.certificates import write_certificates
 
-from tests.connections.cell import last_for
 from tests.connections.table import Fault
 from tests.servers.names import Endpoint
 from tests.servers.process import give_to_server
+from tests.support.waiting import last_for
 
 HOST = "server.test"
 # Long enough for the client to notice the fault.

@@ -13,10 +13,10 @@ from trypact_coordinator.core.events import Ok
 from trypact_coordinator.core.transaction import Operation
 from trypact_coordinator.transport.grpc import GrpcTransport
 
-from tests.connections.cell import last_for
-from tests.integration.server.scripted_participant import ScriptedParticipant
-from tests.integration.server.test_transport import a_call, send
 from tests.servers.process import ServerProcess, free_address, free_port, start_coordinator
+from tests.support.scripted_participant import ScriptedParticipant
+from tests.support.transport import a_call, send
+from tests.support.waiting import last_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak]
 # Twice the time in which pings and probes find a silent connection.
@@ -24,7 +24,7 @@ BUSY_S = 12
 # Blocks its event loop in the first Try, and accepts pings as rarely as gRPC does by default.
 BLOCKING_PARTICIPANT = f"""
 import asyncio, sys, time
-from tests.integration.server.scripted_participant import ScriptedParticipant, ok
+from tests.support.scripted_participant import ScriptedParticipant, ok
 
 async def blocks(request, context):
     time.sleep({BUSY_S})

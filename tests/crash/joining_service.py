@@ -25,7 +25,7 @@ from trypact.contrib.interceptors import ClientInterceptor
 from trypact.participant.server import AddServices
 from trypact.payload import decode, encode
 
-from tests.crash.counting_participant import Account, Move, participant_of
+from tests.support.counting_participant import Account, Move, participant_of
 
 BEFORE_ANSWER = "before answer"
 TAKE = trypact.Action("account.take", request=Move, result=dict)

@@ -10,7 +10,7 @@ from pathlib import Path
 import trypact
 from sqlalchemy import Connection
 
-from tests.crash.counting_participant import Account, Move, participant_of
+from tests.support.counting_participant import Account, Move, participant_of
 
 
 def main(database: str, coordinators: str, listen: str, instance: str) -> None:

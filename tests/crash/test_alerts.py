@@ -19,9 +19,9 @@ from trypact.v1 import (
     transaction_pb2,
 )
 
-from tests.integration.server.scripted_participant import ScriptedParticipant, refuses
 from tests.servers.process import ServerProcess, start_coordinator
 from tests.servers.webhook import webhook_receiver
+from tests.support.scripted_participant import ScriptedParticipant, refuses
 
 TCC = transaction_pb2.BRANCH_KIND_TCC
 

@@ -14,7 +14,7 @@ from trypact_coordinator.journal import open_journal
 from trypact_coordinator.journal_conformance.audit import verified
 from trypact_coordinator.ports import Query
 
-from tests.crash.conftest import Coordinators
+from tests.crash.coordinators import Coordinators
 
 XIDS = [f"order-{number}" for number in range(20)]
 COMMANDS_BEFORE_CRASH = 200

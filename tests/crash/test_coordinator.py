@@ -14,9 +14,9 @@ from trypact.ids import new_xid
 from trypact.v1 import admin_pb2, admin_pb2_grpc
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
-from tests.crash.conftest import Coordinators
-from tests.crash.counting_participant import TOTAL, Account, participant_of
+from tests.crash.coordinators import Coordinators
 from tests.servers.process import OutputNotFound
+from tests.support.counting_participant import TOTAL, Account, participant_of
 
 KILLED = -9
 CONFIRMED = [

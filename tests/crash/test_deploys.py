@@ -12,9 +12,9 @@ import trypact
 from trypact import errors
 from trypact.ids import new_xid
 
-from tests.crash.counting_participant import Account
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess, free_address, start_coordinator
+from tests.support.counting_participant import Account
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.soak, pytest.mark.processes]
 

@@ -13,11 +13,11 @@ import trypact
 from trypact.ids import new_xid
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
-from tests.crash.conftest import Coordinators
-from tests.crash.counting_participant import TOTAL, Account, Move, participant_of
+from tests.crash.coordinators import Coordinators
 from tests.crash.joining_service import BEFORE_ANSWER, calling, joining_service
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess
+from tests.support.counting_participant import TOTAL, Account, Move, participant_of
+from tests.support.repository import ROOT
 
 KILLED = -9
 ONLY_SQLITE = pytest.mark.parametrize("journal", ["sqlite"], indirect=True)

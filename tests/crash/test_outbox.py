@@ -11,9 +11,9 @@ import redis
 from sqlalchemy import text
 
 from tests.crash.outbox_processes import CONSUMER_POINTS, PRODUCER_POINTS, TOPIC, engine_of
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess
 from tests.servers.redis import RedisServer
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.processes
 

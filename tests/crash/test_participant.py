@@ -8,10 +8,10 @@ import pytest
 import trypact
 from trypact.ids import new_xid
 
-from tests.crash.conftest import Coordinators
-from tests.crash.counting_participant import TOTAL, Account
-from tests.repo_rules.repository import ROOT
+from tests.crash.coordinators import Coordinators
 from tests.servers.process import ServerProcess
+from tests.support.counting_participant import TOTAL, Account
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -22,7 +22,7 @@ def start_participant(database: Path, coordinator: str, listen: str) -> ServerPr
     command = [
         sys.executable,
         "-m",
-        "tests.crash.counting_participant",
+        "tests.support.counting_participant",
         database,
         coordinator,
         listen,

@@ -8,10 +8,10 @@ import pytest
 import trypact
 from trypact.ids import new_xid
 
-from tests.crash.conftest import Coordinators
+from tests.crash.coordinators import Coordinators
 from tests.crash.pending_participant import open_database, signed
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess
+from tests.support.repository import ROOT
 
 KILLED = -9
 

@@ -11,8 +11,8 @@ import trypact
 from trypact.ids import new_xid
 from trypact_coordinator.runtime.transactions.failpoints import Failpoint
 
-from tests.crash.counting_participant import Account, participant_of
 from tests.servers.process import ServerProcess, free_address, start_coordinator
+from tests.support.counting_participant import Account, participant_of
 
 # Includes the start of a new connection on a busy machine.
 TAKEOVER_S_MAX = 10

@@ -3,21 +3,17 @@
 import json
 import re
 import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
-from ruamel.yaml import YAML
 
-from tests.repo_rules.commands import usage_error
-from tests.repo_rules.repository import ROOT
-from tests.servers.programs import require
+from tests.deploy.prometheus import ALERTS, FOLDER, promtool, rules
+from tests.support.commands import usage_error
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.reads_repository
 
-FOLDER = ROOT / "deploy/prometheus"
-ALERTS = FOLDER / "alerts.yml"
 
 # Series -> values in promtool's notation, ten seconds apart. None: the series is missing.
 Series = dict[str, str | None]
@@ -173,16 +169,6 @@ ALERT_LABELS = {
     "TrypactOverloaded": {"reason": "OVERLOADED"},
     "TrypactParticipantUnavailable": {"reason": "PARTICIPANT_UNAVAILABLE"},
 }
-
-
-def rules() -> dict[str, dict[str, Any]]:
-    groups = YAML(typ="safe").load(ALERTS.read_text())["groups"]
-    return {rule["alert"]: rule for group in groups for rule in group["rules"]}
-
-
-def promtool(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    (program,) = require("promtool")
-    return subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
 
 
 def series_with_labels(name: str) -> str:

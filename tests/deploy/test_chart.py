@@ -6,8 +6,8 @@ from importlib.metadata import version
 import pytest
 from ruamel.yaml import YAML
 
-from tests.repo_rules.repository import ROOT
 from tests.servers.programs import require
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.helm
 

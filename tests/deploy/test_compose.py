@@ -14,8 +14,8 @@ from trypact_coordinator.settings import FIELDS, load_settings, variable_of
 from trypact_shop.access import RIGHTS, methods_of, server_of
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
-from tests.repo_rules.commands import usage_error
-from tests.repo_rules.repository import ROOT
+from tests.support.commands import usage_error
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.reads_repository
 

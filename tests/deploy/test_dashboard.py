@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from trypact_coordinator.server.monitoring.metric_definitions import METRICS, MetricType
 
-from tests.deploy.test_alerts import promtool, rules
-from tests.repo_rules.repository import ROOT
+from tests.deploy.prometheus import promtool, rules
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.reads_repository
 

@@ -11,7 +11,7 @@ from grpc_health.v1.health import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.processes
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo_rules.commands import usage_error
-from tests.repo_rules.repository import ROOT, files
+from tests.support.commands import usage_error
+from tests.support.repository import ROOT, files
 
 pytestmark = pytest.mark.reads_repository
 

@@ -9,7 +9,7 @@ from trypact_coordinator.settings import FIELDS, load_settings, variable_of
 from trypact_shop.access import methods_of, server_of
 from trypact_shop.runtime.endpoints import environment_variable
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.reads_repository
 

@@ -14,10 +14,10 @@ from ruamel.yaml import YAML
 from trypact_coordinator.cli.certificates import write_certificates
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
-from tests.repo_rules.repository import ROOT
 from tests.servers.kubernetes import ControlPlane, Node
-from tests.servers.podman import Podman, poll
+from tests.servers.podman import Podman, wait_for_containers
 from tests.servers.programs import require
+from tests.support.repository import ROOT
 
 pytestmark = [
     *(pytest.mark.soak, pytest.mark.podman, pytest.mark.namespaces, pytest.mark.curl),
@@ -77,12 +77,12 @@ class Compose:
                 self.podman.attempt("podman", "healthcheck", "run", container)
             return up.has_ended
 
-        poll(check_health, period_s=2)
+        wait_for_containers(check_health, period_s=2)
         assert up.wait() == 0, up.output
         # A participant is healthy before it has registered.
         listed = ("participant", "list", "--output=ids")
-        poll(lambda: set(self.operator(*listed).split()) == set(ENDPOINTS))
-        poll(lambda: len(ready_coordinators(self.operator("cluster"))) == 3)
+        wait_for_containers(lambda: set(self.operator(*listed).split()) == set(ENDPOINTS))
+        wait_for_containers(lambda: len(ready_coordinators(self.operator("cluster"))) == 3)
 
     def run(self, *arguments: str) -> str:
         """Run a command of Compose, and return its output."""
@@ -127,7 +127,9 @@ def test_compose_shop_places_and_pays_an_order(compose: Compose, podman: Podman)
     cashier = compose.submit(link, *sandbox, "--output", "cashier", "-w", "%{url_effective}")
     compose.browse(cashier, *sandbox, "--data", "callback=none")
     query = json.dumps({"order_id": order_id})
-    poll(lambda: "ORDER_STATUS_PAID" in compose.operator("shop", "call", "order.GetOrder", query))
+    wait_for_containers(
+        lambda: "ORDER_STATUS_PAID" in compose.operator("shop", "call", "order.GetOrder", query)
+    )
 
     read = ("run", "--rm", "--no-deps", "--entrypoint=cat", "credentials")
     token = compose.run(*read, "/run/credentials/console/token")
@@ -158,7 +160,7 @@ def cluster(podman: Podman) -> ControlPlane:
     options = ("--detach", "--name=postgres", "--network=pods", f"--ip={POSTGRES}", *variables)
     podman.run("podman", "run", *options, "postgres:15-bookworm")
     is_ready = ("podman", "exec", "postgres", "pg_isready", "--host=127.0.0.1")
-    poll(lambda: podman.attempt(*is_ready).returncode == 0)
+    wait_for_containers(lambda: podman.attempt(*is_ready).returncode == 0)
     return started
 
 
@@ -208,7 +210,7 @@ def call(podman: Podman, *arguments: str, token: str = ADMIN_TOKEN, host: str = 
 
 def assert_serves_only_with_token(podman: Podman, host: str = "trypact") -> None:
     assert "UNAUTHENTICATED" in call(podman, "tx", "list", token="", host=host)
-    poll(lambda: ready_coordinators(call(podman, "cluster", host=host)) == set(PODS))
+    wait_for_containers(lambda: ready_coordinators(call(podman, "cluster", host=host)) == set(PODS))
     # `kubectl exec` needs no token.
     tokens = podman.run("podman", "exec", PODS[1], "trypact", "token", "list", "-o", "json")
     assert len(re.findall(r'"name": ?"admin"', tokens)) == 1
@@ -321,4 +323,6 @@ def test_manifests_run_coordinators_and_a_participant_with_its_token(
 
     apply("participant.yaml", pods=5)
 
-    poll(lambda: call(podman, "participant", "ping", "inventory").count("inventory-") == 2)
+    wait_for_containers(
+        lambda: call(podman, "participant", "ping", "inventory").count("inventory-") == 2
+    )

@@ -10,9 +10,9 @@ from trypact.protocol.durations import parse_ms
 from trypact_coordinator.settings import load_settings
 
 from tests.deploy.unit_file import BadUnit, parse
-from tests.repo_rules.commands import usage_error
-from tests.repo_rules.repository import ROOT
 from tests.servers.programs import require
+from tests.support.commands import usage_error
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.reads_repository
 

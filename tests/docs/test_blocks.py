@@ -6,19 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import Block, sections
-from tests.docs.sdk_reference import exported
-from tests.repo_rules.repository import ROOT, texts
+from tests.support.pages import Block, shown
+from tests.support.repository import ROOT
+from tests.support.sdk_reference import exported
 
 pytestmark = pytest.mark.reads_repository
-
-
-def shown() -> Iterator[tuple[str, Block]]:
-    """Yield the Python blocks of all pages except the generated ones."""
-    for page in texts(".md"):
-        if not page.path.startswith("docs/reference/"):
-            for blocks in sections(page.path).values():
-                yield from ((page.path, block) for block in blocks if block.language == "python")
 
 
 def pages() -> dict[str, list[ast.Module]]:

@@ -29,8 +29,8 @@ from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.transaction import Failure
 from trypact_coordinator.transport import wire
 
-from tests.integration.server.harness import MESSAGE, Harness, branch, refused, run_harness
-from tests.repo_rules.repository import ROOT
+from tests.support.harness import MESSAGE, Harness, branch, refused, run_harness
+from tests.support.repository import ROOT
 
 # Errors that services return to their callers.
 SERVICE_ERRORS: dict[str, sdk_errors.TrypactError] = {

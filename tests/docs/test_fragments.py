@@ -35,12 +35,11 @@ from trypact.call import FenceRequest, Ok
 from trypact.fence import SqlAlchemyFence
 from trypact.testing import Environment
 
-from tests.conformance.fence.django_stock import add_database, configure
 from tests.docs import inventory as generated
-from tests.docs.conftest import SHOWN, Sandbox
-from tests.docs.pages import Block, files, sections
-from tests.docs.test_blocks import shown
 from tests.servers.redis import RedisCluster, RedisServer
+from tests.support.django_stock import add_database, configure
+from tests.support.pages import Block, files, sections, shown
+from tests.support.sandbox import SHOWN, Sandbox
 
 
 def exported(module: Any) -> dict[str, Any]:

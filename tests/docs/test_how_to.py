@@ -20,11 +20,11 @@ from trypact_shop.runtime.endpoints import (
     environment_variable,
 )
 
-from tests.docs.conftest import Sandbox
-from tests.docs.pages import Block, sections
-from tests.repo_rules.repository import ROOT
 from tests.servers.mysql import MySqlServer
 from tests.servers.process import ServerProcess
+from tests.support.pages import Block, sections
+from tests.support.repository import ROOT
+from tests.support.sandbox import Sandbox
 
 REGISTERED = "is registered with the coordinator"
 

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from tests.docs.conftest import Sandbox
-from tests.docs.pages import sections
+from tests.support.pages import sections
+from tests.support.sandbox import Sandbox
 
 
 @pytest.mark.curl

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.reads_repository
 

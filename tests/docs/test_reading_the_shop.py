@@ -2,8 +2,8 @@
 
 from textwrap import indent
 
-from tests.docs.pages import sections
-from tests.repo_rules.repository import ROOT
+from tests.support.pages import sections
+from tests.support.repository import ROOT
 
 PAGE = "docs/explanation/reading-the-sample-application.md"
 

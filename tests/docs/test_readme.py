@@ -4,8 +4,8 @@ import textwrap
 
 import pytest
 
-from tests.docs.conftest import SHOWN, Sandbox
-from tests.docs.pages import sections
+from tests.support.pages import sections
+from tests.support.sandbox import SHOWN, Sandbox
 
 # Runs the first example after the quick start, with a second participant.
 FIRST_EXAMPLE = """

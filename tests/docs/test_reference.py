@@ -15,8 +15,8 @@ from trypact.v1 import (
     transaction_pb2,
 )
 
-from tests.docs.sdk_reference import documented_modules
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
+from tests.support.sdk_reference import documented_modules
 
 REFERENCE = ROOT / "docs/reference"
 

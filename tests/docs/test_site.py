@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, sync_playwright
 
-from tests.docs.sdk_reference import documented_modules, exported
-from tests.repo_rules.repository import ROOT
 from tests.servers.programs import require
+from tests.support.repository import ROOT
+from tests.support.sdk_reference import documented_modules, exported
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 

@@ -5,9 +5,9 @@ import re
 from trypact.testing.conformance_suite.cases import CASES
 from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
 
-from tests.docs.conftest import Sandbox
-from tests.docs.pages import Block, sections
-from tests.repo_rules.repository import ROOT
+from tests.support.pages import Block, sections
+from tests.support.repository import ROOT
+from tests.support.sandbox import Sandbox
 
 CONFORMANCE_PAGE = "docs/how-to/test-your-participant.md"
 SIMULATION_PAGE = "docs/how-to/fault-injection.md"

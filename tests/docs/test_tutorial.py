@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.docs.conftest import Sandbox
-from tests.docs.pages import sections
+from tests.support.pages import sections
+from tests.support.sandbox import Sandbox
 
 REGISTERED = "is registered with the coordinator"
 

@@ -25,21 +25,21 @@ from sqlalchemy import Engine
 from sqlalchemy.engine import make_url
 from trypact.fence import sqlite_engine
 
-from tests.conformance.fence.django_stock import add_database
-from tests.docs.sdk_reference import documented_modules, exported
-from tests.examples.conftest import (
+from tests.examples.services import participants, serving
+from tests.examples.terminal import (
     KAFKA_SHOWN,
     NATS_SHOWN,
     POSTGRES_SHOWN,
     RABBITMQ_SHOWN,
     REDIS_SHOWN,
 )
-from tests.examples.services import participants, serving
 from tests.servers.kafka import KafkaServer
 from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
 from tests.servers.rocketmq import RocketMqServer
+from tests.support.django_stock import add_database
+from tests.support.sdk_reference import documented_modules, exported
 from tests.tiers import MARKERS
 
 # Address in the examples -> the fixture with the real address.

@@ -4,8 +4,8 @@ import doctest
 
 import pytest
 
-from tests.examples.conftest import Terminal
-from tests.examples.sessions import EXAMPLES, Step, documented_session, programs, session
+from tests.examples.terminal import Terminal
+from tests.support.sessions import EXAMPLES, Step, documented_session, programs, session
 
 
 @pytest.mark.parametrize(

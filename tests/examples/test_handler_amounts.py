@@ -18,10 +18,10 @@ from trypact.call import FenceRequest, IncomingCall, Refused
 from trypact.enums import Decision, Kind, Operation
 from trypact.fence import AsyncSqlAlchemyFence
 
-from tests.docs.pages import files, sections
-from tests.integration.languages.services import SECRET
-from tests.repo_rules.repository import ROOT
 from tests.servers.redis import RedisServer
+from tests.support.language_services import SECRET
+from tests.support.pages import files, sections
+from tests.support.repository import ROOT
 
 VALID = "2"
 AMOUNTS = ("-5", "0.4", "1.5", '"2"', '"NaN"', "true", "null", "[2]", VALID)

@@ -5,9 +5,9 @@ from trypact_coordinator.core import reconciliation, step
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.transaction import Decision, Doubt
 
+from tests.model.checks import assert_detected
 from tests.model.configurations import lost_history_models
 from tests.model.explorer import explore
-from tests.model.test_model import assert_detected
 
 MODELS = lost_history_models()
 

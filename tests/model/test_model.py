@@ -3,7 +3,6 @@
 `TRYPACT_MODEL_BRANCHES=4` explores four branches instead of three, in minutes instead of seconds.
 """
 
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -27,14 +26,12 @@ from trypact_coordinator.core.transaction import (
     State,
 )
 
+from tests.model.checks import BRANCHES, assert_detected
 from tests.model.configurations import configurations, message, pivot, saga, tcc
 from tests.model.explorer import explore
 from tests.model.protocol import Model
-from tests.model.world import POLICY, Config, Fence, Violation, World
+from tests.model.world import POLICY, Config, Fence, World
 from tests.sim.mutants import patch_recovery
-
-BRANCHES = int(os.environ.get("TRYPACT_MODEL_BRANCHES", "3"))
-
 
 CONFIGS = configurations(BRANCHES)
 
@@ -51,11 +48,6 @@ def test_protocol_keeps_the_invariants_in_every_reachable_state(name: str):
 SMALL = Config((tcc("a"), tcc("b", "a")), faults=2)
 SAGAS = Config((saga("a"), saga("b", "a")), faults=1)
 PARALLEL = Config((tcc("a"), tcc("b")), faults=1)
-
-
-def assert_detected(model: Model, message: str) -> None:
-    with pytest.raises(Violation, match=message):
-        explore(model, sample=1)
 
 
 def test_model_detects_confirm_before_every_try_is_ok(monkeypatch: pytest.MonkeyPatch):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.model.checks import BRANCHES
 from tests.model.configurations import ownership_models
 from tests.model.explorer import explore
 from tests.model.ownership import (
@@ -13,7 +14,6 @@ from tests.model.ownership import (
     Row,
     Standby,
 )
-from tests.model.test_model import BRANCHES
 from tests.model.world import Violation
 
 MODELS = ownership_models(BRANCHES)

@@ -6,9 +6,9 @@ import pytest
 from trypact_coordinator.core import reconciliation
 from trypact_coordinator.core.transaction import Operation
 
+from tests.model.checks import assert_detected
 from tests.model.configurations import restore_models
 from tests.model.explorer import explore
-from tests.model.test_model import assert_detected
 
 MODELS = restore_models()
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import msgspec
 
 from tests.reliability.suites import SUITES, Table
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 FIGURES = ROOT / "docs/reliability.json"
 PAGE = ROOT / "docs/reliability.md"

@@ -18,11 +18,11 @@ from tests.cluster.soak import soak
 from tests.model.configurations import configurations, ownership_models
 from tests.model.explorer import explore
 from tests.model.protocol import Model
-from tests.repo_rules.repository import ROOT
 from tests.shop_sim.runner import run_seeds
 from tests.sim.cluster import ClusterSimulation
 from tests.sim.lost_commits import LostCommits
 from tests.sim.simulation import Simulation, run_seed
+from tests.support.repository import ROOT
 
 _DATABASES = {
     "postgres": "PostgreSQL has a synchronous standby",

@@ -3,8 +3,8 @@
 import sys
 
 from tests.repo_rules.commits import long_subjects
-from tests.repo_rules.repository import Source, python, texts
 from tests.repo_rules.rules import PYTHON_RULES, TEXT_RULES, TEXT_SUFFIXES, Rule
+from tests.support.repository import Source, python, texts
 
 
 def complaints() -> list[str]:

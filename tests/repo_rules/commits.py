@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 SUBJECT_LENGTH_MAX = 72
 # Older commits are not checked.

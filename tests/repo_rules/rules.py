@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.repo_rules.repository import Source
+from tests.support.repository import Source
 
 Rule = Callable[[Source], Iterator[str]]
 
@@ -26,6 +26,7 @@ IMPURE = {
 VAGUE_MODULE_NAMES = {
     "utils", "util", "helpers", "helper", "common", "manager", "managers", "base",
 }  # fmt: skip
+TEST_MODULE = re.compile(r"(tests)?\.(.*\.)?(conftest\b|test_)")
 PRONOUNS = {"who", "whoever", "whose", "what", "nobody", "somebody", "it", "its"}
 
 
@@ -91,6 +92,21 @@ def tests_do_not_sleep(source: Source) -> Iterator[str]:
             yield source.at(node, "asyncio.sleep: wait for the event itself, or use virtual time")
 
 
+def tests_are_not_imported(source: Source) -> Iterator[str]:
+    """Reject imports of a conftest or a test module, which only pytest should load."""
+    if not source.is_test:
+        return
+    for node in ast.walk(source.tree):
+        if isinstance(node, ast.Import):
+            prefix = ""
+        elif isinstance(node, ast.ImportFrom):
+            prefix = f"{'.' * node.level}{node.module or ''}."
+        else:
+            continue
+        if any(TEST_MODULE.match(prefix + alias.name) for alias in node.names):
+            yield source.at(node, "move the helper to tests/support or to a module in its folder")
+
+
 def core_is_pure(source: Source) -> Iterator[str]:
     """Reject awaiting, I/O, clocks, randomness and logging in the core."""
     if not source.is_core:
@@ -116,6 +132,7 @@ PYTHON_RULES: tuple[Rule, ...] = (
     modules_are_short,
     functions_are_short,
     tests_do_not_sleep,
+    tests_are_not_imported,
     core_is_pure,
 )
 # Ruff checks lines and comments in Python files only.

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.repo_rules.commands import command_error, make_targets, shell_commands, usage_error
-from tests.repo_rules.repository import ROOT, Source, read, texts
+from tests.support.commands import command_error, make_targets, shell_commands, usage_error
+from tests.support.repository import ROOT, Source, read, texts
 
 pytestmark = pytest.mark.reads_repository
 

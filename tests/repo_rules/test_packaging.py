@@ -14,7 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.repo_rules.repository import PACKAGES, ROOT, python
+from tests.support.repository import PACKAGES, ROOT, python
 
 pytestmark = pytest.mark.reads_repository
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo_rules.repository import ROOT, files, python
+from tests.support.repository import ROOT, files, python
 
 pytestmark = pytest.mark.reads_repository
 

@@ -1,13 +1,13 @@
 """Each repository rule reports a planted violation and accepts the nearest valid code."""
 
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.repo_rules import rules
 from tests.repo_rules.commits import long_subjects
-from tests.repo_rules.repository import Source
+from tests.support.git import git
+from tests.support.repository import Source
 
 pytestmark = pytest.mark.reads_repository
 
@@ -36,6 +36,10 @@ VIOLATIONS = [
     (rules.lines_are_short, "tools/x.sh", "a" * 101, "101 columns"),
     (rules.no_todo_comments, "tools/x.sh", "# TODO: later", "TODO"),
     (rules.tests_do_not_sleep, IN_TESTS, "asyncio.sleep(0.1)", "wait for the event"),
+    (rules.tests_are_not_imported, IN_TESTS, "from tests.conftest import a", "tests/support"),
+    (rules.tests_are_not_imported, IN_TESTS, "from tests.unit import test_a", "tests/support"),
+    (rules.tests_are_not_imported, IN_TESTS, "import tests.unit.test_a", "tests/support"),
+    (rules.tests_are_not_imported, IN_TESTS, "from .test_a import b", "tests/support"),
     (rules.core_is_pure, IN_CORE, "async def f(): ...", "belongs in the runtime"),
     (rules.core_is_pure, IN_CORE, "import random", "as an argument"),
     (rules.core_is_pure, IN_CORE, "from datetime import datetime", "as an argument"),
@@ -53,6 +57,8 @@ VALID = [
     (rules.lines_are_short, "tools/x.sh", "a" * 100),
     (rules.tests_do_not_sleep, IN_TESTS, "asyncio.sleep(0)"),
     (rules.tests_do_not_sleep, "tests/sim/x.py", "asyncio.sleep(9)"),
+    (rules.tests_are_not_imported, IN_TESTS, "from tests.testing.warehouse import a"),
+    (rules.tests_are_not_imported, IN_TESTS, "from aiohttp import test_utils"),
     (rules.core_is_pure, PRODUCT, "async def f(): ..."),
     (rules.core_is_pure, IN_CORE, "import zlib"),
 ]
@@ -77,13 +83,6 @@ def test_rules_all_have_a_planted_violation() -> None:
     planted = {rule for rule, *_ in VIOLATIONS}
 
     assert planted == {*rules.PYTHON_RULES, *rules.TEXT_RULES}
-
-
-def git(repository: Path, *arguments: str) -> str:
-    identity = ("-c", "user.name=Test", "-c", "user.email=test@example.com")
-    command = ["git", *identity, *arguments]
-    ran = subprocess.run(command, cwd=repository, check=True, capture_output=True, text=True)
-    return ran.stdout.strip()
 
 
 def test_commit_check_reports_long_subjects_after_base_only(tmp_path: Path) -> None:

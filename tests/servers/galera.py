@@ -17,7 +17,7 @@ import pymysql
 from tests.servers.mysql import MariaDbServer
 from tests.servers.process import ServerProcess, free_address
 from tests.servers.programs import require
-from tests.servers.redis import wait_until
+from tests.support.waiting import wait_until
 
 # The state file of a node that has left the group. It avoids a full state transfer at the start.
 _STATE = "# GALERA saved state\nversion: 2.1\nuuid: {uuid}\nseqno: {seqno}\nsafe_to_bootstrap: 0\n"
@@ -164,7 +164,10 @@ class GaleraCluster:
             "wsrep_local_state_comment": "Synced",
             "wsrep_ready": "ON",
         }
-        wait_until(lambda: all(expected.items() <= node.status().items() for node in self.members))
+        wait_until(
+            lambda: all(expected.items() <= node.status().items() for node in self.members),
+            seconds_max=90,
+        )
 
     def remove(self) -> None:
         """Stop all nodes and delete their data."""

@@ -13,8 +13,9 @@ from pathlib import Path
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from tests.servers.process import SECONDS_MAX, ServerProcess, free_address
+from tests.servers.process import ServerProcess, free_address
 from tests.servers.programs import require
+from tests.support.waiting import SECONDS_MAX
 
 _SMALL_JVM = ("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData")
 _SETTINGS = {

@@ -18,7 +18,7 @@ from typing import Any
 
 from trypact_coordinator.cli.certificates import write_certificates
 
-from tests.servers.podman import Podman, poll
+from tests.servers.podman import Podman, wait_for_containers
 from tests.servers.programs import require
 
 Pod = dict[str, Any]
@@ -56,7 +56,9 @@ class ControlPlane:
                 f"--service-account-signing-key-file={folder}/client.key",
             ),
         ]
-        poll(lambda: podman.attempt(self._kubectl, "get", "--raw=/readyz").returncode == 0)
+        wait_for_containers(
+            lambda: podman.attempt(self._kubectl, "get", "--raw=/readyz").returncode == 0
+        )
         options = (f"--kubeconfig={folder}/config", "--leader-elect=false", "--secure-port=0")
         self.servers.append(podman.start(controllers, f"--controllers={_CONTROLLERS}", *options))
         subnets = ("--subnet=10.244.0.0/24", "--subnet=fd00:244::/64")
@@ -129,7 +131,7 @@ class Node:
                     self._update(self.containers[uid])
             return is_done()
 
-        poll(step)
+        wait_for_containers(step)
 
     def probe(self, container: Container, kind: str) -> bool:
         """Run the probe `startup`, `readiness` or `liveness` once."""

@@ -5,8 +5,6 @@ import os
 import shutil
 import signal
 import tempfile
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +21,7 @@ from tests.servers.process import (
     give_to_server,
 )
 from tests.servers.programs import require
+from tests.support.waiting import wait_until
 
 # The lowest `ttl` that Patroni supports. A failover begins after about this number of seconds.
 _CLUSTER = {
@@ -179,9 +178,4 @@ class Patroni:
         return next((each["name"] for each in members if each["role"] == "sync_standby"), "")
 
     def _wait_for(self, find: Callable[[], _ResultT | None]) -> _ResultT:
-        rest, deadline = threading.Event(), time.monotonic() + _SECONDS_MAX
-        while (found := find()) is None:
-            logs = [node.patroni.output[-2000:] for node in self.nodes]
-            assert time.monotonic() < deadline, "\n".join(logs)
-            rest.wait(_POLL_SECONDS)
-        return found
+        return wait_until(find, seconds_max=_SECONDS_MAX, period_s=_POLL_SECONDS)

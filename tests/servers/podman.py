@@ -9,18 +9,18 @@ import os
 import shutil
 import subprocess
 import tempfile
-import threading
-import time
-from collections.abc import Callable
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import ServerProcess, command_prefix
 from tests.servers.programs import CACHE, require
+from tests.support.repository import ROOT
+from tests.support.waiting import wait_until
 
 # The limit for one command, such as a build on busy cores.
 SECONDS_MAX = 600.0
+wait_for_containers = partial(wait_until, seconds_max=SECONDS_MAX, period_s=0.5)
 _SETTINGS = """\
 [containers]
 cgroups = "disabled"
@@ -98,15 +98,6 @@ derive redis:7-bookworm --workingdir /data --entrypoint \\
 buildah build --isolation chroot --pull-never --format docker --file "$ROOT/deploy/Dockerfile" \\
     --tag docker.io/library/trypact:latest --tag "docker.io/library/trypact:$VERSION" "$ROOT"
 """
-
-
-def poll(is_done: Callable[[], object], period_s: float = 0.5) -> None:
-    """Repeat a check with a period, as a kubelet or Docker does. Raises TimeoutError."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise TimeoutError
-        threading.Event().wait(period_s)
 
 
 class Podman:

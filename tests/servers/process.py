@@ -19,14 +19,14 @@ from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 
+from tests.support.waiting import SECONDS_MAX
+
 BIN = Path(sys.executable).parent
 # PYTHONPATH passes the delays of `make test-jitter` on.
 MINIMAL_ENVIRONMENT = {
     "PATH": f"{BIN}:/usr/bin:/bin",
     "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
 }
-# The time limit of every wait.
-SECONDS_MAX = 30.0
 _STARTS_MAX = 5
 # Below the ports of the shop's demo and those that the kernel assigns.
 _PORT_BLOCKS = range(10_000, 20_000, 200)

@@ -7,11 +7,8 @@ process that started it.
 import shutil
 import signal
 import tempfile
-import threading
-import time
 from collections.abc import Callable
-from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +17,7 @@ import redis.asyncio
 
 from tests.servers.process import ServerProcess, free_port, start_on_port
 from tests.servers.programs import require
+from tests.support.waiting import wait_until
 
 _SETTINGS = {
     "bind": "127.0.0.1",
@@ -37,18 +35,8 @@ DEPLOYMENTS = {
 }
 # A Sentinel that gets no CPU time for 2 s does nothing for the next 30 s.
 WAIT_S_MAX = 90
+wait_for_redis = partial(wait_until, seconds_max=WAIT_S_MAX, ignoring=(redis.RedisError,))
 SLOTS = 16_384
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    """Poll a condition, which may raise errors of Redis meanwhile."""
-    deadline = time.monotonic() + WAIT_S_MAX
-    while time.monotonic() < deadline:
-        with suppress(redis.RedisError):
-            if condition():
-                return
-        threading.Event().wait(0.02)
-    assert condition()
 
 
 class RedisServer:
@@ -125,7 +113,7 @@ class _Replicated:
     replica: RedisServer
 
     def wait_for_replica(self) -> None:
-        wait_until(lambda: "state=online" in self.primary.call("INFO", "replication"))
+        wait_for_redis(lambda: "state=online" in self.primary.call("INFO", "replication"))
 
     def interrupt_replication(self) -> None:
         """Keep all further writes from the replica, which stays eligible for a failover."""
@@ -134,7 +122,7 @@ class _Replicated:
 
     def wait_for_failover(self) -> None:
         """Wait until the replica is the primary, and swap the two attributes."""
-        wait_until(lambda: self.replica.call("ROLE")[0] == "master")
+        wait_for_redis(lambda: self.replica.call("ROLE")[0] == "master")
         self.primary, self.replica = self.replica, self.primary
 
     def remove(self) -> None:
@@ -181,7 +169,7 @@ class RedisSentinel(_Replicated):
         return client
 
     def force_failover(self) -> None:
-        wait_until(lambda: self._sentinel.call("SENTINEL", "FAILOVER", "main"))
+        wait_for_redis(lambda: self._sentinel.call("SENTINEL", "FAILOVER", "main"))
 
     def rejoin(self) -> None:
         """Make the former primary a replica, which the Sentinel would do only after 8 s."""
@@ -213,7 +201,7 @@ class RedisCluster(_Replicated):
                 server.call("CLUSTER", "ADDSLOTSRANGE", at * SLOTS // 3, (at + 1) * SLOTS // 3 - 1)
             for other, bus in zip(self.servers[:at], buses, strict=False):
                 server.call("CLUSTER", "MEET", "127.0.0.1", other.port, bus)
-        wait_until(lambda: self.replica.call("CLUSTER", "REPLICATE", _node_id(self.primary)))
+        wait_for_redis(lambda: self.replica.call("CLUSTER", "REPLICATE", _node_id(self.primary)))
         self._wait_ready()
 
     def _wait_ready(self) -> None:
@@ -221,7 +209,7 @@ class RedisCluster(_Replicated):
             info = server.call("CLUSTER", "INFO")
             return "cluster_state:ok" in info and f"cluster_slots_ok:{SLOTS}" in info
 
-        wait_until(lambda: all(map(is_ready, self.servers)))
+        wait_for_redis(lambda: all(map(is_ready, self.servers)))
         self.wait_for_replica()
 
     def client(self, **options: Any) -> Any:

@@ -14,8 +14,8 @@ import socket
 import struct
 from typing import Any
 
-from tests.servers.process import SECONDS_MAX
 from tests.servers.programs import ROCKETMQ_VARIABLE, check_marker
+from tests.support.waiting import SECONDS_MAX
 
 # Requests of the broker's own protocol, which `mqadmin` uses too.
 _CREATE_TOPIC = 17

@@ -4,7 +4,7 @@ import pymysql
 import pytest
 
 from tests.servers.galera import GaleraCluster
-from tests.servers.redis import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera, pytest.mark.soak]
 
@@ -26,7 +26,9 @@ def test_galera_node_rejoins_after_each_fault(request: pytest.FixtureRequest) ->
         cluster.wait_for_group()
         cluster.nodes[index - 1].execute(f"INSERT INTO {table} VALUES ({index})")
         if fail == cluster.isolate:
-            wait_until(lambda: cluster.nodes[1].status().get("wsrep_ready") == "OFF")
+            wait_until(
+                lambda: cluster.nodes[1].status().get("wsrep_ready") == "OFF", seconds_max=90
+            )
             with pytest.raises(pymysql.OperationalError, match="not yet prepared"):
                 node.execute(f"SELECT n FROM {table}")
         repair(index)

@@ -27,7 +27,7 @@ from trypact_shop.v1 import (
 )
 
 from tests.shop_sim.shop import Shop
-from tests.unit.shop.payment_sandbox import NOTIFY_URL
+from tests.support.shop.payment_sandbox import NOTIFY_URL
 
 # Longer than the flows that a call waits for.
 TIMEOUT_S = 30.0

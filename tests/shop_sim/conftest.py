@@ -1,13 +1,12 @@
 """Fixtures of the tests that run the whole shop on virtual time."""
 
 import asyncio
-import random
 from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import Any
 
 import pytest
 from trypact import Participant
-from trypact.testing import Environment, assert_atomic
+from trypact.testing import Environment
 from trypact_shop.runtime.endpoints import (
     ANSWER_WITHIN_VARIABLE,
     CHECK_STOCK_AFTER_VARIABLE,
@@ -16,22 +15,22 @@ from trypact_shop.runtime.endpoints import (
     RECEIVED_AFTER_VARIABLE,
     RETURN_WITHIN_VARIABLE,
 )
-from trypact_shop.v1 import order_pb2
 
-from tests.shop_sim import checks
-from tests.shop_sim.actions import Purchase, submit
 from tests.shop_sim.databases import Database, participants_of
+from tests.shop_sim.market import (
+    CHECK_STOCK_AFTER_S,
+    PAY_WITHIN_S,
+    QUERY_INTERVAL_S,
+    RECEIVED_AFTER_S,
+    RETURN_WITHIN_S,
+    Market,
+)
 from tests.shop_sim.process import ServiceLoop
-from tests.shop_sim.shop import Shop, virtual_system
+from tests.shop_sim.shop import virtual_system
 from tests.shop_sim.simulation import Simulator, simulator
 
-PAY_WITHIN_S = 30
-RECEIVED_AFTER_S = 30
-RETURN_WITHIN_S = 30
 # Longer, so that an order is due for its settlement while a return is open.
 ANSWER_WITHIN_S = 60
-QUERY_INTERVAL_S = 10
-CHECK_STOCK_AFTER_S = 3
 
 
 def pytest_asyncio_loop_factories(config: Any, item: Any) -> Mapping[str, Any]:
@@ -44,36 +43,6 @@ def simulated() -> Iterator[Simulator]:
     """The simulator, with its databases."""
     with simulator() as opened:
         yield opened
-
-
-class Market(Shop):
-    """A shop whose orders are all checked at the end of the test."""
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self.purchases: list[Purchase] = []
-
-    async def buy(self, buyer: int = 1, sku_id: int = 1002, **fields: Any) -> Purchase:
-        """Place an order of two pieces, by default for 39.00, which is not paid yet."""
-        number = f"r{len(self.purchases)}"
-        request = order_pb2.SubmitOrderRequest(
-            **{"request_id": number, "buyer_user_id": buyer, "money_paid_cents": 0} | fields
-        )
-        request.lines.add(sku_id=sku_id, quantity=2)
-        purchase = Purchase(self, random.Random(1), request)
-        self.purchases.append(purchase)
-        await submit(purchase)
-        return purchase
-
-    async def settle(self) -> list[str]:
-        """Wait until all is done, check the books, and return the status of each order."""
-        await checks.wait_settled(self, quiet_s=2 * QUERY_INTERVAL_S)
-        await assert_atomic(self.env)
-        await checks.check_shop(self, self.purchases)
-        return [
-            order_pb2.OrderStatus.Name(one.answers[-1].status).removeprefix("ORDER_STATUS_")
-            for one in self.purchases
-        ]
 
 
 @pytest.fixture

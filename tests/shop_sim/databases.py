@@ -16,7 +16,7 @@ from trypact_shop.order.tables import order_event
 from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.runtime.service import Service
 
-from tests.shop_sim.portability import check_portability
+from tests.support.shop.portability import check_portability
 
 # `checkout` needs a Redis server; see test_checkout_token.py.
 PARTICIPANTS = tuple(name for name in ENDPOINTS if name != "checkout")

@@ -18,7 +18,7 @@ from trypact_shop.runtime import rpc
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
 from tests.shop_sim.process import Crashed, ShopProcess
-from tests.unit.shop.keys import credentials
+from tests.support.shop.keys import credentials
 
 
 class Network:

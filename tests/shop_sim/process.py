@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 from trypact.testing.virtual_loop import VirtualLoop
 
-from tests.shop_sim.in_process_grpc import InProcessServer, error_of
+from tests.support.shop.in_process_grpc import InProcessServer, error_of
 
 # The longest time of a function on a thread, which is usually one local transaction.
 _THREAD_S_MAX = 0.003

@@ -27,12 +27,12 @@ from trypact_shop.payment.links import PaymentLinks
 from trypact_shop.runtime.endpoints import REDIS_VARIABLE
 from trypact_shop.runtime.interceptor import intercepted
 
-from tests.integration.shop.buyer import add_users
 from tests.shop_sim.databases import Database
 from tests.shop_sim.network import BlockingChannel, Network, ProcessTransport
 from tests.shop_sim.process import ServiceLoop, ShopProcess
-from tests.unit.shop.keys import credentials
-from tests.unit.shop.payment_sandbox import PaymentSandbox
+from tests.support.shop.buyer import add_users
+from tests.support.shop.keys import credentials
+from tests.support.shop.payment_sandbox import PaymentSandbox
 
 EPOCH_S = 1_800_000_000
 # Few, so that their orders compete for coupons and money.

@@ -12,8 +12,7 @@ from trypact_shop.v1 import coupon_pb2, order_pb2, return_pb2
 from trypact_shop.v1.coupon_pb2_grpc import CouponServiceStub
 
 from tests.shop_sim.actions import attempt, open_page, pay_at, refund, reprice_with_same_total, ship
-from tests.shop_sim.conftest import Market
-from tests.shop_sim.test_races import VOUCHER, after, pay, return_all
+from tests.shop_sim.market import VOUCHER, Market, after, pay, return_all
 
 pytestmark = pytest.mark.long
 

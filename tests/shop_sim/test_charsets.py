@@ -14,8 +14,8 @@ from trypact_shop.contracts.errors import NotAnswering
 from trypact_shop.payment.gateways import Gateways
 from trypact_shop.v1 import order_pb2, payment_pb2, payment_pb2_grpc
 
-from tests.shop_sim.conftest import Market
-from tests.unit.shop.payment_sandbox import NOTIFY_URL, PaymentSandbox
+from tests.shop_sim.market import Market
+from tests.support.shop.payment_sandbox import NOTIFY_URL, PaymentSandbox
 
 # In GBK, the second byte of the last character is a backslash.
 SUBJECT = "茶杯 A+B & C 錦"

@@ -20,13 +20,12 @@ from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import checkout_pb2, checkout_pb2_grpc, member_pb2, order_pb2
 from trypact_shop.v1.member_pb2_grpc import MemberServiceStub
 
-from tests.integration.shop.buyer import RECIPIENT
 from tests.servers.redis import RedisServer
 from tests.shop_sim.actions import Purchase
-from tests.shop_sim.conftest import Market
+from tests.shop_sim.market import Market, pay
 from tests.shop_sim.process import ShopProcess
-from tests.shop_sim.test_races import pay
-from tests.unit.shop.keys import credentials
+from tests.support.shop.buyer import RECIPIENT
+from tests.support.shop.keys import credentials
 
 pytestmark = pytest.mark.long
 

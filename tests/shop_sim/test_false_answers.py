@@ -14,8 +14,7 @@ from trypact_shop.payment.tables import ledger
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.shop_sim.actions import ship
-from tests.shop_sim.conftest import RECEIVED_AFTER_S, RETURN_WITHIN_S, Market
-from tests.shop_sim.test_order_platform import rows
+from tests.shop_sim.market import RECEIVED_AFTER_S, RETURN_WITHIN_S, Market, rows
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,7 @@ from trypact_shop.v1.inventory_pb2_grpc import InventoryServiceStub
 from trypact_shop.v1.order_pb2_grpc import OrderServiceStub
 
 from tests.shop_sim.actions import cancel, longest_text, refund, ship, write_notes
-from tests.shop_sim.conftest import Market
-from tests.shop_sim.test_races import after, pay
+from tests.shop_sim.market import Market, after, pay
 
 pytestmark = pytest.mark.long
 

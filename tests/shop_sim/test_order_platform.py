@@ -21,18 +21,13 @@ from trypact_shop.supplier.tables import recharge
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
 from tests.shop_sim.actions import Purchase, open_page, pay_at, submit
-from tests.shop_sim.conftest import Market
+from tests.shop_sim.market import Market, rows
 
 pytestmark = pytest.mark.long
 
 CREATED, RECEIVED = order_pb2.ORDER_STATUS_CREATED, order_pb2.ORDER_STATUS_RECEIVED
 # Two pieces of mobile data cost 60.00.
 DATA: dict[str, Any] = {"sku_id": 1012, "extra": "13800000001"}
-
-
-def rows(market: Market, service: str, query: Any) -> list[Any]:
-    with market.databases[service].engine.connect() as connection:
-        return list(connection.scalars(query))
 
 
 def effects(market: Market) -> tuple[int, int, int]:

@@ -9,8 +9,7 @@ from grpc.aio import AioRpcError
 from trypact_shop.v1 import order_pb2
 
 from tests.shop_sim.actions import Purchase, cancel, submit
-from tests.shop_sim.conftest import Market
-from tests.shop_sim.test_races import OFFSETS_S, after
+from tests.shop_sim.market import OFFSETS_S, Market, after
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,6 @@ are atomic here, so the tests of row locks are in tests/integration/shop.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from unittest import mock
 
 import pytest
@@ -16,7 +15,7 @@ from trypact_shop.inventory.jobs import release_by
 from trypact_shop.order.tables import order_submission
 from trypact_shop.payment.lost_callbacks import REQUEST_PAUSE_S, REQUESTED_MAX
 from trypact_shop.seed import GOODS
-from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2, return_pb2, warehouse_pb2
+from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2, warehouse_pb2
 from trypact_shop.v1.inventory_pb2_grpc import InventoryServiceStub
 from trypact_shop.v1.order_pb2_grpc import OrderServiceStub
 from trypact_shop.v1.payment_pb2_grpc import PaymentServiceStub
@@ -38,22 +37,21 @@ from tests.shop_sim.actions import (
     ship,
     submit,
 )
-from tests.shop_sim.conftest import (
+from tests.shop_sim.market import (
+    BOOKING,
     CHECK_STOCK_AFTER_S,
+    OFFSETS_S,
     PAY_WITHIN_S,
     QUERY_INTERVAL_S,
     RECEIVED_AFTER_S,
     RETURN_WITHIN_S,
+    VOUCHER,
     Market,
+    Step,
+    after,
+    pay,
+    return_all,
 )
-
-Step = Callable[[Purchase], Awaitable[object]]
-# The time in seconds from the second action to the first one, for one order each.
-OFFSETS_S = [milliseconds / 1_000 for milliseconds in range(-60, 70, 30)]
-
-
-async def pay(purchase: Purchase) -> None:
-    await pay_at(purchase, await open_page(purchase))
 
 
 async def pay_any_price(purchase: Purchase) -> None:
@@ -62,11 +60,6 @@ async def pay_any_price(purchase: Purchase) -> None:
     await asyncio.sleep(5)
     if (await purchase.read()).status == order_pb2.ORDER_STATUS_CREATED:
         await pay(purchase)
-
-
-async def after(seconds: float, step: Step, purchase: Purchase) -> None:
-    await asyncio.sleep(seconds)
-    await attempt(step, purchase)
 
 
 @pytest.mark.parametrize(
@@ -175,15 +168,6 @@ async def test_warehouse_records_all_shops_when_a_shipment_is_its_first_message(
     await market.settle()
 
 
-async def return_all(purchase: Purchase) -> None:
-    """Apply for the return of all goods."""
-    (shop,) = (await purchase.read()).shops
-    request = return_pb2.ApplyForReturnRequest(
-        shop_order_id=shop.order_id, reason=return_pb2.RETURN_REASON_DISSATISFIED
-    )
-    await purchase.returns.ApplyForReturn(request)
-
-
 async def test_order_is_received_by_its_timer_while_a_return_begins(market: Market) -> None:
     async def race(offset_s: float) -> None:
         purchase = await market.buy()
@@ -201,9 +185,6 @@ async def test_order_is_received_by_its_timer_while_a_return_begins(market: Mark
         assert (shop.status, shop.has_open_return) == (order_pb2.ORDER_STATUS_RECEIVED, True)
     # The seller counts as agreed, and the buyer sends nothing back.
     assert set(await market.settle()) == {"COMPLETED"}
-
-
-VOUCHER, BOOKING = 1009, 1011
 
 
 @pytest.mark.parametrize("sku_id", [VOUCHER, BOOKING])

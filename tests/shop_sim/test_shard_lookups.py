@@ -14,11 +14,10 @@ from trypact_shop.runtime.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, rating_pb2, return_pb2
 from trypact_shop.v1.rating_pb2_grpc import RatingServiceStub
 
-from tests.integration.shop.conftest import create_database
 from tests.shop_sim.actions import Purchase, cancel, receive, redeem, refund_a_piece, reprice, ship
-from tests.shop_sim.conftest import RETURN_WITHIN_S, Market
 from tests.shop_sim.databases import Database, open_databases
-from tests.shop_sim.test_races import VOUCHER, pay
+from tests.shop_sim.market import RETURN_WITHIN_S, VOUCHER, Market, pay
+from tests.support.shop.deployments import create_database
 
 TABLES = "(?:orders|item_order_ex|order_ship)"
 # The command that shows a plan, and the pattern of a shard's number in it.

@@ -7,8 +7,7 @@ from trypact.clock import now_us
 from trypact_shop.v1 import order_pb2, return_pb2
 
 from tests.shop_sim.actions import Purchase, receive, ship
-from tests.shop_sim.conftest import Market
-from tests.shop_sim.test_races import pay
+from tests.shop_sim.market import Market, pay
 
 pytestmark = pytest.mark.long
 

@@ -15,8 +15,7 @@ from trypact_shop.v1 import order_pb2
 
 from tests.servers.redis import RedisServer
 from tests.shop_sim.actions import Purchase, attempt, cancel, receive, refund, ship, submit
-from tests.shop_sim.conftest import Market
-from tests.shop_sim.test_races import pay
+from tests.shop_sim.market import Market, pay
 
 PLACE = {
     "place",

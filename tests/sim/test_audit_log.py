@@ -18,7 +18,7 @@ from trypact_coordinator.journal.memory import MemoryJournal
 from trypact_coordinator.runtime.access.audit_log import INTERVAL_SECONDS, AuditLog
 from trypact_coordinator.runtime.clock import JournalClock
 
-from tests.sim.test_pruner import run_virtual
+from tests.sim.runs import run_virtual
 
 EVE = AuditEntry(1, "eve", "pause", "x", token_id="e", peer="ipv4:10.0.0.1:1")
 ADA = replace(EVE, actor="ada", token_id="a")

@@ -1,7 +1,6 @@
 """Several coordinators on one journal keep the invariants, and the simulator detects their bugs."""
 
 import asyncio
-import os
 from collections.abc import Sequence
 
 import pytest
@@ -14,10 +13,8 @@ from trypact_coordinator.runtime.cluster.readiness import Readiness
 
 from tests.sim.cluster import LEASE_MS, ClusterJournal, ClusterSimulation, FaultyCluster
 from tests.sim.mutants import assert_detected, missing_from_traces
+from tests.sim.runs import CHUNK, SEEDS
 from tests.sim.simulation import run_seed
-
-SEEDS = int(os.environ.get("TRYPACT_SIM_SEEDS", "200")) // 10
-CHUNK = 10
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))

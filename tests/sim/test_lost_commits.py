@@ -8,8 +8,8 @@ from trypact_coordinator.runtime.reconciliation import repair
 from tests.sim.lost_commits import LostCommits
 from tests.sim.mutants import assert_detected
 from tests.sim.restores import RestoredParticipant
+from tests.sim.runs import CHUNK, SEEDS
 from tests.sim.simulation import Simulation, run_seed
-from tests.sim.test_cluster import CHUNK, SEEDS
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS, CHUNK))

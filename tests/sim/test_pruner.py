@@ -2,10 +2,8 @@
 
 import asyncio
 import contextlib
-import random
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 
-from trypact.testing.virtual_loop import VirtualLoop
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
@@ -23,6 +21,8 @@ from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.pruner import Pruner
+
+from tests.sim.runs import run_virtual
 
 SETTINGS = RuntimeSettings(retention_ms=2_000, outcome_retention_ms=2_000, sweep_page_size=4)
 
@@ -62,11 +62,6 @@ async def pruning(journal: SlowJournal, part: int = 0, parts: int = 1) -> AsyncI
     yield pruner
     assert not jobs.fatal.done()
     await jobs.stop(Stage.RUNTIME)
-
-
-def run_virtual(test: Coroutine[None, None, None]) -> None:
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(random.Random(1))) as runner:
-        runner.run(test)
 
 
 async def opened(store: MemoryStore, name: str = "a") -> SlowJournal:

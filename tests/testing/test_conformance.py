@@ -21,7 +21,7 @@ from trypact.testing.conformance_suite import (
 from trypact.testing.conformance_suite.cases import CASES
 
 from tests.testing.broken_fences import BROKEN_FENCES, CorrectFence, stock_participant
-from tests.testing.conftest import Warehouse
+from tests.testing.warehouse import Warehouse
 
 PIECE = {"pieces": 1}
 TOO_MANY = {"pieces": 1_000}

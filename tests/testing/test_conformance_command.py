@@ -23,9 +23,9 @@ from trypact.testing.conformance_suite.cases import (
     try_and_confirm,
 )
 
-from tests.integration.cli.process import Result, run_process
 from tests.servers.process import ServerProcess, start_coordinator
-from tests.testing.conftest import Warehouse
+from tests.support.cli import Result, run_process
+from tests.testing.warehouse import Warehouse
 
 pytestmark = pytest.mark.processes
 

@@ -15,7 +15,7 @@ from trypact import message, notice, saga, tcc
 from trypact.fence import AsyncSqlAlchemyFence
 from trypact.testing import Environment, HandlerTimeout, NotAtomic, assert_atomic, virtual_time
 
-from tests.testing.conftest import Warehouse, notify
+from tests.testing.warehouse import Warehouse, notify
 
 RESERVE = tcc("warehouse.reserve", {"pieces": 2})
 

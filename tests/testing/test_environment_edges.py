@@ -28,7 +28,7 @@ from trypact.testing import (
 )
 from trypact.testing.virtual_loop import VirtualLoop
 
-from tests.testing.conftest import Warehouse
+from tests.testing.warehouse import Warehouse
 
 RESERVE = tcc("warehouse.reserve", {"pieces": 2})
 

@@ -10,7 +10,7 @@ from aiohttp import test_utils, web
 from trypact.clock import now_us
 from trypact.protocol import signatures
 
-from tests.integration.cli.process import run
+from tests.support.cli import run
 
 SECRET = "whsec_c2VjcmV0IG9mIHRoZSBtYWlsIHNlcnZpY2U="
 KEY = signatures.key_of(SECRET)

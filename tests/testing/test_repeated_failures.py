@@ -9,7 +9,7 @@ import trypact
 from sqlalchemy import Connection
 from trypact.testing import Environment, assert_atomic, conformance, simulate
 
-from tests.testing.conftest import Reserve, Warehouse
+from tests.testing.warehouse import Reserve, Warehouse
 
 BRANCHES = [trypact.tcc("warehouse.ship")]
 

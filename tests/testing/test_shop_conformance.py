@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from trypact.testing import conformance
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 # One for each confirmed or open branch of a conformance run.
 COUPONS = 200

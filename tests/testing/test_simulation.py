@@ -16,7 +16,7 @@ from trypact.testing import SimulationFailed, simulate, simulation
 
 from tests.testing import broken_fences as broken
 from tests.testing.broken_fences import CorrectFence, stock_participant
-from tests.testing.conftest import Warehouse
+from tests.testing.warehouse import Warehouse
 
 
 def an_order(rng: random.Random) -> Sequence[Branch]:

@@ -4,12 +4,7 @@ import asyncio
 
 import pytest
 
-
-class StoppedClock:
-    """The time of the event loop, also for its timers."""
-
-    def __init__(self, now_s: float) -> None:
-        self.now_s = now_s
+from tests.unit.stopped_clock import StoppedClock
 
 
 @pytest.fixture

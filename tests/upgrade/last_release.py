@@ -9,7 +9,7 @@ import tarfile
 import tomllib
 from pathlib import Path
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 RECORD = "last-release.toml"
 

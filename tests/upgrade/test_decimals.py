@@ -13,8 +13,9 @@ import pytest
 import trypact
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
-from tests.repo_rules.repository import ROOT
-from tests.servers.process import SECONDS_MAX, free_address, start_coordinator
+from tests.servers.process import free_address, start_coordinator
+from tests.support.repository import ROOT
+from tests.support.waiting import SECONDS_MAX
 from tests.upgrade.last_release import environment_of
 
 pytestmark = pytest.mark.processes

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 from tests.upgrade import frozen
+from tests.upgrade.edits import JOURNAL, edit
 from tests.upgrade.frozen import Check
 from tests.upgrade.openapi_changes import incompatible_changes
 
 pytestmark = pytest.mark.reads_repository
 
-JOURNAL = "coordinator/trypact_coordinator/journal/migrations"
 DJANGO = "sdk/trypact/django/migrations/0001_initial.py"
 ROUTINES = "sdk/trypact/fence/routines"
 FORMATS = "tests/upgrade/formats"
@@ -36,12 +36,6 @@ def tree(tmp_path: Path) -> Path:
         shutil.copytree(ROOT / folder, tmp_path / folder)
     shutil.copy(ROOT / "CHANGELOG.md", tmp_path)
     return tmp_path
-
-
-def edit(file: Path, old: str, new: str) -> None:
-    text = file.read_text()
-    assert old in text
-    file.write_text(text.replace(old, new, 1))
 
 
 @pytest.mark.parametrize(

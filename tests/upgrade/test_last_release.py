@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo_rules.test_rules import git
+from tests.support.git import git
 from tests.upgrade.last_release import RECORD, ReleaseUnavailable, extract_release
 
 pytestmark = pytest.mark.reads_repository

@@ -24,16 +24,12 @@ from trypact_coordinator.journal.maintenance import migrate
 from trypact_coordinator.journal_conformance.sample_transactions import full_transaction
 
 from tests.cluster.orders import Orders
-from tests.docs.conftest import SHOWN
-from tests.repo_rules.repository import ROOT
-from tests.servers.process import (
-    SECONDS_MAX,
-    ServerProcess,
-    free_address,
-    start_coordinator,
-)
+from tests.servers.process import ServerProcess, free_address, start_coordinator
+from tests.support.repository import ROOT
+from tests.support.sandbox import SHOWN
+from tests.support.waiting import SECONDS_MAX
+from tests.upgrade.edits import JOURNAL, edit
 from tests.upgrade.last_release import environment_of
-from tests.upgrade.test_frozen import JOURNAL, edit
 
 pytestmark = pytest.mark.processes
 

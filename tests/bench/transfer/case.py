@@ -29,9 +29,9 @@ from tests.bench.processes import Processes
 from tests.bench.results import BenchmarkResults, Transfer, TransferLoad
 from tests.bench.transfer import accounts
 from tests.bench.transfer.loads import HANDLERS, OTHER_JOURNALS, loads_of
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import BIN, ServerProcess, free_address, free_port
 from tests.servers.programs import find
+from tests.support.repository import ROOT
 
 ROUNDS = 3
 AMOUNT = 5

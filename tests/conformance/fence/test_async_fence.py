@@ -17,8 +17,8 @@ from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, async_sqlite_engine, sqlite_engine
 
-from tests.conformance.fence.conftest import server_of
-from tests.conformance.fence.databases import NUMBERS, ROWS, STATUS, TABLE, Stock, update
+from tests.conformance.fence.stock import server_of
+from tests.support.databases import NUMBERS, ROWS, STATUS, TABLE, Stock, update
 
 DRIVERS = (
     "sqlite+aiosqlite",

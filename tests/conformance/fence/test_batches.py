@@ -11,7 +11,7 @@ from trypact.enums import Kind, Operation
 from trypact.errors import ParticipantError, Refuse, RetryLater, TryTooLate
 from trypact.fence.protocols import RUN_INDIVIDUALLY, BatchCall, HandlerResult
 
-from tests.conformance.fence.conftest import (
+from tests.conformance.fence.stock import (
     BATCHING,
     ENGINES,
     PSYCOPG,
@@ -22,7 +22,7 @@ from tests.conformance.fence.conftest import (
     run_all,
     run_each,
 )
-from tests.conformance.fence.databases import execute
+from tests.support.databases import execute
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 

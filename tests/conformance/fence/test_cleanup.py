@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
-from trypact.call import PENDING, FenceRequest, Ok
+from trypact.call import FenceRequest, Ok
 from trypact.client.outcome import DecisionStatus
 from trypact.enums import Decision, Kind, Operation
-from trypact.errors import FenceUnavailable, Refuse
+from trypact.errors import FenceUnavailable
 from trypact.fence import (
     AsyncFenceCleaner,
     AsyncSqlAlchemyFence,
@@ -24,34 +24,14 @@ from trypact.fence import (
 )
 from trypact.fence import cleanup as cleanup_module
 
-from tests.conformance.fence.conftest import DATABASES, MYSQL_FAMILY, Gate, Shop
-from tests.conformance.fence.databases import AsyncDecisions, Clock, Decisions, execute
-
-
-def on(*names: str) -> pytest.MarkDecorator:
-    stores = [pytest.param((name, "individually"), id=name) for name in names]
-    return pytest.mark.parametrize("shop", stores, indirect=True)
-
+from tests.conformance.fence.old_rows import CLOSED, HOUR_US, OPEN, done, on, pending, refuse
+from tests.conformance.fence.stock import DATABASES, MYSQL_FAMILY, Gate, Shop
+from tests.support.databases import AsyncDecisions, Clock, Decisions, execute
 
 every_database = on(*DATABASES)
 
-OPEN = DecisionStatus(Decision.CONFIRM, settled=False, closed=False)
 SETTLED = DecisionStatus(Decision.CONFIRM, settled=True, closed=False)
-CLOSED = DecisionStatus(Decision.CONFIRM, settled=True, closed=True)
 MESSAGE: dict[str, Any] = {"kind": Kind.MESSAGE, "branch_id": "m"}
-HOUR_US = 3_600_000_000
-
-
-def pending(handle: Any) -> Any:
-    return PENDING
-
-
-def done(handle: Any) -> bytes:
-    return b"done"
-
-
-def refuse(handle: Any) -> bytes:
-    raise Refuse("no")
 
 
 def clean_up(shop: Shop, **statuses: DecisionStatus) -> CleanupResult:

@@ -8,7 +8,7 @@ from trypact.call import Ok, Refused
 from trypact.enums import Operation
 from trypact.errors import Refuse
 
-from tests.conformance.fence.conftest import IN_BATCH, LOCKING, Gate, Shop, in_all_modes
+from tests.conformance.fence.stock import IN_BATCH, LOCKING, Gate, Shop, in_all_modes
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 

@@ -6,7 +6,7 @@ import pytest
 from trypact.call import Ok
 from trypact.testing.crash_before_commit import Killed
 
-from tests.conformance.fence.conftest import DATABASES, INDIVIDUALLY, Shop
+from tests.conformance.fence.stock import DATABASES, INDIVIDUALLY, Shop
 
 pytestmark = pytest.mark.parametrize(
     "shop", [pytest.param((store, INDIVIDUALLY), id=store) for store in DATABASES], indirect=True

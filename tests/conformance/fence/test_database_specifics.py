@@ -27,8 +27,8 @@ from trypact.fence import (
 from trypact.fence.protocols import RUN_INDIVIDUALLY
 from trypact.protocol.limits import RESULT_BYTES_MAX
 
-from tests.conformance.fence.conftest import INDIVIDUALLY, Gate, Shop, neighbour, run_all
-from tests.conformance.fence.databases import PsycopgStock, SqlAlchemyStock, execute
+from tests.conformance.fence.stock import INDIVIDUALLY, Gate, Shop, neighbour, run_all
+from tests.support.databases import PsycopgStock, SqlAlchemyStock, execute
 
 # ---------------------------------------------------------------- PostgreSQL
 

@@ -10,7 +10,7 @@ from trypact.call import PENDING, Ok, Refused
 from trypact.errors import InvalidRequest, Refuse
 from trypact.fence import SqlAlchemyFence
 
-from tests.conformance.fence.conftest import ENGINES, Shop, in_all_modes
+from tests.conformance.fence.stock import ENGINES, Shop, in_all_modes
 
 every_engine = pytest.mark.parametrize("shop", in_all_modes(ENGINES), indirect=True)
 

@@ -21,9 +21,9 @@ from trypact.fence import (
     async_sqlite_engine,
 )
 
-from tests.conformance.fence.conftest import open_store
-from tests.conformance.fence.databases import Clock, RedisStock, StockStore
+from tests.conformance.fence.stock import open_store
 from tests.servers.redis import RedisServer
+from tests.support.databases import Clock, RedisStock, StockStore
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 DATABASES = ("sqlite", "postgresql", "mariadb", "mysql", "psycopg", "redis")

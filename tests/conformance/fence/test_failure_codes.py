@@ -15,8 +15,8 @@ from trypact.participant._answers import to_wire
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.v1.transaction_pb2 import FAILURE_HANDLER_FAILED
 
-from tests.conformance.fence.conftest import LOCKING, MYSQL_FAMILY, Shop, open_store
-from tests.conformance.fence.databases import execute
+from tests.conformance.fence.stock import LOCKING, MYSQL_FAMILY, Shop, open_store
+from tests.support.databases import execute
 
 
 @pytest.fixture(params=LOCKING)

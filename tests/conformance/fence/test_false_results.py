@@ -16,8 +16,8 @@ from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError
 from trypact.testing import Environment
 
-from tests.conformance.fence.conftest import open_store
-from tests.conformance.fence.databases import StockStore
+from tests.conformance.fence.stock import open_store
+from tests.support.databases import StockStore
 
 FALSE = (False, {"ok": False, "why": "no"}, BoolValue(), trypact.Reserved(False, expires_in=60))
 REMEDY = r"to refuse, raise trypact\.Refuse"

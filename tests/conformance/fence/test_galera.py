@@ -20,12 +20,12 @@ from trypact.fence.protocols import BatchCall
 from trypact.fence.rules import InspectQuery
 from trypact_coordinator.ports import FenceQuery
 
-from tests.conformance.fence.conftest import Shop, neighbour, open_store
-from tests.conformance.fence.databases import SqlAlchemyStock
-from tests.conformance.fence.routines import OK, Session, body
-from tests.conformance.fence.test_lost_commits import ProxyThread
+from tests.conformance.fence.proxy_thread import ProxyThread
+from tests.conformance.fence.stock import Shop, neighbour, open_store
 from tests.servers.galera import GaleraCluster
-from tests.servers.redis import wait_until
+from tests.support.databases import SqlAlchemyStock
+from tests.support.routines import OK, Session, body
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera]
 

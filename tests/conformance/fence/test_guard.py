@@ -25,25 +25,25 @@ from trypact.fence.protocols import BatchCall
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message
 
-from tests.conformance.fence.conftest import (
+from tests.conformance.fence.stock import (
     ASYNC,
     BATCHING,
     DJANGO,
     ENGINES,
     LOCKING,
+    POSTGRES,
     Shop,
     neighbour,
     open_store,
     run_all,
 )
-from tests.conformance.fence.databases import execute, update
-from tests.conformance.fence.django_stock import add_database
-from tests.conformance.outbox.test_inbox_on_databases import Delivery
+from tests.support.databases import execute, update
+from tests.support.django_stock import add_database
+from tests.support.inbox import Delivery
 
 UNCHANGED, SOLD = (10, 0, 0), (10, 0, 1)
 STOCK = Table("stock", MetaData(), Column("sold", Integer))
 ALCHEMY = (*ENGINES, *ASYNC)
-POSTGRES = ("postgresql", "psycopg", "psycopg pool", "asyncpg", "psycopg, async", DJANGO[1])
 # The stores of each component.
 COMPONENTS = {
     "try": LOCKING,

@@ -10,8 +10,8 @@ from trypact.fence import redis as redis_module
 from trypact.fence import rows as rows_module
 from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 
-from tests.conformance.fence.conftest import ALL_FENCES, Gate, Shop
-from tests.conformance.fence.test_cleanup import CLOSED, HOUR_US, OPEN, done, on, pending, refuse
+from tests.conformance.fence.old_rows import CLOSED, HOUR_US, OPEN, done, on, pending, refuse
+from tests.conformance.fence.stock import ALL_FENCES, Gate, Shop
 
 
 def named(shop: Shop, *xids: str) -> InspectedPage:

@@ -1,7 +1,5 @@
 """A connection that is lost at COMMIT, before or after the server has executed it."""
 
-import asyncio
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,8 +8,9 @@ from trypact.call import Ok
 from trypact.enums import Operation
 from trypact.errors import FenceUnavailable
 
-from tests.conformance.fence.conftest import DJANGO, MYSQL_FAMILY, Shop, open_store, server_of
-from tests.servers.proxy import Cut, Proxy
+from tests.conformance.fence.proxy_thread import ProxyThread
+from tests.conformance.fence.stock import DJANGO, MYSQL_FAMILY, Shop, open_store, server_of
+from tests.servers.proxy import Cut
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 MYSQL = tuple(name for name in MYSQL_FAMILY if name not in DJANGO)
@@ -24,32 +23,6 @@ def ending(name: str) -> bytes:
         # The whole command, since SET AUTOCOMMIT contains the word too.
         return b"\x03COMMIT"
     return b"EXEC" if name == "redis" else b"COMMIT"
-
-
-class ProxyThread:
-    """A proxy on its own event loop and thread, for blocking calls."""
-
-    def __init__(self, port: int) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._thread.start()
-        self.proxy = Proxy(port)
-        self._run(self.proxy.__aenter__())
-
-    def cut(self, marker: bytes, cut: Cut) -> None:
-        self.proxy.marker, self.proxy.next_cut = marker, cut
-
-    def close_connections(self) -> None:
-        self._loop.call_soon_threadsafe(self.proxy.close_connections)
-
-    def close(self) -> None:
-        self._run(self.proxy.__aexit__())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-    def _run(self, waiting: object) -> None:
-        asyncio.run_coroutine_threadsafe(waiting, self._loop).result(10)  # type: ignore[arg-type]
 
 
 @pytest.fixture

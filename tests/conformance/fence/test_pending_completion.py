@@ -13,7 +13,7 @@ from trypact.errors import (
     ResultTooLarge,
 )
 
-from tests.conformance.fence.conftest import DATABASES, Shop
+from tests.conformance.fence.stock import DATABASES, Shop
 
 TRY, CANCEL = Operation.TRY, Operation.CANCEL
 pytestmark = pytest.mark.parametrize(

@@ -15,9 +15,9 @@ from trypact.errors import FenceUnavailable, ParticipantError, Refuse
 from trypact.fence import RedisFence
 from trypact.fence.rules import InspectQuery
 
-from tests.conformance.fence.conftest import Gate, Shop, open_store
-from tests.conformance.fence.databases import REDIS_STOCK, RedisStock
+from tests.conformance.fence.stock import Gate, Shop, open_store
 from tests.servers.redis import DEPLOYMENTS, RedisSentinel, RedisServer
+from tests.support.databases import REDIS_STOCK, RedisStock
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 

@@ -32,9 +32,14 @@ from trypact.protocol.text import shorten
 from trypact_coordinator.ports import FenceQuery
 from trypact_coordinator.transport import inspection
 
-from tests.conformance.fence.conftest import server_of
-from tests.conformance.fence.databases import Decisions
-from tests.conformance.fence.routines import (
+from tests.conformance.fence.old_rows import CLOSED
+from tests.conformance.fence.stock import server_of
+from tests.servers.mysql import MariaDbServer
+from tests.servers.postgres import PostgresServer
+from tests.servers.programs import require
+from tests.support.databases import Decisions
+from tests.support.pages import sections
+from tests.support.routines import (
     OK,
     PENDING,
     SERVERS,
@@ -44,11 +49,6 @@ from tests.conformance.fence.routines import (
     installed,
     instant,
 )
-from tests.conformance.fence.test_cleanup import CLOSED
-from tests.docs.pages import sections
-from tests.servers.mysql import MariaDbServer
-from tests.servers.postgres import PostgresServer
-from tests.servers.programs import require
 
 Connect = Callable[..., Session]
 # In the hour that the time zone of the MySQL servers repeats at the end of summer time.

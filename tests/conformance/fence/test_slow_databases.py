@@ -23,11 +23,11 @@ from trypact.enums import Kind, Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import PsycopgFence, SqlAlchemyFence
 
-from tests.conformance.fence.conftest import MYSQL_FAMILY, Shop, open_store, server_of
-from tests.conformance.fence.databases import execute
-from tests.conformance.fence.test_lost_commits import ProxyThread
-from tests.connections.cell import last_for
+from tests.conformance.fence.proxy_thread import ProxyThread
+from tests.conformance.fence.stock import MYSQL_FAMILY, Shop, open_store, server_of
 from tests.servers.postgres import PostgresServer
+from tests.support.databases import execute
+from tests.support.waiting import last_for
 
 
 @pytest.fixture(autouse=True)

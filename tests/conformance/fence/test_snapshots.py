@@ -22,9 +22,9 @@ from trypact.enums import Kind, Operation
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox
 
-from tests.conformance.fence.conftest import BATCHING, LOCKING, MODES, Shop, open_store
-from tests.conformance.fence.databases import execute
-from tests.conformance.fence.routines import OK, SERVERS, Session, body
+from tests.conformance.fence.stock import BATCHING, LOCKING, MODES, Shop, open_store
+from tests.support.databases import execute
+from tests.support.routines import OK, SERVERS, Session, body
 
 # The operations of branches, in their order.
 BRANCHES = (("try", "confirm"), ("try", "cancel"), ("deliver",))

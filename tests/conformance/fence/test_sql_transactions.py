@@ -7,7 +7,7 @@ from trypact.call import PENDING, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import NotPending, ParticipantError, Refuse, RetryLater
 
-from tests.conformance.fence.conftest import DATABASES, Shop, in_all_modes, refused_by
+from tests.conformance.fence.stock import DATABASES, Shop, in_all_modes, refused_by
 
 pytestmark = pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True)
 

@@ -13,7 +13,7 @@ from trypact.errors import FenceUnavailable
 from trypact.fence import sqlite_engine
 from trypact.outbox import Message, Outbox
 
-from tests.conformance.fence.conftest import INDIVIDUALLY, SQLITE, Shop
+from tests.conformance.fence.stock import INDIVIDUALLY, SQLITE, Shop
 
 FENCES = [
     pytest.param((name, INDIVIDUALLY), id=name)

@@ -12,13 +12,10 @@ import sqlalchemy as sa
 from trypact import Call, Refuse, statement
 from trypact.call import Ok, Refused
 
-from tests.conformance.fence import test_statement_handlers
-from tests.conformance.fence.conftest import LOCKING, MYSQL_FAMILY, SQLITE
-from tests.conformance.fence.databases import SqlAlchemyStock
-from tests.conformance.fence.test_guard import POSTGRES
-from tests.conformance.fence.test_statement_handlers import Inventory, Pieces, call, on
+from tests.conformance.fence.inventory import Inventory, Pieces, call, on
+from tests.conformance.fence.stock import LOCKING, MYSQL_FAMILY, POSTGRES, SQLITE
+from tests.support.databases import SqlAlchemyStock
 
-inventory = test_statement_handlers.inventory
 DRIVERS = [store for store in LOCKING if store not in (*SQLITE[1:], "psycopg pool")]
 SERVERS = ("sqlite", "postgresql", "mariadb", "mysql")
 NOTHING = statement("UPDATE stock SET sold = sold WHERE sku = 'a'", rows=1)

@@ -29,15 +29,14 @@ from trypact.fence import PsycopgFence, SqlAlchemyFence, fence_table, sqlite_eng
 from trypact.fence import psycopg as psycopg_fence
 from trypact.fence.protocols import BatchCall
 
-from tests.conformance.fence.conftest import run_all
+from tests.conformance.fence.stock import run_all
 
 ENVIRONMENT = """
 from alembic import context
 from sqlalchemy import MetaData
-from tests.conformance.fence.test_tables import table_of
 
 metadata = MetaData()
-table_of[context.config.attributes["version"]](metadata)
+context.config.attributes["table"](metadata)
 connection = context.config.attributes["connection"]
 context.configure(connection=connection, target_metadata=metadata, compare_type=True)
 with context.begin_transaction():
@@ -121,7 +120,7 @@ def migrate(engine: Engine, folder: Path, message: str, version: str = "this") -
     config = alembic.config.Config()
     config.set_main_option("script_location", str(folder))
     config.set_main_option("path_separator", "os")
-    config.attributes["version"] = version
+    config.attributes["table"] = table_of[version]
     with engine.begin() as connection:
         config.attributes["connection"] = connection
         written: Any = alembic.command.revision(config, message, autogenerate=True)

@@ -10,8 +10,7 @@ from trypact_coordinator.journal_conformance.fixtures import (  # noqa: F401
     open_another,
 )
 
-# Each has a fixture NAME_url with the URL of an empty database, or with one URL for each node.
-SERVERS = ["postgres", "mariadb", "mysql", "galera"]
+from tests.conformance.journal.cases import SERVERS
 
 
 @pytest.fixture(params=["memory", "sqlite", *SERVERS])

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 from psycopg import AsyncConnection
 from trypact_coordinator.core.transaction import State
 from trypact_coordinator.journal.postgres.journal import PostgresJournal
@@ -25,7 +24,8 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 )
 from trypact_coordinator.ports import PruneScope, Query
 
-ROWS = 10_000
+from tests.conformance.journal.cases import ROWS, SEARCHES
+
 # Copies of a closed transaction, of which the older half waits for a timer.
 FILL = f"""
 WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {2 * ROWS})
@@ -38,20 +38,6 @@ SELECT
     epoch, write_id, settled_at, cause, paused, labels, participants, spec, progress{{shard}}
 FROM transactions, numbers
 """
-# Each combination of a common and a rare name and participant with the other filters.
-SEARCHES = tuple(
-    replace(query, name=name, participant=participant)
-    for name in ("", "order.submit", "refund")
-    for participant in ("", "inventory", "gone")
-    for query in (
-        *(Query(state=state) for state in (None, State.CONFIRMED, State.CANCELLED, State.TRYING)),
-        *(Query(open=is_open, paused=p) for is_open in (True, False) for p in (None, True)),
-        Query(stuck=True),
-        Query(cause="0" * 12),
-        Query(text="7", text_labels=("order",)),
-        Query(created_before=T0 + 5),
-    )
-)
 
 Journal = PostgresJournal | SqliteJournal
 

@@ -43,7 +43,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 )
 from trypact_coordinator.ports import Alert, Heartbeat, Instance, PruneScope, Query, WriteStatus
 
-from tests.conformance.journal.test_large_journal import ROWS, SEARCHES
+from tests.conformance.journal.cases import ROWS, SEARCHES
 from tests.servers.mysql import MariaDbServer
 from tests.servers.proxy import Proxy
 from tests.servers.sql import connect, execute, run

@@ -23,7 +23,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 )
 from trypact_coordinator.ports import Alert, Instance, Query
 
-from tests.conformance.journal.test_large_journal import SEARCHES
+from tests.conformance.journal.cases import SEARCHES
 
 EXPLAIN = """
 DO $$ DECLARE setting text; BEGIN

@@ -3,6 +3,6 @@
 import pytest
 from trypact_coordinator.journal_conformance.takeover import *  # noqa: F403
 
-from tests.conformance.journal.conftest import SERVERS
+from tests.conformance.journal.cases import SERVERS
 
 pytestmark = pytest.mark.parametrize("opener", SERVERS, indirect=True)

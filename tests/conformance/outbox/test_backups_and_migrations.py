@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,16 +14,13 @@ from trypact.errors import FenceUnavailable
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Failed, Message, State
 
-from tests.conformance.outbox.conftest import Shop
-from tests.conformance.outbox.test_inbox_on_databases import Delivery, row_of, ship
-from tests.conformance.outbox.test_inbox_on_databases import inbox as inbox
+from tests.conformance.outbox.statements import execute, on_servers, pages_read
+from tests.support.inbox import Delivery, row_of, ship
+from tests.support.outbox import Shop
 
-on_servers = pytest.mark.parametrize("shop", ["postgresql", "mariadb", "mysql"], indirect=True)
 on_postgresql = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
 
 ROWS = 20_000
-_PAGES = """SELECT sum(heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_read)
-    FROM pg_statio_user_tables"""
 _NUMBERS = {
     "postgresql": "generate_series(1, {0}) AS numbers (n)",
     "mysql": "JSON_TABLE(CONCAT('[0', REPEAT(',0', {0} - 1), ']'), '$[*]'"
@@ -35,12 +32,6 @@ _NUMBERS = {
 def one_search_from_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan_cursor, "PAUSE_FACTOR", math.inf)
     monkeypatch.setattr(scan_cursor, "PAUSE_MAX_S", math.inf)
-
-
-def execute(shop: Shop, *statements: str) -> None:
-    for statement in statements:
-        with shop.engine.begin() as connection:
-            connection.exec_driver_sql(statement)
 
 
 def add_messages(shop: Shop, count: int) -> None:
@@ -59,19 +50,6 @@ def backup(shop: Shop) -> Iterator[None]:
         connection.execution_options(isolation_level="REPEATABLE READ")
         connection.execute(text("SELECT count(*) FROM orders"))
         yield
-
-
-async def pages_read(shop: Shop, work: Awaitable[Any]) -> int:
-    """Return the pages that the database reads for work on the pool's only idle connection."""
-
-    def total() -> int:
-        execute(shop, "SELECT pg_stat_force_next_flush()")
-        with shop.engine.connect() as connection:
-            return int(connection.scalar(text(_PAGES)))
-
-    before = total()
-    await work
-    return total() - before
 
 
 @on_postgresql

@@ -9,12 +9,8 @@ from sqlalchemy import func, select, text
 from trypact.outbox import Delivered, Failed, Message, Outbox, PublishResult, Relay, Unknown
 from trypact.outbox import relay as relay_module
 
-from tests.conformance.outbox.conftest import RecordingPublisher, Shop
-from tests.conformance.outbox.test_backups_and_migrations import (
-    execute,
-    on_servers,
-    pages_read,
-)
+from tests.conformance.outbox.statements import execute, on_servers, pages_read
+from tests.support.outbox import RecordingPublisher, Shop
 
 BACKLOG = 1_000
 

@@ -10,7 +10,7 @@ from sqlalchemy.engine import make_url
 from trypact.errors import InvalidRequest
 from trypact.outbox import Message, Outbox
 
-from tests.conformance.fence.django_stock import add_database
+from tests.support.django_stock import add_database
 
 
 @pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])

@@ -14,45 +14,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from trypact.inbox import Consumer, Inbox, State
 from trypact.outbox import Message
 
-from tests.conformance.outbox.conftest import Shop
-
-MESSAGE = Message("order.paid", {"order": 17}, id="m1")
-
-
-class Delivery:
-    """A delivery that counts its acknowledgements."""
-
-    def __init__(self, message: Message = MESSAGE, redelivered: bool = False) -> None:
-        self.message = message
-        self.redelivered = redelivered
-        self.acked = 0
-
-    async def ack(self) -> None:
-        self.acked += 1
-
-
-def ship(message: Message, connection: Connection) -> None:
-    """Write an effect that is not idempotent."""
-    count = connection.execute(text("SELECT count(*) FROM orders")).scalar_one()
-    connection.execute(text("INSERT INTO orders VALUES (:id)"), {"id": f"{message.id}-{count}"})
-
-
-@pytest.fixture
-def inbox(shop: Shop) -> Inbox:
-    inbox = Inbox("shipping", now=lambda: shop.clock_us)
-    with shop.engine.begin() as connection:
-        inbox.create_tables(connection)
-    return inbox
-
-
-def row_of(shop: Shop, inbox: Inbox) -> Any:
-    """Return (state, attempts, last error) of the only row."""
-    columns = inbox.table.c
-    with shop.engine.connect() as connection:
-        found = inbox.table.select().with_only_columns(
-            columns.state, columns.attempts, columns.last_error
-        )
-        return tuple(connection.execute(found).one())
+from tests.support.inbox import MESSAGE, Delivery, row_of, ship
+from tests.support.outbox import Shop
 
 
 async def test_consumer_handles_a_duplicate_message_once(shop: Shop, inbox: Inbox) -> None:

@@ -30,8 +30,8 @@ from trypact.outbox import (
 )
 from trypact.outbox.relay import OUTAGE_DELAY_MAX_S
 
-from tests.conformance.outbox.conftest import CONFIG, RecordingPublisher, Shop
 from tests.servers.postgres import PostgresServer
+from tests.support.outbox import CONFIG, RecordingPublisher, Shop
 
 
 async def test_relay_publishes_a_message_after_its_commit(shop: Shop) -> None:

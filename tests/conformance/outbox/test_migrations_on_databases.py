@@ -8,7 +8,7 @@ from sqlalchemy import Column, Index, MetaData, String, Table, inspect, text
 from trypact.inbox import Inbox, inbox_table
 from trypact.outbox import Message, Outbox, outbox_table
 
-from tests.conformance.outbox.conftest import Shop
+from tests.support.outbox import Shop
 
 MAKERS: list[tuple[Callable[[MetaData], Table], Callable[[Table], Any]]] = [
     (outbox_table, lambda table: Outbox(table=table)),

@@ -19,8 +19,7 @@ from trypact.inbox.cli import inbox as inbox_command
 from trypact.outbox import Message, Outbox
 from trypact.outbox.cli import outbox as outbox_command
 
-from tests.conformance.outbox.conftest import Shop
-from tests.conformance.outbox.test_inbox_on_databases import inbox as inbox
+from tests.support.outbox import Shop
 
 on_servers = pytest.mark.parametrize("shop", ["postgresql", "mariadb", "mysql"], indirect=True)
 on_innodb = pytest.mark.parametrize("shop", ["mariadb", "mysql"], indirect=True)

@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from trypact.inbox import Consumer, Inbox, State, consumer
 from trypact.outbox import Message
 
-from tests.conformance.outbox.conftest import Shop
-from tests.conformance.outbox.test_backups_and_migrations import execute
-from tests.conformance.outbox.test_inbox_on_databases import Delivery, ship
+from tests.conformance.outbox.statements import execute
+from tests.support.inbox import Delivery, ship
+from tests.support.outbox import Shop
 
 
 class Service:

@@ -9,7 +9,7 @@ from trypact_shop.contracts import wechat_signing
 from trypact_shop.contracts.errors import Conflict, Invalid, NotAnswering
 from trypact_shop.payment.gateways import BillRow, Gateway, Receipt, RefundRefused
 
-from tests.unit.shop.payment_sandbox import PaymentSandbox
+from tests.support.shop.payment_sandbox import PaymentSandbox
 
 NUMBER = "17_1"
 CENTS = 11_200

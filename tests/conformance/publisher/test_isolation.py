@@ -18,7 +18,13 @@ from trypact.inbox import Consumer, Inbox, stored
 from trypact.inbox.cli import inbox as inbox_command
 from trypact.outbox import Message, Outbox, Relay, RelayConfig, relay
 
-from tests.conformance.publisher.conftest import DESTINATIONS, FULL_TOPIC, NO_TOPIC, TOPIC, Broker
+from tests.conformance.publisher.destinations import (
+    DESTINATIONS,
+    FULL_TOPIC,
+    NO_TOPIC,
+    TOPIC,
+    Broker,
+)
 
 BROKERS = [name for name in DESTINATIONS if name != "branches"]
 on_brokers = pytest.mark.parametrize("destination", BROKERS, indirect=True)

@@ -19,7 +19,7 @@ from trypact.outbox import (
     transaction_message,
 )
 
-from tests.conformance.publisher.conftest import (
+from tests.conformance.publisher.destinations import (
     NO_TOPIC,
     TOPIC,
     WAIT_S_MAX,

@@ -30,17 +30,17 @@ from trypact_coordinator.server.monitoring.webhook import Webhook
 from trypact_coordinator.settings import Settings, http_instance
 from trypact_shop.runtime.rpc import channel_to
 
-from tests.connections.cell import last_for
 from tests.connections.table import Connection, Fault, Row
-from tests.integration.console.conftest import execute_until_stuck
-from tests.integration.http_participants.service import SECRET, Service, secret_of
-from tests.integration.sdk.conftest import Bank
-from tests.integration.server.harness import run_harness
 from tests.servers.names import Endpoint, point
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_address, free_port
 from tests.servers.webhook import webhook_receiver
-from tests.unit.shop.keys import credentials
+from tests.support.console import execute_until_stuck
+from tests.support.harness import run_harness
+from tests.support.http_participant import SECRET, Service, secret_of
+from tests.support.shop.keys import credentials
+from tests.support.waiting import last_for, until
+from tests.support.world import Bank
 
 NAME = "server.test"
 ORDER = [trypact.tcc("bank.freeze", {"amount": 0})]
@@ -179,12 +179,6 @@ def _port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
-async def _until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PERIODIC_WORK_S):
-        while not condition():
-            await last_for(0.05)
-
-
 async def async_client(scene: Scene) -> Work:
     _, address = await scene.named_coordinator()
     scene.concurrency = 4
@@ -226,7 +220,7 @@ async def registration(scene: Scene) -> Work:
 
     async def next_heartbeat() -> None:
         before = renewed_at()
-        await _until(lambda: renewed_at() > before)
+        await until(lambda: renewed_at() > before, seconds_max=PERIODIC_WORK_S, period_s=0.05)
 
     return next_heartbeat
 
@@ -250,7 +244,7 @@ async def fence_cleanup(scene: Scene) -> Work:
         await client.execute("order", ORDER)
         with bank.engine.begin() as connection:
             connection.execute(text("UPDATE trypact_fence SET updated_at = 1, not_after = 1"))
-        await _until(is_empty)
+        await until(is_empty, seconds_max=PERIODIC_WORK_S, period_s=0.05)
 
     return order_is_cleaned_up
 
@@ -332,7 +326,7 @@ async def webhook(scene: Scene) -> Work:
     coordinator, hook = harness.coordinator, Webhook(f"http{'s' * scene.has_tls}://{address}/")
     sender = alerts.Alerts(coordinator._journal.objects, coordinator, coordinator.clock, hook, "")
     sender.start()
-    return partial(_until, receiver.take_all)
+    return partial(until, receiver.take_all, seconds_max=PERIODIC_WORK_S, period_s=0.05)
 
 
 async def shop_query(scene: Scene) -> Work:

@@ -130,7 +130,7 @@ async def psycopg_fence(servers: Failover) -> tuple[Any, Any]:
 async def django_fence(driver: str, servers: Failover, *, pool: bool = False) -> tuple[Any, Any]:
     from django.db import connections
 
-    from tests.conformance.fence.django_stock import add_database
+    from tests.support.django_stock import add_database
 
     alias = add_database(make_url(url_of(servers, driver)), "default")
     settings = connections.databases[alias]

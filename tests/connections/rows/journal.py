@@ -12,11 +12,11 @@ import trypact
 from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.journal import maintenance
 
-from tests.connections.cell import last_for
 from tests.connections.table import Connection, Fault, Row
 from tests.servers.names import Endpoint
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import ServerProcess, give_to_server, start_coordinator
+from tests.support.waiting import last_for
 
 HOST = "journal.test"
 FAULT_S = 4.0

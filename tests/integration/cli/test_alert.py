@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.process import run, serving
 from tests.servers.webhook import webhook_receiver
+from tests.support.cli import run, serving
 
 pytestmark = pytest.mark.processes
 

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc
 
-from tests.integration.cli.process import run, serving
+from tests.support.cli import run, serving
 
 pytestmark = pytest.mark.processes
 

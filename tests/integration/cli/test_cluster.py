@@ -6,8 +6,8 @@ import re
 from msgspec.structs import replace
 from trypact_coordinator.journal.memory import MemoryStore
 
-from tests.integration.cli.process import run
-from tests.integration.server.harness import SETTINGS, run_harness
+from tests.support.cli import run
+from tests.support.harness import SETTINGS, run_harness
 
 
 async def test_cluster_lists_coordinators_and_failed_connections() -> None:

@@ -9,8 +9,8 @@ from trypact import Client
 from trypact.clock import now_us
 from trypact.fence import SqlAlchemyFence, cli, routines
 
-from tests.conformance.fence.routines import Session, body
-from tests.integration.cli.process import run, serving
+from tests.support.cli import run, serving
+from tests.support.routines import Session, body
 
 SECRET = "p4ssw0rd"
 

@@ -13,10 +13,10 @@ from trypact_coordinator.core.errors import InvalidArgument, NotAJournal
 from trypact_coordinator.journal_conformance import database
 from trypact_coordinator.journal_conformance.database import ScratchDatabase, UnsuitableDatabase
 
-from tests.docs.pages import sections
-from tests.integration.cli.process import run_process, start
 from tests.servers import sql
 from tests.servers.postgres import PostgresServer
+from tests.support.cli import run_process, start
+from tests.support.pages import sections
 
 # Selects two groups of the suite, and plants a bug that one case detects.
 PLANTED_BUG = """

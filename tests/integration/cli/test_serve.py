@@ -23,9 +23,9 @@ from trypact.enums import Decision
 from trypact.v1 import initiator_pb2, initiator_pb2_grpc, registry_pb2, registry_pb2_grpc
 from trypact_coordinator.server import supervisor
 
-from tests.integration.cli.process import RunningCoordinator, run, run_process, serving, start
-from tests.integration.server.harness import TCC, branch
-from tests.integration.server.scripted_participant import ScriptedParticipant, hangs
+from tests.support.cli import RunningCoordinator, run, run_process, serving, start
+from tests.support.harness import TCC, branch
+from tests.support.scripted_participant import ScriptedParticipant, hangs
 
 pytestmark = pytest.mark.processes
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.integration.cli.process import run, serving
+from tests.support.cli import run, serving
 
 pytestmark = pytest.mark.processes
 

@@ -14,8 +14,8 @@ from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2, transaction_pb2
 from trypact_coordinator.cli.tx.show import entries_after
 from trypact_coordinator.core.transaction import Transaction
 
-from tests.integration.cli.process import run, start
-from tests.integration.server.harness import (
+from tests.support.cli import run, start
+from tests.support.harness import (
     MESSAGE,
     NOTICE,
     SAGA,
@@ -24,7 +24,7 @@ from tests.integration.server.harness import (
     registration,
     run_harness,
 )
-from tests.integration.server.scripted_participant import aborts, ok, refuses
+from tests.support.scripted_participant import aborts, ok, refuses
 
 
 @pytest_asyncio.fixture

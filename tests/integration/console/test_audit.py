@@ -9,12 +9,9 @@ from trypact.v1 import admin_pb2
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.console.app import console
 
-from tests.integration.console.conftest import Browser, text_of
-from tests.integration.console.test_sign_in import secrets, sign_in
-from tests.integration.server.harness import Harness, branch
-from tests.integration.server.scripted_participant import ok
-
-__all__ = ["secrets"]
+from tests.support.console import Browser, sign_in, text_of
+from tests.support.harness import Harness, branch
+from tests.support.scripted_participant import ok
 
 
 async def pause(harness: Harness, xid: str, actor: str, reason: str) -> None:

@@ -21,11 +21,10 @@ from trypact_coordinator.console.pages import bulk as bulk_pages
 from trypact_coordinator.core.transaction import BranchState
 from trypact_coordinator.journal.memory import MemoryStore
 
-from tests.integration.cli.process import run
-from tests.integration.console.conftest import Browser, form_token_of, text_of
-from tests.integration.console.test_sign_in import sign_in
-from tests.integration.server.harness import MESSAGE, Harness, branch, run_harness
-from tests.integration.server.scripted_participant import ok, refuses
+from tests.support.cli import run
+from tests.support.console import Browser, form_token_of, sign_in, text_of
+from tests.support.harness import MESSAGE, Harness, branch, run_harness
+from tests.support.scripted_participant import ok, refuses
 
 
 async def make_stuck(harness: Harness, branch_id: str, error: str, *xids: str) -> str:

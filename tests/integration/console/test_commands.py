@@ -6,8 +6,8 @@ from urllib.parse import quote
 import pytest
 from trypact.v1 import initiator_pb2
 
-from tests.integration.console.conftest import Browser, text_of
-from tests.integration.server.harness import Harness, branch
+from tests.support.console import Browser, text_of
+from tests.support.harness import Harness, branch
 
 SKIP = f"/command/skip-branch?xid={quote('a/../b', safe='')}&branch=money"
 

@@ -14,10 +14,10 @@ from trypact_coordinator.console.model.charts import RANGES
 from trypact_coordinator.core.policy import Policy
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-from tests.integration.console.conftest import console_of, execute_until_stuck
-from tests.integration.server.harness import Harness, branch, run_harness
-from tests.integration.server.scripted_participant import ok, refuses
 from tests.servers.programs import require
+from tests.support.console import console_of, execute_until_stuck
+from tests.support.harness import Harness, branch, run_harness
+from tests.support.scripted_participant import ok, refuses
 
 # One coordinator and one browser serve all tests.
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -9,9 +9,9 @@ from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryJournal, MemoryStore
 from trypact_coordinator.server.explain.findings import FENCE_CLEANUP_LAG_MS_MAX
 
-from tests.integration.console.conftest import Browser, overview_of, text_of
-from tests.integration.server.harness import Harness, branch, refused, run_harness
 from tests.servers.process import free_address
+from tests.support.console import Browser, overview_of, text_of
+from tests.support.harness import Harness, branch, refused, run_harness
 
 HOURS_2_US = 2 * 3_600_000_000
 

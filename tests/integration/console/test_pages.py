@@ -16,10 +16,10 @@ from trypact_coordinator.core.events import Inspected, Recovered
 from trypact_coordinator.core.step import lost_transaction
 from trypact_coordinator.core.transaction import BranchSpec, FenceStatus, Kind
 
-from tests.integration.cli.process import run
-from tests.integration.console.conftest import Browser, execute_until_stuck, text_of
-from tests.integration.server.harness import TCC, Harness, branch
-from tests.integration.server.scripted_participant import aborts, refuses
+from tests.support.cli import run
+from tests.support.console import Browser, execute_until_stuck, text_of
+from tests.support.harness import TCC, Harness, branch
+from tests.support.scripted_participant import aborts, refuses
 
 ADDRESS = f"/transaction?xid={quote('a/../b', safe='')}"
 

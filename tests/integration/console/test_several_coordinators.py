@@ -12,11 +12,11 @@ from trypact_coordinator.bootstrap import running
 from trypact_coordinator.console.admin_api import AdminApi
 from trypact_coordinator.settings import Settings
 
-from tests.integration.cli.process import run
-from tests.integration.server.harness import run_harness
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_address
 from tests.servers.proxy import Proxy
+from tests.support.cli import run
+from tests.support.harness import run_harness
 
 
 async def test_console_uses_the_next_coordinator_after_unavailable() -> None:

@@ -2,7 +2,6 @@
 
 import httpx
 import pytest
-import pytest_asyncio
 from trypact.v1 import initiator_pb2
 from trypact_coordinator.console import sessions
 from trypact_coordinator.console.admin_api import AdminApi
@@ -10,25 +9,8 @@ from trypact_coordinator.console.app import console
 from trypact_coordinator.console.guard import SESSION_COOKIE
 from trypact_coordinator.console.sessions import SESSIONS_OF_TOKEN_MAX
 
-from tests.integration.console.conftest import Browser, form_token_of, text_of
-from tests.integration.server.harness import Harness
-
-
-@pytest_asyncio.fixture
-async def secrets(harness: Harness) -> dict[str, str]:
-    """The token of each scope."""
-    return {
-        scope: (await harness.coordinator.tokens.create(f"{scope}-ada", [scope], "test"))[1]
-        for scope in ("viewer", "operator", "initiator", "admin")
-    }
-
-
-async def sign_in(browser: Browser, secret: str, address: str = "/") -> str:
-    """Sign in from a page, and return the address to which it leads."""
-    redirect = await browser.client.get(address)
-    response = await browser.submit(redirect.headers["location"], secret=secret)
-    assert response.status_code == 303, text_of(response.text)
-    return str(response.headers["location"])
+from tests.support.console import Browser, form_token_of, sign_in
+from tests.support.harness import Harness
 
 
 async def test_sign_in_returns_to_the_page_and_sign_out_ends_the_session(

@@ -15,9 +15,9 @@ from trypact_coordinator.console.app import console
 from trypact_coordinator.console.rendering import FOLDER
 from trypact_coordinator.settings import check_public_url
 
-from tests.integration.console.conftest import Browser, console_of, execute_until_stuck
-from tests.integration.server.harness import Harness
 from tests.servers.nginx import nginx
+from tests.support.console import Browser, console_of, execute_until_stuck
+from tests.support.harness import Harness
 
 ROOT = "/tools/trypact"
 ORIGIN = "https://tools.example"

@@ -14,7 +14,7 @@ from django.conf import settings
 from django.core.management import execute_from_command_line
 from sqlalchemy import make_url
 
-from tests.conformance.fence.django_stock import database_settings
+from tests.support.django_stock import database_settings
 
 
 class Router:

@@ -14,7 +14,7 @@ from trypact.fence import fence_table
 from trypact.inbox import inbox_table
 from trypact.outbox import outbox_table
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.processes
 

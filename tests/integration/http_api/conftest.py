@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 
-from tests.integration.http_api.harness import serve_http
-from tests.integration.server.harness import Harness, run_harness
+from tests.support.harness import Harness, run_harness
+from tests.support.http_api import serve_http
 
 
 @pytest.fixture

@@ -18,16 +18,9 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server import interceptor, wire
 from trypact_coordinator.settings import Settings
 
-from tests.integration.http_api.harness import (
-    ORDER,
-    RESERVE,
-    connect,
-    head,
-    problem,
-    serve_http,
-    until,
-)
-from tests.integration.server.harness import Harness, branch, registration, run_harness
+from tests.support.harness import Harness, branch, registration, run_harness
+from tests.support.http_api import ORDER, RESERVE, connect, head, problem, serve_http
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 

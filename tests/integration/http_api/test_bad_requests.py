@@ -9,9 +9,9 @@ import httpx
 import pytest
 from trypact.protocol import limits
 
-from tests.integration.http_api.harness import JSON, ORDER, RESERVE, connect, head, problem
-from tests.integration.server.harness import Harness
 from tests.servers.nginx import nginx
+from tests.support.harness import Harness
+from tests.support.http_api import JSON, ORDER, RESERVE, connect, head, problem
 
 pytestmark = pytest.mark.long
 

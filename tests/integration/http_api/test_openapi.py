@@ -24,8 +24,8 @@ from trypact_coordinator.core.transaction import (
 from trypact_coordinator.ports import FencePage, FenceQuery
 from trypact_coordinator.transport import http_wire, inspection
 
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import BIN
+from tests.support.repository import ROOT
 
 # 503 is an outcome, for example after a timeout of 1 ms.
 CONFIGURATION = """

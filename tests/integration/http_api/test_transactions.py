@@ -24,16 +24,17 @@ from trypact_coordinator.server.forwarding import Forwarder
 from trypact_coordinator.server.http_api import exchange
 from trypact_coordinator.server.http_api.responses import problem_of
 
-from tests.integration.http_api.harness import JSON, ORDER, RESERVE, problem, serve_http, until
-from tests.integration.server.harness import (
+from tests.support.harness import (
     Harness,
     branch,
     hold_journal,
     registration,
     run_harness,
 )
-from tests.integration.server.scripted_participant import fails, ok, pends, refuses, retries
-from tests.repo_rules.repository import ROOT
+from tests.support.http_api import JSON, ORDER, RESERVE, problem, serve_http
+from tests.support.repository import ROOT
+from tests.support.scripted_participant import fails, ok, pends, refuses, retries
+from tests.support.waiting import until
 
 SOON = {"prefer": "wait=1"}
 

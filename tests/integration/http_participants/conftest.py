@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.http_participants.service import Deployment, Service, deployed
-from tests.integration.server.harness import Harness, run_harness
+from tests.support.harness import Harness, run_harness
+from tests.support.http_participant import Deployment, Service, deployed
 
 
 @pytest.fixture

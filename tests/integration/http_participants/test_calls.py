@@ -29,8 +29,9 @@ from trypact_coordinator.journal.wall_clock import wall_clock_us
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 
-from tests.connections.cell import last_for
-from tests.integration.http_participants.service import (
+from tests.servers.nginx import nginx
+from tests.support.harness import TCC, Harness, branch
+from tests.support.http_participant import (
     SECRET,
     USE,
     Deployment,
@@ -39,11 +40,9 @@ from tests.integration.http_participants.service import (
     deployed,
     response,
     secret_of,
-    until,
 )
-from tests.integration.server.harness import TCC, Harness, branch
-from tests.integration.server.metrics_client import scrape
-from tests.servers.nginx import nginx
+from tests.support.metrics_client import scrape
+from tests.support.waiting import last_for, until
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,10 @@ from structlog.testing import capture_logs
 from trypact.v1 import registry_pb2
 from trypact_coordinator.core.errors import BadSetting
 
-from tests.integration.cli.process import run
-from tests.integration.http_participants.service import (
+from tests.servers.process import start_coordinator
+from tests.support.cli import run
+from tests.support.harness import TCC, Harness, refused
+from tests.support.http_participant import (
     SECRET,
     USE,
     Deployment,
@@ -20,10 +22,8 @@ from tests.integration.http_participants.service import (
     deployed,
     response,
     secret_of,
-    until,
 )
-from tests.integration.server.harness import TCC, Harness, refused
-from tests.servers.process import start_coordinator
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 

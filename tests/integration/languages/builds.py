@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from tests.integration.languages.services import SECRET, Service, build_once, run_tool
-from tests.repo_rules.repository import ROOT
 from tests.servers.programs import require
+from tests.support.language_services import SECRET, Service, build_once, run_tool
+from tests.support.repository import ROOT
 
 GO_LIBRARY, GO_EXAMPLE = ROOT / "sdk" / "go", ROOT / "examples" / "go"
 TS_LIBRARY, TS_EXAMPLE = ROOT / "sdk" / "typescript", ROOT / "examples" / "typescript"

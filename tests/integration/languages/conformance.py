@@ -19,8 +19,8 @@ from trypact.testing.conformance_suite.target import Restart
 from trypact.v1 import participant_pb2, transaction_pb2
 from trypact_coordinator.core.events import Answer, Refused, Unknown
 
-from tests.integration.languages.services import Service, connect, execute
-from tests.servers.process import SECONDS_MAX
+from tests.support.language_services import Service, connect, execute
+from tests.support.waiting import SECONDS_MAX
 
 _TRIGGER = "TRIGGER gate AFTER UPDATE ON trypact_fence FOR EACH ROW"
 _IS_AFTER_HANDLER = "NEW.status <> OLD.status AND NEW.status IN ('TRIED', 'CONFIRMED', 'CANCELLED')"

@@ -8,13 +8,13 @@ import pytest
 
 from tests.integration.languages import wallet
 from tests.integration.languages.conformance import check_conformance
-from tests.integration.languages.services import (
+from tests.servers.process import BIN, free_address, free_port, start_coordinator
+from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
     install_fence,
     run_tool,
 )
-from tests.servers.process import BIN, free_address, free_port, start_coordinator
 
 
 def _jdbc_url(server: str, database_url: str) -> str:

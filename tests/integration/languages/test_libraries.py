@@ -19,13 +19,13 @@ from tests.integration.languages.builds import (
     start_seats,
 )
 from tests.integration.languages.conformance import check_conformance
-from tests.integration.languages.services import (
+from tests.servers.process import BIN, free_address, start_coordinator
+from tests.support.language_services import (
     execute,
     install_fence,
     run_tool,
 )
-from tests.repo_rules.repository import ROOT
-from tests.servers.process import BIN, free_address, start_coordinator
+from tests.support.repository import ROOT
 
 TABLES = (
     "CREATE TABLE effects (xid VARCHAR(128), effect VARCHAR(64))",

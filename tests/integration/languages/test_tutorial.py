@@ -11,11 +11,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.docs.pages import sections
 from tests.integration.languages import builds, wallet
-from tests.repo_rules.repository import ROOT
 from tests.servers.process import BIN, MINIMAL_ENVIRONMENT, free_address, free_port
 from tests.servers.programs import require
+from tests.support.pages import sections
+from tests.support.repository import ROOT
 
 PAGE = sections("docs/tutorial/three-languages.md")
 BLOCKS = [block for heading, blocks in PAGE.items() if heading != "Build" for block in blocks]

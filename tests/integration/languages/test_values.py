@@ -28,15 +28,16 @@ from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 from trypact.payload import decode, encode
 
 from tests.integration.languages import builds, wallet
-from tests.integration.languages.services import (
+from tests.servers.process import BIN, free_address, start_coordinator
+from tests.servers.programs import require
+from tests.support.language_services import (
     SECRET,
     TOOL_SECONDS_MAX,
     Service,
     install_fence,
     run_tool,
 )
-from tests.servers.process import BIN, SECONDS_MAX, free_address, start_coordinator
-from tests.servers.programs import require
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TOOL_SECONDS_MAX)]
 

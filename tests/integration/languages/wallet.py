@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from tests.integration.languages.services import Service, build_once, run_tool
-from tests.repo_rules.repository import ROOT
 from tests.servers.programs import require
+from tests.support.language_services import Service, build_once, run_tool
+from tests.support.repository import ROOT
 
 LIBRARY = ROOT / "sdk" / "java"
 EXAMPLE = ROOT / "examples" / "java"

@@ -19,8 +19,7 @@ from trypact.protocol.limits import CALL_BODY_MS_MAX
 from trypact.testing.virtual_loop import VirtualLoop
 
 from tests.integration.mounted.calls import SECRET, body_of, new_xid, signed
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_fence_cleanup import rows
+from tests.support.world import World, rows
 
 NOTE = {"action": "fees.note", "kind": "message"}
 DAYS_US = 2 * 24 * 3600 * 1_000_000

@@ -8,7 +8,7 @@ from trypact.call import FenceRequest
 from trypact.enums import Kind, Operation
 from trypact.fence import DjangoFence
 
-from tests.conformance.fence.django_stock import add_database
+from tests.support.django_stock import add_database
 
 
 def test_idle_handler_thread_keeps_no_connection_of_the_pool(postgres_url: str) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import trypact
 
-from tests.examples.sessions import EXAMPLES
-from tests.integration.languages.services import Service, run_tool
 from tests.servers.process import BIN, ServerProcess, free_port, start_coordinator
+from tests.support.language_services import Service, run_tool
+from tests.support.sessions import EXAMPLES
 
 COMMAND = (sys.executable, EXAMPLES / "fastapi_participant.py")
 

@@ -21,10 +21,11 @@ from trypact_coordinator.core.transaction import Failure, FenceStatus
 from trypact_coordinator.ports import Endpoint, FencePage, FenceQuery
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 
-from tests.integration.languages.services import run_tool
 from tests.integration.mounted.calls import JSON, NEXT_SECRET, SECRET, body_of, new_xid, signed
-from tests.repo_rules.repository import ROOT
-from tests.servers.process import BIN, SECONDS_MAX, ServerProcess
+from tests.servers.process import BIN, ServerProcess
+from tests.support.language_services import run_tool
+from tests.support.repository import ROOT
+from tests.support.waiting import SECONDS_MAX
 
 SERVERS = ("fastapi", "django-wsgi", "django-asgi")
 HANDLERS = ("sync", "async")

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +24,10 @@ from trypact.outbox import (
     Message,
     Unknown,
 )
-from trypact_shop.demo.cluster import wait_for
 
 from tests.servers.kafka import KafkaServer
 from tests.servers.process import free_address
+from tests.support.waiting import wait_until
 
 TOPIC = "order.paid"
 WAIT_S_MAX = 60
@@ -91,11 +91,6 @@ async def acknowledged(deliveries: AsyncIterator[KafkaDelivery]) -> int:
     return delivery.message.read(int)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Poll a state that has no event, such as the offsets in the broker."""
-    await asyncio.to_thread(wait_for, "the condition", condition, WAIT_S_MAX)
-
-
 async def test_unacknowledged_message_comes_again_and_delays_only_its_partition(
     topic: Topic,
 ) -> None:
@@ -149,7 +144,9 @@ async def test_subscription_logs_and_passes_foreign_records(
     async with topic.deliveries() as deliveries:
         assert await acknowledged(deliveries) == 1
         waiting = asyncio.create_task(take(deliveries))
-        await until(lambda: topic.offsets() == {0: 5})
+        await asyncio.to_thread(
+            wait_until, lambda: topic.offsets() == {0: 5}, seconds_max=WAIT_S_MAX
+        )
         await topic.publish(0, 2)
         assert (await waiting).message.read() == 2
     assert caplog.text.count("is not a message, and is skipped") == 4
@@ -168,9 +165,13 @@ async def test_cancelled_subscription_commits_and_leaves_its_group(topic: Topic)
             await asyncio.Future()
 
     consuming = asyncio.create_task(consume())
-    await until(handled.is_set)
+    await asyncio.to_thread(wait_until, handled.is_set, seconds_max=WAIT_S_MAX)
     consuming.cancel()
-    await until(lambda: (topic.members(), topic.offsets()) == (0, {0: 1}))
+    await asyncio.to_thread(
+        wait_until,
+        lambda: (topic.members(), topic.offsets()) == (0, {0: 1}),
+        seconds_max=WAIT_S_MAX,
+    )
 
 
 @pytest.mark.parametrize(
@@ -191,16 +192,18 @@ async def test_rebalances_keep_unacknowledged_messages(topic: Topic, group: dict
                 await delivery.ack()
 
     first = asyncio.create_task(consume())
-    await until(lambda: {1, 11} <= set(seen))
+    await asyncio.to_thread(wait_until, lambda: {1, 11} <= set(seen), seconds_max=WAIT_S_MAX)
     second = asyncio.create_task(consume())
-    await until(lambda: topic.members() == 2)
+    await asyncio.to_thread(wait_until, lambda: topic.members() == 2, seconds_max=WAIT_S_MAX)
     seen.clear()
-    await until(lambda: {1, 11} <= set(seen))
+    await asyncio.to_thread(wait_until, lambda: {1, 11} <= set(seen), seconds_max=WAIT_S_MAX)
     second.cancel()
-    await until(lambda: topic.members() == 1)
+    await asyncio.to_thread(wait_until, lambda: topic.members() == 1, seconds_max=WAIT_S_MAX)
     assert set(seen) == {1, 11}
     acknowledges = True
-    await until(lambda: topic.offsets() == {0: 2, 1: 2})
+    await asyncio.to_thread(
+        wait_until, lambda: topic.offsets() == {0: 2, 1: 2}, seconds_max=WAIT_S_MAX
+    )
     first.cancel()
     assert set(seen) == {1, 2, 11, 12}
     for partition in ({1, 2}, {11, 12}):
@@ -225,9 +228,11 @@ async def test_each_effect_happens_once_when_a_handler_outlasts_the_poll_interva
     await topic.publish(0, 1, 2, 3)
     short = topic.subscription(**{"max.poll.interval.ms": 3000, "session.timeout.ms": 3000})
     consuming = asyncio.create_task(Consumer(engine, inbox, handle).run(short))
-    await until(lambda: has_begun.is_set() and topic.members() == 0)
+    await asyncio.to_thread(
+        wait_until, lambda: has_begun.is_set() and topic.members() == 0, seconds_max=WAIT_S_MAX
+    )
     may_end.set()
-    await until(lambda: topic.offsets() == {0: 3})
+    await asyncio.to_thread(wait_until, lambda: topic.offsets() == {0: 3}, seconds_max=WAIT_S_MAX)
     consuming.cancel()
 
     with engine.connect() as connection:
@@ -247,7 +252,11 @@ async def test_publisher_and_subscription_find_a_topic_that_is_created_later(
         missing = Failed(f"Kafka has no topic '{topic.prefix}later'; create it")
         for _ in range(2):
             assert await topic.publisher.publish([message]) == [missing]
-        await until(lambda: "Subscribed topic not available" in caplog.text)
+        await asyncio.to_thread(
+            wait_until,
+            lambda: "Subscribed topic not available" in caplog.text,
+            seconds_max=WAIT_S_MAX,
+        )
         topic.server.create_topics(f"{topic.prefix}later")
         async with asyncio.timeout(WAIT_S_MAX):
             while await topic.publisher.publish([message]) != [Delivered()]:
@@ -274,7 +283,11 @@ async def test_publisher_logs_the_cause_of_an_outage(caplog: pytest.LogCaptureFi
     publisher = KafkaPublisher({"bootstrap.servers": free_address()}, timeout=0.1)
     (result,) = await publisher.publish([Message(TOPIC)])
     assert isinstance(result, Unknown)
-    await until(lambda: "Connection refused (logged once a minute)" in caplog.text)
+    await asyncio.to_thread(
+        wait_until,
+        lambda: "Connection refused (logged once a minute)" in caplog.text,
+        seconds_max=WAIT_S_MAX,
+    )
 
 
 async def test_publisher_rejects_a_topic_that_kafka_cannot_name() -> None:

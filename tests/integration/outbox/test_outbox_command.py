@@ -10,7 +10,7 @@ from trypact.outbox import Failed, Message, Outbox, Relay, RelayConfig
 from trypact.outbox.cli import outbox
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE
 
-from tests.conformance.outbox.conftest import RecordingPublisher
+from tests.support.outbox import RecordingPublisher
 
 
 @pytest.fixture

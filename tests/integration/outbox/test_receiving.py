@@ -39,10 +39,10 @@ from trypact.outbox import (
     Unknown,
 )
 
-from tests.conformance.outbox.conftest import RecordingPublisher
 from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import DEPLOYMENTS, RedisDeployment, RedisServer
+from tests.support.outbox import RecordingPublisher
 
 TOPIC = "order.paid"
 _numbers = itertools.count(1)

@@ -25,10 +25,10 @@ from trypact.outbox import (
 from trypact.outbox.brokers import _rocketmq_client
 from trypact.outbox.brokers.rocketmq import rocketmq_topic
 
-from tests.integration.outbox.test_kafka import until
 from tests.servers.process import free_address
 from tests.servers.proxy import Proxy
 from tests.servers.rocketmq import RocketMqServer
+from tests.support.waiting import wait_until
 
 TOPIC = "order.paid"
 WAIT_S_MAX = 60
@@ -94,7 +94,7 @@ async def test_two_consumers_receive_the_messages_of_each_queue_in_order(topic: 
     await topic.publish(0, *range(30))
     await topic.publish(1, *range(30, 60))
     consumers = [asyncio.create_task(consume()) for _ in range(2)]
-    await until(lambda: len(seen) >= 60)
+    await asyncio.to_thread(wait_until, lambda: len(seen) >= 60, seconds_max=WAIT_S_MAX)
     for consumer in consumers:
         consumer.cancel()
     await asyncio.wait(consumers)
@@ -164,7 +164,9 @@ async def test_subscription_waits_until_its_group_is_ordered(
     await topic.publish(0, 1)
     async with topic.deliveries() as deliveries:
         waiting = asyncio.create_task(take(deliveries))
-        await until(lambda: "is missing or not ordered" in caplog.text)
+        await asyncio.to_thread(
+            wait_until, lambda: "is missing or not ordered" in caplog.text, seconds_max=WAIT_S_MAX
+        )
         assert not waiting.done()
         topic.server.create_groups(topic.group)
         assert (await waiting).message.read() == 1
@@ -196,7 +198,11 @@ async def test_publisher_and_subscription_log_an_unreachable_server(
     caplog.clear()
     async with RocketMqConnection(free_address()) as connection:
         waiting = asyncio.create_task(take(aiter(RocketMqSubscription(connection, TOPIC, "mail"))))
-        await until(lambda: "check that its proxy is running" in caplog.text)
+        await asyncio.to_thread(
+            wait_until,
+            lambda: "check that its proxy is running" in caplog.text,
+            seconds_max=WAIT_S_MAX,
+        )
         assert waiting.cancel()
         await asyncio.wait([waiting])
 

@@ -1,6 +1,5 @@
 """A participant accepts only the calls of the coordinator with which it is registered."""
 
-from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -16,7 +15,8 @@ from trypact.v1 import (
 )
 from trypact_coordinator.runtime.participants.registry import Registry
 
-from tests.integration.sdk.conftest import World
+from tests.integration.sdk.direct_calls import call
+from tests.support.world import World
 
 OPERATIONS = ("Try", "Confirm", "Cancel", "Deliver")
 METHODS = (*OPERATIONS, "CallStream", "Inspect")
@@ -35,37 +35,6 @@ def endpoint_of(world: World, participant: str = "bank") -> str:
 
 def keys_of(world: World) -> list[tuple[str, ...]]:
     return [row.call_keys for view in registry_of(world).overview() for row in view.instances]
-
-
-async def call(endpoint: str, method: str, key: str | None) -> None:
-    """Call a method of a participant as a stranger. Raises AioRpcError."""
-    body = participant_pb2.BranchCall(
-        xid="x",
-        branch_id="b",
-        kind=transaction_pb2.BRANCH_KIND_TCC,
-        action="bank.freeze",
-        payload=b'{"amount": 1}',
-        attempt=1,
-    )
-    metadata = () if key is None else ((_call_key.CALL_KEY, key),)
-
-    async def requests() -> AsyncIterator[participant_pb2.CallStreamRequest]:
-        item = participant_pb2.CallStreamRequest.Item(
-            operation=transaction_pb2.OPERATION_CANCEL, call=body
-        )
-        yield participant_pb2.CallStreamRequest(items=[item])
-
-    async with grpc.aio.insecure_channel(endpoint) as channel:
-        stub: Any = participant_pb2_grpc.ParticipantServiceStub(channel)
-        if method == "CallStream":
-            async for _ in stub.CallStream(requests(), metadata=metadata):
-                pass
-        elif method == "Inspect":
-            request = participant_pb2.InspectRequest(participant="bank")
-            await stub.Inspect(request, metadata=metadata)
-        else:
-            request = getattr(participant_pb2, f"{method}Request")(call=body)
-            await getattr(stub, method)(request, metadata=metadata)
 
 
 async def register(world: World, participant: str, endpoint: str) -> str:

@@ -1,7 +1,6 @@
 """The async client against a real coordinator and a real participant."""
 
 import asyncio
-import dataclasses
 
 import pytest
 import trypact
@@ -9,18 +8,8 @@ from trypact import errors, message, notice, saga, tcc
 from trypact.contrib.http import status_of
 from trypact.enums import BranchState, Decision, State
 
-from tests.integration.sdk.conftest import World
 from tests.servers.process import free_address
-
-
-@dataclasses.dataclass(frozen=True)
-class Frozen:
-    frozen: int
-
-
-def freeze(amount: int, **fields: object) -> dict[str, object]:
-    return {"amount": amount, **fields}
-
+from tests.support.world import Frozen, World, freeze
 
 # ---------------------------------------------------------------- one-shot transactions
 

@@ -8,7 +8,7 @@ import pytest
 import trypact
 from trypact import tcc
 
-from tests.integration.sdk.conftest import World
+from tests.support.world import World
 
 RUNS = 30
 

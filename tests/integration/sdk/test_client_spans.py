@@ -13,8 +13,7 @@ from opentelemetry.trace import StatusCode
 from trypact import instrumentation, tcc
 from trypact.contrib.otel import ClientSpans
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import freeze
+from tests.support.world import World, freeze
 
 
 class Spans:

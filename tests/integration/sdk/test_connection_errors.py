@@ -23,8 +23,8 @@ from trypact_coordinator.core.events import TimerFired, Unknown
 from trypact_coordinator.core.transaction import Operation
 from trypact_coordinator.transport.grpc import GrpcTransport
 
-from tests.integration.server.test_transport import a_call, send
-from tests.unit.server.test_explain import STOCK, Scenario
+from tests.support.transport import a_call, send
+from tests.unit.server.scenario import STOCK, Scenario
 
 pytestmark = pytest.mark.long
 # On a busy machine, an attempt to connect may time out before it shows the mistake.

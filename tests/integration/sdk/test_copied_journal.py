@@ -7,8 +7,8 @@ import pytest
 import trypact
 from trypact_coordinator.core.errors import JournalMoved
 
-from tests.integration.cli.process import run
-from tests.integration.sdk.conftest import World
+from tests.support.cli import run
+from tests.support.world import World
 
 
 async def test_transaction_continues_on_copied_journal(tmp_path: Path, postgres_url: str) -> None:

@@ -14,17 +14,11 @@ from trypact.fence import CleanupResult, FenceCleaner, SqlAlchemyFence, cleanup
 from trypact.participant import _fence_cleanup
 from trypact.protocol.limits import PAGE_SIZE_MAX
 
-from tests.integration.cli.process import run
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_async_handlers import Till
+from tests.integration.sdk.till import Till
+from tests.support.cli import run
+from tests.support.world import World, rows
 
 DAYS_US = 2 * 24 * 3600 * 1_000_000
-
-
-def rows(world: World) -> set[tuple[str, str]]:
-    with world.bank.engine.connect() as connection:
-        found = connection.execute(text("SELECT xid, status FROM trypact_fence WHERE xid <> ''"))
-        return {(xid, status) for xid, status in found}
 
 
 async def clean_up(world: World) -> CleanupResult:

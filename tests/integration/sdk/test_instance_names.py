@@ -9,8 +9,8 @@ from trypact.enums import Kind
 from trypact.participant.registration import Registration, registration_request
 from trypact_coordinator.journal.memory import MemoryStore
 
-from tests.integration.server.harness import Harness, run_harness
-from tests.integration.server.scripted_participant import ScriptedParticipant
+from tests.support.harness import Harness, run_harness
+from tests.support.scripted_participant import ScriptedParticipant
 
 pytestmark = pytest.mark.long
 

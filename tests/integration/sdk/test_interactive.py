@@ -8,8 +8,7 @@ import trypact
 from trypact import errors
 from trypact.enums import BranchState, Decision, State
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import Frozen, freeze
+from tests.support.world import Frozen, World, freeze
 
 
 async def test_delayed_message_is_cancelled(world: World, client: trypact.Client) -> None:

@@ -13,8 +13,7 @@ from trypact import errors, message, notice, saga, tcc
 from trypact.enums import BranchState
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import freeze
+from tests.support.world import World, freeze
 
 
 @dataclass

@@ -20,7 +20,7 @@ from trypact.fence import (
 )
 from trypact.testing import Environment
 
-from tests.integration.sdk.conftest import World
+from tests.support.world import World
 
 
 def sql(engine: sa.Engine, *statements: str) -> list[Any]:

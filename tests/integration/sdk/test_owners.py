@@ -18,8 +18,8 @@ from trypact.v1 import admin_pb2, admin_pb2_grpc
 from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.runtime.coordinator import Coordinator
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_joining import amount, calling, handlers, stub
+from tests.integration.sdk.grpc_seller import amount, calling, handlers, stub
+from tests.support.world import World
 
 FREEZE = trypact.tcc("bank.freeze", {"amount": 1})
 TOKENS = {

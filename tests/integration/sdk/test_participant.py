@@ -27,7 +27,7 @@ from trypact.participant.registration import Registration, registration_request
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure
 
-from tests.integration.sdk.conftest import World
+from tests.support.world import World
 
 Call = Callable[..., Awaitable[transaction_pb2.Answer]]
 

@@ -15,7 +15,7 @@ from trypact.enums import Operation
 from trypact.participant.completion import AsyncPendingCompleter, CompletionResult
 from trypact.participant.server import ParticipantServer
 
-from tests.integration.sdk.conftest import Bank, World
+from tests.support.world import Bank, World
 
 # No server listens on this port.
 NOWHERE = "127.0.0.1:1"

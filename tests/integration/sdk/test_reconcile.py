@@ -19,10 +19,11 @@ from trypact.fence import FenceCleaner, SqlAlchemyFence, sqlite_engine
 from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 from trypact.ids import new_xid
 
-from tests.integration.cli.process import Result, run
-from tests.repo_rules.repository import ROOT
 from tests.servers.postgres import PostgresServer
-from tests.servers.process import SECONDS_MAX, free_address, start_coordinator
+from tests.servers.process import free_address, start_coordinator
+from tests.support.cli import Result, run
+from tests.support.repository import ROOT
+from tests.support.waiting import SECONDS_MAX, until
 
 PAGE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text()
 SETTINGS = {
@@ -148,12 +149,6 @@ async def site(tmp_path: Path, processes: None) -> AsyncIterator[Site]:
         await stack.enter_async_context(site.client)
         await stack.enter_async_context(site.serving_banks())
         yield site
-
-
-async def until(condition: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(SECONDS_MAX):
-        while not await condition():
-            pass
 
 
 async def test_runbook_repairs_a_restored_participant(site: Site) -> None:

@@ -19,9 +19,9 @@ from trypact.fence.rules import InspectQuery
 from trypact.outbox import Delivered, Failed, Message, RedisPublisher, RedisSubscription, Unknown
 from trypact.outbox.brokers.redis_streams import stream_of
 
-from tests.conformance.fence.databases import Clock, Decisions
-from tests.connections.cell import last_for
-from tests.servers.redis import DEPLOYMENTS, WAIT_S_MAX, RedisCluster, RedisSentinel, wait_until
+from tests.servers.redis import DEPLOYMENTS, WAIT_S_MAX, RedisCluster, RedisSentinel, wait_for_redis
+from tests.support.databases import Clock, Decisions
+from tests.support.waiting import last_for
 
 # Hash tags, topics and branch ids with a slot on the first, second and third node of a cluster.
 TAGS = ("b", "c", "a")
@@ -189,7 +189,7 @@ async def test_redis_failover_loses_no_success_with_replicas(
                     answers.append(call(unreplicated, operation, "lost", nothing))
                 return answers
 
-            wait_until(attempt)
+            wait_for_redis(attempt)
             return answers[0]
 
         async with load.running():
@@ -311,7 +311,7 @@ def test_redis_cluster_inspection_misses_no_row_and_no_deletion(
 
     clock.us += 120_000_000
     closed = Decisions({"x": DecisionStatus(Decision.CANCEL, settled=True, closed=True)})
-    wait_until(lambda: FenceCleaner(closed, fence, older_than=60).run().removed == 3)
+    wait_for_redis(lambda: FenceCleaner(closed, fence, older_than=60).run().removed == 3)
     # The node of the first slot is restored from a backup before the cleanup.
     (first_marker,) = [k for k in client.scan_iter("inspected:*") if client.keyslot(k) == 0]
     client.delete(first_marker)

@@ -14,9 +14,9 @@ from google.protobuf.struct_pb2 import Struct
 from trypact import errors
 from trypact.contrib.http import status_of
 
-from tests.integration.sdk import test_joining as over_grpc
-from tests.integration.sdk import test_joining_over_http as over_http
-from tests.integration.sdk.conftest import World
+from tests.integration.sdk import grpc_seller as over_grpc
+from tests.integration.sdk import http_seller as over_http
+from tests.support.world import World
 
 XID = "17"
 # An amount to freeze, a message's text, the payload of a Try, or an exception to raise.

@@ -6,7 +6,7 @@ import pytest
 import trypact
 from trypact import tcc
 
-from tests.integration.sdk.conftest import World
+from tests.support.world import World
 
 
 async def test_xid_is_not_executed_again_after_retention(world: World) -> None:

@@ -12,10 +12,9 @@ from trypact.enums import Kind
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol import channels
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import freeze
 from tests.servers.process import free_address
 from tests.servers.proxy import Proxy
+from tests.support.world import World, freeze
 
 
 class MovingCoordinator(World):

@@ -9,8 +9,7 @@ import trypact
 from trypact import tcc
 from trypact.participant.server import ParticipantServer
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import freeze
+from tests.support.world import World, freeze
 
 # Longer than the test's timeout, so that waiting for the whole grace period fails the test.
 GRACE_S = 60.0

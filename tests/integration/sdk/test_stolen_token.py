@@ -22,10 +22,10 @@ from trypact_coordinator.ports import Credential, Instance
 from trypact_coordinator.server import wire
 from trypact_coordinator.settings import Settings
 
-from tests.integration.sdk.test_call_key import call
-from tests.integration.server.harness import SETTINGS, Harness, branch, registration, run_harness
-from tests.integration.server.scripted_participant import hangs
+from tests.integration.sdk.direct_calls import call
 from tests.servers.process import free_address
+from tests.support.harness import SETTINGS, Harness, branch, registration, run_harness
+from tests.support.scripted_participant import hangs
 
 pytestmark = pytest.mark.long
 

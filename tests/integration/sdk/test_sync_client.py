@@ -11,9 +11,8 @@ import trypact
 from trypact import errors, tcc
 from trypact.enums import Decision
 
-from tests.integration.sdk.conftest import World
-from tests.integration.sdk.test_client import Frozen, freeze
 from tests.servers.process import free_address
+from tests.support.world import Frozen, World, freeze
 
 
 async def run_in_thread(world: World, work: Callable[[trypact.SyncClient], Any]) -> Any:

@@ -23,8 +23,9 @@ from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.core.errors import BadSetting
 from trypact_coordinator.settings import Settings
 
-from tests.integration.sdk.conftest import Bank
-from tests.servers.process import SECONDS_MAX, free_address, free_port
+from tests.servers.process import free_address, free_port
+from tests.support.waiting import SECONDS_MAX
+from tests.support.world import Bank
 
 HOSTS = ("localhost", "127.0.0.1")
 

@@ -9,7 +9,7 @@ from trypact.errors import InvalidRequest, NotAllowed, Unauthenticated
 from trypact.protocol import metadata
 from trypact.protocol.channels import Channel
 
-from tests.integration.sdk.conftest import World
+from tests.support.world import World
 
 FREEZE = trypact.tcc("bank.freeze", {"amount": 1})
 

@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 from trypact import Call, message
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
-from tests.integration.sdk.conftest import World
+from tests.support.world import World
 
 
 class Subscriber:

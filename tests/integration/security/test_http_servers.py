@@ -19,10 +19,10 @@ from trypact_coordinator.settings import Settings
 from trypact_shop.runtime.endpoints import HOSTS_VARIABLE
 from trypact_shop.runtime.http_server import bind, serve_http
 
-from tests.integration.console.conftest import execute_until_stuck
-from tests.integration.security.hostile_requests import ALL, HOSTILE, find_faults, paths_of
-from tests.integration.server.harness import run_harness
-from tests.unit.shop.payment_sandbox import PaymentSandbox
+from tests.support.console import execute_until_stuck
+from tests.support.harness import run_harness
+from tests.support.hostile_requests import ALL, HOSTILE, find_faults, paths_of
+from tests.support.shop.payment_sandbox import PaymentSandbox
 
 OWN = ("127.0.0.1", "10.1.2.3:7080", "[::1]:80", "localhost:1", "LOCALHOST.", "own.example:443")
 INTERNAL = ("coordinator:7080", "trypact.shop.svc", "trypact-0.trypact.shop.svc.cluster.local")

@@ -30,8 +30,8 @@ from trypact_shop.runtime.endpoints import without_secret
 from trypact_shop.runtime.providers import SentMessage, open_provider
 from trypact_shop.runtime.redis_storage import RedisStorage
 
-from tests.integration.cli.process import run
 from tests.servers.webhook import webhook_receiver
+from tests.support.cli import run
 
 # Each password starts and ends with these texts, because a driver may quote either part.
 HEAD, TAIL = "hunter", "geheim"

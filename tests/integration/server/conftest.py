@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest_asyncio
 
-from tests.integration.server.harness import Harness, run_harness
+from tests.support.harness import Harness, run_harness
 
 
 @pytest_asyncio.fixture

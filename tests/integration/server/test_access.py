@@ -18,36 +18,21 @@ from trypact_coordinator.server import interceptor
 from trypact_coordinator.server.access import AccessControl
 from trypact_coordinator.settings import Settings
 
-from tests.integration.server.harness import (
+from tests.integration.server.tokens import call_socket, create_token, metadata
+from tests.support.harness import (
     TCC,
     Harness,
     branch,
     refused,
     run_harness,
 )
-from tests.integration.server.scripted_participant import ok, pends
+from tests.support.scripted_participant import ok, pends
 
 
 @pytest.fixture
 async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
     async with run_harness(admin_socket=str(tmp_path / "private" / "admin.sock")) as started:
         yield started
-
-
-def metadata(token: str) -> tuple[tuple[str, str], ...]:
-    return (("authorization", f"Bearer {token}"),) if token else ()
-
-
-async def create_token(harness: Harness, name: str, *scopes: str, **fields: Any) -> str:
-    """Create a token through the Unix socket, and return it."""
-    request = access_pb2.CreateTokenRequest(name=name, scopes=scopes, **fields)
-    return str((await call_socket(harness, "CreateToken", request)).secret)
-
-
-async def call_socket(harness: Harness, method: str, request: Any) -> Any:
-    async with grpc.aio.insecure_channel(f"unix:{harness.admin_socket}") as channel:
-        stub = access_pb2_grpc.AccessServiceStub(channel)
-        return await getattr(stub, method)(request)
 
 
 async def test_unknown_method_is_rejected_with_any_token(harness: Harness) -> None:

@@ -23,8 +23,8 @@ from trypact_coordinator.server.access import SCOPES
 from trypact_coordinator.server.grpc_server import SERVICES
 from trypact_coordinator.server.http_api.front import _ROUTES, _route_of
 
-from tests.integration.http_api.harness import problem, serve_http
-from tests.integration.server.harness import MESSAGE, TCC, Error, Harness, branch, run_harness
+from tests.support.harness import MESSAGE, TCC, Error, Harness, branch, run_harness
+from tests.support.http_api import problem, serve_http
 
 METHODS = {
     method.name: method

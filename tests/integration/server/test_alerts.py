@@ -12,10 +12,10 @@ from trypact_coordinator.server.monitoring import alerts as module
 from trypact_coordinator.server.monitoring.alerts import Alerts
 from trypact_coordinator.server.monitoring.webhook import Webhook
 
-from tests.integration.console.conftest import execute_until_stuck
-from tests.integration.server.harness import Harness, branch, run_harness
-from tests.integration.server.scripted_participant import refuses
 from tests.servers.webhook import WebhookReceiver, webhook_receiver
+from tests.support.console import execute_until_stuck
+from tests.support.harness import Harness, branch, run_harness
+from tests.support.scripted_participant import refuses
 
 DECIDED = initiator_pb2.WAIT_UNTIL_DECIDED
 MINUTE, HOUR = 60_000_000, 3_600_000_000

@@ -13,15 +13,15 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.runtime.access import audit_log as audit_log
 
-from tests.integration.server.harness import (
+from tests.integration.server.tokens import call_socket, create_token, metadata
+from tests.support.harness import (
     TCC,
     Harness,
     branch,
     refused,
     run_harness,
 )
-from tests.integration.server.scripted_participant import pends
-from tests.integration.server.test_access import call_socket, create_token, metadata
+from tests.support.scripted_participant import pends
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from trypact.v1 import admin_pb2, initiator_pb2
 from trypact.v1.transaction_pb2 import Answer
 from trypact_coordinator.core.transaction import Failure
 
-from tests.integration.server.harness import MESSAGE, NOTICE, Harness, branch
-from tests.integration.server.scripted_participant import (
+from tests.support.harness import MESSAGE, NOTICE, Harness, branch
+from tests.support.scripted_participant import (
     Script,
     ScriptedParticipant,
     aborts,

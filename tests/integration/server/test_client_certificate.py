@@ -18,7 +18,7 @@ from trypact_coordinator.cli.certificates import write_certificates
 from trypact_coordinator.server.access import FORWARDED, certificate_token
 from trypact_coordinator.settings import Settings
 
-from tests.integration.server.harness import TCC, refused
+from tests.support.harness import TCC, refused
 
 ADA = "trypact://operator/ada"
 

@@ -15,8 +15,8 @@ from trypact_coordinator.core.scopes import UNRESTRICTED
 from trypact_coordinator.server import execute_stream
 from trypact_coordinator.server.execute_stream import ExecuteStream
 
-from tests.integration.server.harness import Harness, branch
-from tests.integration.server.scripted_participant import hangs, ok, pends, refuses
+from tests.support.harness import Harness, branch
+from tests.support.scripted_participant import hangs, ok, pends, refuses
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
 TRYING, CONFIRMED, CANCELLED = 1, 4, 5

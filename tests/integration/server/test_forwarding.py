@@ -12,8 +12,8 @@ from trypact.v1 import admin_pb2, admin_pb2_grpc, initiator_pb2
 from trypact_coordinator.audit import AuditQuery
 from trypact_coordinator.journal.memory import MemoryStore
 
-from tests.integration.server.harness import Harness, branch, refused, run_harness
-from tests.integration.server.scripted_participant import hangs, ok
+from tests.support.harness import Harness, branch, refused, run_harness
+from tests.support.scripted_participant import hangs, ok
 
 CONFIRMED = 4
 LAST = ((1 << 63) - 1, 0, 0)

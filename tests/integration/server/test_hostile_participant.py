@@ -21,8 +21,9 @@ from trypact_coordinator.core.sentences import CONCEALED
 from trypact_coordinator.core.transaction import AnswerKind, Failure
 from trypact_coordinator.ports import Instance
 
-from tests.integration.server.harness import TCC, Harness, branch, refused, run_harness
-from tests.integration.server.scripted_participant import (
+from tests.servers.process import free_address
+from tests.support.harness import TCC, Harness, branch, refused, run_harness
+from tests.support.scripted_participant import (
     ScriptedParticipant,
     aborts,
     errs,
@@ -30,7 +31,7 @@ from tests.integration.server.scripted_participant import (
     retries,
     says,
 )
-from tests.servers.process import SECONDS_MAX, free_address
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.long
 

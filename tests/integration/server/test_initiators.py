@@ -9,7 +9,7 @@ from trypact.protocol import limits
 from trypact.v1 import initiator_pb2
 from trypact.v1.transaction_pb2 import Answer, Decision, Operation
 
-from tests.integration.server.harness import (
+from tests.support.harness import (
     ALL_KINDS,
     MESSAGE,
     NOTICE,
@@ -21,7 +21,7 @@ from tests.integration.server.harness import (
     refused,
     run_harness,
 )
-from tests.integration.server.scripted_participant import hangs, ok, pends, refuses
+from tests.support.scripted_participant import hangs, ok, pends, refuses
 
 TRYING, CANCELLING, CONFIRMED, CANCELLED = 1, 3, 4, 5
 

@@ -25,15 +25,15 @@ from trypact_coordinator.server.monitoring.metric_definitions import MetricType
 from trypact_coordinator.server.monitoring.metrics import METRICS, Metrics
 from trypact_coordinator.transport.grpc import GrpcTransport
 
-from tests.integration.server.harness import MESSAGE, TCC, Harness, branch
-from tests.integration.server.metrics_client import Scrape, get, scrape, scrape_until
-from tests.integration.server.scripted_participant import (
+from tests.servers.process import ServerProcess, start_coordinator
+from tests.support.harness import MESSAGE, TCC, Harness, branch
+from tests.support.metrics_client import Scrape, get, scrape, scrape_until
+from tests.support.scripted_participant import (
     ScriptedParticipant,
     fails,
     pends,
     refuses,
 )
-from tests.servers.process import ServerProcess, start_coordinator
 
 DECIDED = 2
 FAST_SETTINGS = (

@@ -7,8 +7,8 @@ import pytest
 from trypact.v1 import admin_pb2, initiator_pb2, registry_pb2
 from trypact_coordinator.runtime.transactions.group_commit import STALL_SECONDS
 
-from tests.integration.server.harness import TCC, Harness, branch, hold_journal, refused
-from tests.integration.server.scripted_participant import ScriptedParticipant, hangs, refuses
+from tests.support.harness import TCC, Harness, branch, hold_journal, refused
+from tests.support.scripted_participant import ScriptedParticipant, hangs, refuses
 
 CONFIRMED, CANCELLED = 4, 5
 

@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import tracemalloc
-from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -17,14 +16,15 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.server import execute_stream
 from trypact_coordinator.server.admin import service as admin_service
 
-from tests.integration.server.harness import (
+from tests.support.harness import (
     SHORT_CALL_TIMEOUT_MS,
     Harness,
     branch,
     hold_journal,
     refused,
 )
-from tests.integration.server.scripted_participant import hangs, ok
+from tests.support.scripted_participant import hangs, ok
+from tests.support.waiting import until
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
 CONFIRMED, CANCELLED = 4, 5
@@ -55,11 +55,6 @@ def item(id_: int, xid: str, branch_id: str = "b", **fields: Any) -> Item:
     return Item(id=id_, execute=request)
 
 
-async def turns_until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - there is no event to wait for
-        await asyncio.sleep(0)
-
-
 async def send(stream: Any, *items: Item) -> None:
     await stream.write(initiator_pb2.ExecuteStreamRequest(items=items))
 
@@ -84,7 +79,7 @@ async def test_overloaded_stream_rejects_only_unknown_xids(harness: Harness) -> 
     stream = harness.transactions.ExecuteStream()
     await call(stream, item(1, "settled"))
     await send(stream, item(2, "active", "slow"))
-    await turns_until(lambda: "active" in harness.coordinator._driver)
+    await until(lambda: "active" in harness.coordinator._driver, period_s=0)
     overload(harness)
 
     await send(
@@ -236,7 +231,7 @@ async def test_rejected_requests_are_released_without_garbage_collection(
             await reject(f"x{number}")
         # The client has the error a few turns before the last request's handler ends.
         async with asyncio.timeout(10):
-            await turns_until(lambda: tracemalloc.get_traced_memory()[0] < 250_000)
+            await until(lambda: tracemalloc.get_traced_memory()[0] < 250_000, period_s=0)
     finally:
         tracemalloc.stop()
         gc.enable()
@@ -254,7 +249,7 @@ async def test_scarce_memory_rejects_only_calls_to_unavailable_participants(
         )
         await harness.transactions.Execute(request)
     queue_status = harness.coordinator.operators.queue_status
-    await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
+    await until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED, period_s=0)
     overload(harness, active_transactions=10_000)
 
     with refused("RESOURCE_EXHAUSTED", "OVERLOADED") as error:

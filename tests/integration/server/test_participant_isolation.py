@@ -1,7 +1,6 @@
 """Failures of one participant or action do not affect the others."""
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
@@ -10,23 +9,18 @@ from trypact_coordinator.core.transaction import AnswerKind, Failure
 from trypact_coordinator.runtime.dispatch.circuit_breaker import CircuitState
 from trypact_coordinator.runtime.settings import RuntimeSettings
 
-from tests.integration.server.harness import (
+from tests.support.harness import (
     POLICY,
     SHORT_CALL_TIMEOUT_MS,
     Harness,
     branch,
     run_harness,
 )
-from tests.integration.server.scripted_participant import ScriptedParticipant, errs, hangs, says
+from tests.support.scripted_participant import ScriptedParticipant, errs, hangs, says
+from tests.support.waiting import until
 
 CONFIRMED, CANCELLED = 4, 5
 SETTINGS = RuntimeSettings()
-
-
-async def turns_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0)
 
 
 def request_to_hanging(number: int, timeout_ms: int) -> initiator_pb2.ExecuteRequest:
@@ -48,11 +42,12 @@ async def test_hanging_participant_does_not_delay_others() -> None:
             for number in range(concurrency + 50)
         ]
         queue_status = harness.coordinator.operators.queue_status
-        await turns_until(
+        await until(
             lambda: (
                 queue_status("coupon").in_flight == concurrency
                 and queue_status("coupon").queued > 0
-            )
+            ),
+            period_s=0,
         )
 
         for number in range(20):
@@ -72,7 +67,7 @@ async def test_hanging_participant_opens_its_circuit(harness: Harness) -> None:
             for number in range(SETTINGS.breaker_failures)
         ]
         queue_status = harness.coordinator.operators.queue_status
-        await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
+        await until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED, period_s=0)
         outcomes = [(await one).outcome for one in waiting]
         assert {outcome.reason.partition(";")[0] for outcome in outcomes} == {"the deadline passed"}
 
@@ -110,4 +105,4 @@ async def test_circuit_breaker_opens_when_no_reply_can_be_decoded(
             )
 
         queue_status = harness.coordinator.operators.queue_status
-        await turns_until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED)
+        await until(lambda: queue_status("coupon").breaker is not CircuitState.CLOSED, period_s=0)

@@ -23,13 +23,14 @@ from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server.access import FORWARDED
 from trypact_coordinator.settings import load_settings
 
-from tests.integration.cli.process import run
-from tests.integration.console.conftest import overview_of
-from tests.integration.server.harness import SETTINGS, Error, Harness, branch, refused, run_harness
-from tests.integration.server.scripted_participant import ScriptedParticipant
 from tests.servers.postgres import PostgresServer
-from tests.servers.process import BIN, SECONDS_MAX, ServerProcess, free_address
+from tests.servers.process import BIN, ServerProcess, free_address
 from tests.servers.proxy import Proxy
+from tests.support.cli import run
+from tests.support.console import overview_of
+from tests.support.harness import SETTINGS, Error, Harness, branch, refused, run_harness
+from tests.support.scripted_participant import ScriptedParticipant
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.long
 

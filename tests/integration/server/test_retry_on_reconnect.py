@@ -9,8 +9,8 @@ from trypact_coordinator.core.transaction import State
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
-from tests.integration.server.harness import POLICY, Harness, branch, run_harness
-from tests.integration.server.scripted_participant import ScriptedParticipant, aborts, ok
+from tests.support.harness import POLICY, Harness, branch, run_harness
+from tests.support.scripted_participant import ScriptedParticipant, aborts, ok
 
 UNAVAILABLE = aborts(grpc.StatusCode.UNAVAILABLE, "the network is down")
 

@@ -21,7 +21,7 @@ from trypact_coordinator.server.grpc_server import RECEIVE_WINDOW_BYTES, SERVICE
 from trypact_coordinator.server.listen_address import split_address
 from trypact_coordinator.transport.grpc import GrpcTransport
 
-from tests.integration.server.harness import (
+from tests.support.harness import (
     MESSAGE,
     POLICY,
     Error,
@@ -30,7 +30,7 @@ from tests.integration.server.harness import (
     refused,
     run_harness,
 )
-from tests.integration.server.scripted_participant import ScriptedParticipant, hangs
+from tests.support.scripted_participant import ScriptedParticipant, hangs
 
 SERVING, NOT_SERVING = 1, 2
 # HTTP/2 setting (RFC 9113, 6.5.2): the receive window of a new stream.

@@ -13,7 +13,7 @@ from trypact_coordinator.core.errors import JournalUnavailable
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.server import interceptor
 
-from tests.integration.server.harness import SETTINGS, Harness, branch, refused, run_harness
+from tests.support.harness import SETTINGS, Harness, branch, refused, run_harness
 
 CONFIRMED = 4
 

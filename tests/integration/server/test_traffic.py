@@ -18,11 +18,11 @@ from trypact_coordinator.runtime.stats import ANONYMOUS, OTHER, SERIES_OK
 from trypact_coordinator.server.monitoring.traffic_history import INTERVALS_MS
 from trypact_coordinator.settings import Settings
 
-from tests.integration.http_api.harness import ORDER, serve_http
-from tests.integration.server.harness import Harness, branch, refused, run_harness
-from tests.integration.server.scripted_participant import ScriptedParticipant, refuses
 from tests.servers.postgres import PostgresServer
 from tests.servers.process import free_address
+from tests.support.harness import Harness, branch, refused, run_harness
+from tests.support.http_api import ORDER, serve_http
+from tests.support.scripted_participant import ScriptedParticipant, refuses
 
 _SKIP_LOCKED = "FOR UPDATE SKIP LOCKED"
 

@@ -13,12 +13,13 @@ from trypact.protocol import limits
 from trypact.v1.transaction_pb2 import Answer as WireAnswer
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Failure, Kind, Operation
+from trypact_coordinator.core.transaction import Decision, Failure, Operation
 from trypact_coordinator.ports import Endpoint, LateAnswer
 from trypact_coordinator.transport import call_stream, wire
 from trypact_coordinator.transport.grpc import GrpcTransport
 
-from tests.integration.server.scripted_participant import (
+from tests.servers.proxy import Proxy
+from tests.support.scripted_participant import (
     ScriptedParticipant,
     aborts,
     errs,
@@ -29,7 +30,7 @@ from tests.integration.server.scripted_participant import (
     retries,
     says,
 )
-from tests.servers.proxy import Proxy
+from tests.support.transport import METADATA, a_call, send
 
 
 @pytest_asyncio.fixture(params=["call_stream", "unary"])
@@ -43,38 +44,6 @@ async def transport() -> AsyncIterator[GrpcTransport]:
     transport = GrpcTransport()
     yield transport
     await transport.close()
-
-
-METADATA = (("locale", "de"), ("tenant", "acme"))
-
-
-def a_call(
-    operation: Operation = Operation.TRY,
-    timeout_ms: int = 5_000,
-    attempt: int = 3,
-) -> Call:
-    spec = BranchSpec(id="b", kind=Kind.TCC, action="inventory.reserve", payload=b"\x00\xff")
-    decision = Decision.UNDECIDED if operation is Operation.TRY else Decision.CANCEL
-    return Call("x", spec, operation, attempt, decision, timeout_ms, 12_345, "00-trace", METADATA)
-
-
-async def send(transport: GrpcTransport, endpoint: str, call: Call) -> Answer:
-    """Send a call and return its answer; checks that the callback runs later, and once."""
-    loop = asyncio.get_running_loop()
-    answers: list[Answer] = []
-    first = loop.create_future()
-
-    def done(_call: Call, answer: Answer) -> None:
-        answers.append(answer)
-        if not first.done():
-            first.set_result(answer)
-
-    transport.send(call, Endpoint(endpoint), done)
-    assert not answers
-    answer: Answer = await first
-    await asyncio.sleep(0)
-    assert len(answers) == 1
-    return answer
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 import functools
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 
 import pytest
 from trypact_shop.demo.cluster import ShopCluster
@@ -13,17 +12,20 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.endpoints import CONSOLE_VARIABLE, QUERY_INTERVAL_VARIABLE
 from trypact_shop.v1 import member_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer, add_users
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
 from tests.integration.shop.storefront_user import (
     PASSWORD,
     StorefrontUser,
     register_platform,
     register_seller,
 )
-from tests.servers.mysql import Server
-from tests.servers.postgres import PostgresServer
+from tests.support.shop.buyer import TIMEOUT, USER_IDS, Buyer, add_users
+from tests.support.shop.deployments import (
+    CLUSTERS,
+    create_database,
+    restarted,
+)
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 
 @pytest.fixture(scope="session")
@@ -56,25 +58,6 @@ def harness_of(
         return harnesses[key]
 
     return opens
-
-
-def create_database(request: pytest.FixtureRequest, server: str) -> str:
-    """Create an empty database on PostgreSQL, MariaDB or MySQL, and return its URL."""
-    if server == "postgresql":
-        postgres: PostgresServer = request.getfixturevalue("postgres_server")
-        return postgres.create_database()
-    mysql: Server = request.getfixturevalue(f"{server}_server")
-    return mysql.create_database().replace("mysql://", f"{server}://")
-
-
-_ON_SERVERS = [pytest.mark.postgres, pytest.mark.mariadb]
-CLUSTERS = ("sqlite", pytest.param("servers", marks=[*_ON_SERVERS, pytest.mark.redis]), "mysql")
-# Runs a test with each service on each database.
-on_all_databases = pytest.mark.parametrize(
-    "cluster",
-    [*CLUSTERS, pytest.param("swapped", marks=[*_ON_SERVERS, pytest.mark.soak])],
-    indirect=True,
-)
 
 
 @pytest.fixture(scope="session", params=CLUSTERS)
@@ -114,19 +97,6 @@ def cluster(
         made.member.Register(request, timeout=TIMEOUT)
         yield made
         made.close()
-
-
-@contextmanager
-def restarted(cluster: ShopCluster, name: str, settings: dict[str, str]) -> Iterator[None]:
-    """Run a participant with other settings."""
-    child = cluster.participants[name]
-    child.stop()
-    child.start(cluster.environment() | settings)
-    try:
-        yield
-    finally:
-        child.stop()
-        child.start(cluster.environment())
 
 
 @pytest.fixture

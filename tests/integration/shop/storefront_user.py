@@ -8,7 +8,7 @@ import httpx
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.v1 import balance_pb2, member_pb2
 
-from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
+from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
 
 PASSWORD = "long enough"
 _names = itertools.count(1)

@@ -7,9 +7,9 @@ from trypact_shop.contracts.errors import SignInFailed
 from trypact_shop.member import accounts
 from trypact_shop.runtime.callers import Role
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 PASSWORD = "long enough"
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from trypact import RetryLater
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 _RESERVE = {"order_id": 7, "lines": [{"sku_id": 1, "quantity": 5}, {"sku_id": 2, "quantity": 1}]}
 _FREEZE = {"order_id": 7, "user_id": 1, "amount": 30}

@@ -9,11 +9,11 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.member import accounts, addresses
 from trypact_shop.v1 import checkout_pb2, member_pb2, order_pb2
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser
+from tests.support.shop import harnesses
+from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 ADA = {"name": "Ada Chen", "mobile": "138", "address": "Harbour Road 12"}
 OFFICE = ADA | {"address": "Kiln Street 3"}

@@ -8,9 +8,9 @@ from sqlalchemy.exc import DataError, IntegrityError
 from trypact_shop.order.tables import blocked_buyer
 from trypact_shop.runtime.bulk_insert import insert_all
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 

@@ -6,8 +6,8 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.runtime.endpoints import PAY_WITHIN_VARIABLE
 from trypact_shop.v1 import balance_pb2, order_pb2, payment_pb2, warehouse_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer
-from tests.integration.shop.conftest import restarted
+from tests.support.shop.buyer import TIMEOUT, Buyer, Payer
+from tests.support.shop.deployments import restarted
 
 PAID = order_pb2.ORDER_STATUS_PAID
 CANCELLED = order_pb2.ORDER_STATUS_CANCELLED

@@ -14,9 +14,9 @@ from trypact_shop.order import businesses, queries
 from trypact_shop.runtime.database import in_thread
 from trypact_shop.v1 import balance_pb2, inventory_pb2
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 

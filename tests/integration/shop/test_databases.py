@@ -14,10 +14,10 @@ from trypact_shop.order.tables import order_submission
 from trypact_shop.runtime.bulk_insert import insert_all
 from trypact_shop.runtime.database import open_database, reading
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
-from tests.shop_sim.portability import check_portability
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
+from tests.support.shop.portability import check_portability
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 

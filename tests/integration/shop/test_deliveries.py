@@ -7,8 +7,8 @@ from trypact_shop import seed
 from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.v1 import inventory_pb2
 
-from tests.integration.shop.buyer import TIMEOUT
 from tests.integration.shop.storefront_user import StorefrontUser
+from tests.support.shop.buyer import TIMEOUT
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 

@@ -10,9 +10,9 @@ from trypact_shop.dispatch.jobs import find, save
 from trypact_shop.dispatch.splitting import Destination
 from trypact_shop.runtime.database import reading
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 PARCELS = {

@@ -34,15 +34,15 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 from trypact_shop.runtime.redis_storage import RedisStorage
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import TIMEOUT, Buyer
-from tests.integration.shop.conftest import restarted
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
 from tests.integration.shop.storefront_user import StorefrontUser
 from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisServer
+from tests.support.shop import harnesses
+from tests.support.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.deployments import restarted
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 TIMEOUT_S = 60

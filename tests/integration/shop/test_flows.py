@@ -9,9 +9,9 @@ from trypact.testing import Environment
 from trypact_shop.contracts.order import ShipRequest
 from trypact_shop.flows.ship import Ship
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 
 @pytest.fixture

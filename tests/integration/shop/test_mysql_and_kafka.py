@@ -17,11 +17,11 @@ from trypact_shop.runtime.brokers import group_of
 from trypact_shop.runtime.endpoints import EVENTS_VARIABLE
 from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.checkout import preview, set_item, submit
 from tests.integration.shop.storefront_user import PASSWORD
-from tests.integration.shop.test_checkout import preview, set_item, submit
 from tests.servers.kafka import KafkaServer
 from tests.servers.mysql import MySqlServer
+from tests.support.shop.buyer import TIMEOUT, Buyer
 
 WAIT_S_MAX = 60
 

@@ -10,9 +10,9 @@ from trypact import Kind
 from trypact.call import Ok, Refused
 from trypact.fence.protocols import RUN_INDIVIDUALLY
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 Requests = dict[str, Any]

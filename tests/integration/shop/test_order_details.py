@@ -11,11 +11,11 @@ from trypact_shop.order import queries, seller_notes, tables
 from trypact_shop.runtime.callers import Caller, Role
 from trypact_shop.v1 import checkout_pb2, order_pb2
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import TIMEOUT, Buyer
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
-from tests.integration.shop.test_checkout import preview, set_item
+from tests.integration.shop.checkout import preview, set_item
+from tests.support.shop import harnesses
+from tests.support.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 SHOP_ORDER = 1007
 SELLER = Caller(Role.SELLER, frozenset({11}))

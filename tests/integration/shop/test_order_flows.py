@@ -23,9 +23,9 @@ from trypact_shop.v1 import (
     order_pb2,
 )
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import FixedPrices, Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import FixedPrices, Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 BUYER = 1
 PARTICIPANTS = (

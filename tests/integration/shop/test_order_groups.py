@@ -32,10 +32,10 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import inventory_pb2, inventory_pb2_grpc
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
-from tests.unit.shop.keys import credentials
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.keys import credentials
+from tests.support.shop.participant_harness import ParticipantHarness
 
 DAY = date(2026, 12, 18)
 PRICED = PricedOrder([Item(11, 1, "tea", 1, 900, 800)], [])

@@ -16,10 +16,10 @@ from trypact_shop.runtime.endpoints import (
 )
 from trypact_shop.v1 import inventory_pb2, order_pb2, payment_pb2, warehouse_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer
-from tests.integration.shop.conftest import on_all_databases, restarted
-from tests.integration.shop.test_checkout import preview, set_item, submit
+from tests.integration.shop.checkout import preview, set_item, submit
 from tests.servers.redis import RedisServer
+from tests.support.shop.buyer import TIMEOUT, Buyer, Payer
+from tests.support.shop.deployments import on_all_databases, restarted
 
 pytestmark = on_all_databases
 

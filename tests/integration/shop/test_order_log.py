@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 
 from trypact_shop.order.jobs import delete_logs
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 
 def test_order_log_keeps_only_new_rows(harness_of: Callable[[Fixture], ParticipantHarness]) -> None:

@@ -21,11 +21,11 @@ from trypact_shop.order.order_numbers import (
 )
 from trypact_shop.order.tables import order_number
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import TIMEOUT
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
 from tests.servers.redis import RedisServer
+from tests.support.shop import harnesses
+from tests.support.shop.buyer import TIMEOUT
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 # Takes argv[3] numbers with 16 threads.
 _PROCESS = """

@@ -34,9 +34,9 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.interceptor import intercepted
 from trypact_shop.v1 import order_pb2, order_pb2_grpc
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
-from tests.integration.shop.harnesses import FixedPrices
-from tests.unit.shop.keys import credentials
+from tests.support.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.harnesses import FixedPrices
+from tests.support.shop.keys import credentials
 
 # No process listens there.
 NOWHERE = "127.0.0.1:1"

@@ -19,11 +19,11 @@ from trypact_shop.payment.tables import Status
 from trypact_shop.seed import BOOKING, DOWNLOAD, MEMBERSHIP, PHONE_CREDIT, VOUCHER
 from trypact_shop.v1 import order_pb2
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
-from tests.integration.shop.test_payment_flows import PARTICIPANTS
-from tests.integration.shop.test_refunds import RefundShop
+from tests.integration.shop.payment_flows import PARTICIPANTS
+from tests.integration.shop.refunds import RefundShop
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 CREATED, CANCELLED = order_pb2.ORDER_STATUS_CREATED, order_pb2.ORDER_STATUS_CANCELLED
 RECEIVED, CLOSED = order_pb2.ORDER_STATUS_RECEIVED, order_pb2.ORDER_STATUS_CLOSED

@@ -9,7 +9,7 @@ import pytest
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import balance_pb2, coupon_pb2, inventory_pb2, order_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.buyer import TIMEOUT, Buyer
 
 ONE_SHOT = order_pb2.SUBMIT_FORM_ONE_SHOT
 INTERACTIVE = order_pb2.SUBMIT_FORM_INTERACTIVE

@@ -13,8 +13,8 @@ from trypact_shop.gateway import buyer as browser
 from trypact_shop.runtime.failpoint import VARIABLE as FAILPOINT
 from trypact_shop.v1 import member_pb2, order_pb2, payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Payer
-from tests.integration.shop.conftest import on_all_databases
+from tests.support.shop.buyer import TIMEOUT, Payer
+from tests.support.shop.deployments import on_all_databases
 
 pytestmark = on_all_databases
 

@@ -10,7 +10,7 @@ from trypact_shop.gateway import buyer as browser
 from trypact_shop.runtime.http_server import BODY_BYTES_MAX
 from trypact_shop.v1 import payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Payer
+from tests.support.shop.buyer import TIMEOUT, Payer
 
 
 @pytest.fixture

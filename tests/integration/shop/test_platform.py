@@ -10,8 +10,8 @@ from trypact_shop.credentials import token_path
 from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.v1 import payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Payer
 from tests.integration.shop.storefront_user import StorefrontUser
+from tests.support.shop.buyer import TIMEOUT, Payer
 
 
 def settle(cluster: ShopCluster, shop_order_id: int) -> None:

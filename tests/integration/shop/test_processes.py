@@ -18,7 +18,7 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.failpoint import Failpoint
 from trypact_shop.runtime.serve import serve
 
-from tests.unit.shop.keys import credentials
+from tests.support.shop.keys import credentials
 
 Run = Callable[..., tuple[int, str]]
 

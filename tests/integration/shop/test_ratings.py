@@ -7,19 +7,9 @@ from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.runtime.callers import Caller, Role
 from trypact_shop.v1 import order_pb2, rating_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.delivery import deliver
 from tests.integration.shop.storefront_user import StorefrontUser
-
-
-def deliver(cluster: ShopCluster, order: order_pb2.Order) -> None:
-    """Ship an order, and record its receipt."""
-    shop_order_id = order.shops[0].order_id
-    ship = order_pb2.ShipOrderRequest(
-        shop_order_id=shop_order_id, express_company="SF Express", parcel_number="SF1"
-    )
-    cluster.order.ShipOrder(ship, timeout=TIMEOUT)
-    receive = order_pb2.ReceiveOrderRequest(shop_order_id=shop_order_id)
-    cluster.order.ReceiveOrder(receive, timeout=TIMEOUT)
+from tests.support.shop.buyer import TIMEOUT, Buyer
 
 
 def rate(cluster: ShopCluster, order_id: int, stars: int, text: str = "") -> str:

@@ -18,11 +18,11 @@ from trypact_shop.order.tables import order_snapshot, order_submission
 from trypact_shop.payment.tables import Status
 from trypact_shop.v1 import order_pb2, payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Payer
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
-from tests.integration.shop.test_payment_flows import CENTS, PARTICIPANTS
-from tests.integration.shop.test_refunds import ORDER_ID, RefundShop
+from tests.integration.shop.payment_flows import CENTS, PARTICIPANTS
+from tests.integration.shop.refunds import ORDER_ID, RefundShop
+from tests.support.shop.buyer import TIMEOUT, Payer
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 # The shop's order of `harnesses.an_order`.
 SHOP_ORDER = 1007

@@ -10,9 +10,9 @@ from trypact_shop.demo.cluster import ShopCluster
 from trypact_shop.runtime.callers import METHODS, Caller, Role
 from trypact_shop.v1 import inventory_pb2, order_pb2, return_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
-from tests.unit.shop.test_access import all_methods
+from tests.support.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.methods import all_methods
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 

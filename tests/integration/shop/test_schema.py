@@ -11,7 +11,7 @@ from trypact_shop.runtime.database import open_database, time_s
 from trypact_shop.runtime.endpoints import ENDPOINTS
 from trypact_shop.runtime.storage import SqlStorage
 
-from tests.integration.shop.conftest import create_database
+from tests.support.shop.deployments import create_database
 
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb", "mysql"])

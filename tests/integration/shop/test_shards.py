@@ -7,9 +7,9 @@ from sqlalchemy import text
 from trypact_shop.contracts.errors import Invalid
 from trypact_shop.order.shards import SHARDS_VARIABLE, shard_count
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.conftest import create_database
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.deployments import create_database
+from tests.support.shop.participant_harness import ParticipantHarness
 
 # The names of a table's shards in a query.
 SHARDS = {"postgresql": "{table}_{shard}", "mysql": "{table} PARTITION (p{shard})"}

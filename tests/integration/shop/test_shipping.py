@@ -13,10 +13,10 @@ from trypact_shop.order.tables import Status, StatusEx
 from trypact_shop.runtime.endpoints import RECEIVED_AFTER_VARIABLE
 from trypact_shop.v1 import order_pb2
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import TIMEOUT, Buyer
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 PAID = order_pb2.ORDER_STATUS_PAID
 SHIPPED = order_pb2.ORDER_STATUS_SHIPPED

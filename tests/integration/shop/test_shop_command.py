@@ -34,9 +34,9 @@ from trypact_shop.runtime.endpoints import (
 )
 from trypact_shop.v1 import order_pb2, payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, USER_IDS, Buyer
-from tests.integration.shop.conftest import create_database
-from tests.unit.shop.keys import credentials
+from tests.support.shop.buyer import TIMEOUT, USER_IDS, Buyer
+from tests.support.shop.deployments import create_database
+from tests.support.shop.keys import credentials
 
 Run = Callable[..., tuple[int, str, str]]
 Call = Callable[..., Any]

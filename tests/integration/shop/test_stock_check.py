@@ -11,9 +11,9 @@ from trypact_shop.inventory.jobs import release_cancelled
 from trypact_shop.order.service import OrderService
 from trypact_shop.order.tables import order_submission
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 
 async def test_stock_check_releases_only_the_stock_of_cancelled_orders(

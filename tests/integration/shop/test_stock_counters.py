@@ -6,9 +6,9 @@ from sqlalchemy import update
 from trypact_shop.inventory.tables import stock
 from trypact_shop.warehouse.tables import local_stock
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop import harnesses
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
 
 HarnessOf = Callable[[Fixture], ParticipantHarness]
 MANY = 2**31

@@ -38,8 +38,8 @@ from trypact_shop.v1 import (
     order_pb2_grpc,
 )
 
-from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
-from tests.unit.shop.test_access import all_methods
+from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
+from tests.support.shop.methods import all_methods
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 

@@ -19,8 +19,8 @@ from trypact_shop.runtime.endpoints import REDIS_VARIABLE
 from trypact_shop.runtime.redis_storage import server_url
 from trypact_shop.v1 import coupon_pb2, inventory_pb2, order_pb2, payment_pb2, return_pb2
 
-from tests.integration.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 from tests.integration.shop.storefront_user import PASSWORD, StorefrontUser, register_seller
+from tests.support.shop.buyer import RECIPIENT, TIMEOUT, Buyer, Payer
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 

@@ -14,7 +14,7 @@ from trypact_shop.demo.processes import Children
 from trypact_shop.gateway import buyer as gateway
 from trypact_shop.v1 import payment_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
+from tests.integration.shop.delivery import deliver
 from tests.integration.shop.storefront_user import (
     PASSWORD,
     StorefrontUser,
@@ -22,8 +22,8 @@ from tests.integration.shop.storefront_user import (
     register_platform,
     register_seller,
 )
-from tests.integration.shop.test_ratings import deliver
 from tests.servers.programs import require
+from tests.support.shop.buyer import TIMEOUT, Buyer
 
 pytestmark = pytest.mark.parametrize("cluster", ["browser"], indirect=True)
 

@@ -13,8 +13,6 @@ from trypact_shop.storefront.limits import FAILED_SIGN_INS_MAX, FIELD_BYTES_MAX,
 from trypact_shop.storefront.services import Services
 from trypact_shop.storefront.site import FOLDER
 
-from tests.integration.security.hostile_requests import ALL, find_faults, paths_of
-from tests.integration.shop.buyer import Buyer
 from tests.integration.shop.storefront_user import (
     PASSWORD,
     StorefrontUser,
@@ -23,6 +21,8 @@ from tests.integration.shop.storefront_user import (
     register_seller,
     token_of,
 )
+from tests.support.hostile_requests import ALL, find_faults, paths_of
+from tests.support.shop.buyer import Buyer
 
 pytestmark = pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 

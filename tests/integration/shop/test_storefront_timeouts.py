@@ -9,7 +9,7 @@ from trypact_shop.runtime.endpoints import environment_variable
 from trypact_shop.storefront.services import Services
 from trypact_shop.v1 import member_pb2, member_pb2_grpc
 
-from tests.unit.shop.keys import credentials
+from tests.support.shop.keys import credentials
 
 
 async def test_storefront_call_has_the_default_timeout_or_its_own(

@@ -14,9 +14,9 @@ from trypact_shop.demo.cluster import ShopCluster, wait_for
 from trypact_shop.notification import actions, tables
 from trypact_shop.v1 import order_pb2
 
-from tests.integration.shop.buyer import TIMEOUT, Buyer
-from tests.integration.shop.conftest import on_all_databases
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop.buyer import TIMEOUT, Buyer
+from tests.support.shop.deployments import on_all_databases
+from tests.support.shop.participant_harness import ParticipantHarness
 
 
 @on_all_databases

@@ -24,11 +24,11 @@ from trypact_shop.warehouse import actions, shipments
 from trypact_shop.warehouse.packing import RETRY_AFTER_S, Packer
 from trypact_shop.warehouse.tables import State, shipment
 
-from tests.integration.shop import harnesses
-from tests.integration.shop.buyer import TIMEOUT, Buyer, Payer
-from tests.integration.shop.harnesses import Fixture
-from tests.integration.shop.participant_harness import ParticipantHarness
-from tests.unit.shop.payment_sandbox import PaymentSandbox
+from tests.support.shop import harnesses
+from tests.support.shop.buyer import TIMEOUT, Buyer, Payer
+from tests.support.shop.harnesses import Fixture
+from tests.support.shop.participant_harness import ParticipantHarness
+from tests.support.shop.payment_sandbox import PaymentSandbox
 
 LINES = [{"sku_id": 1, "quantity": 2}, {"sku_id": 2, "quantity": 1}]
 PARCEL = {

@@ -19,7 +19,7 @@ from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
-from tests.unit.runtime.test_coordinator import COUPON, STOCK, Shop, spec_of
+from tests.unit.runtime.shop import COUPON, STOCK, Shop, spec_of
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
-from tests.unit.runtime.test_coordinator import SETTINGS, STOCK, Shop, turns_until
+from tests.unit.runtime.shop import SETTINGS, STOCK, Shop, turns_until
 
 FAST = replace(SETTINGS, lease_ms=30, sweep_every_ms=1)
 

@@ -13,7 +13,7 @@ from trypact_coordinator.ports import DueTransaction, Pruned
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.unit.runtime.scripted import SECOND
-from tests.unit.runtime.test_coordinator import SETTINGS, STOCK, Shop, memory_is_empty, turns_until
+from tests.unit.runtime.shop import SETTINGS, STOCK, Shop, memory_is_empty, turns_until
 
 
 async def test_sweeper_ignores_outdated_page() -> None:

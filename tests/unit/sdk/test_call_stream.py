@@ -11,7 +11,7 @@ from trypact.participant._answers import error_answer
 from trypact.participant._call_stream import CallStreamHandler, Reply
 from trypact.v1 import participant_pb2, transaction_pb2
 
-from tests.unit.conftest import StoppedClock
+from tests.unit.stopped_clock import StoppedClock
 
 Item = participant_pb2.CallStreamRequest.Item
 OK = transaction_pb2.Answer(ok=transaction_pb2.Answer.Ok(result=b"r"))

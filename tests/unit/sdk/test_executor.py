@@ -13,7 +13,7 @@ from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.participant import _executor
 from trypact.participant._executor import HandlerExecutor
 
-from tests.unit.conftest import StoppedClock
+from tests.unit.stopped_clock import StoppedClock
 
 
 def call(

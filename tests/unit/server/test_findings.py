@@ -16,7 +16,7 @@ from trypact_coordinator.server.explain.findings import (
     findings,
 )
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 STOCK = ParticipantView("stock", (), (), frozenset({"1"}))
 REACHES = Coordinator(name="a", release="1", reached_participants=["stock"])

@@ -5,7 +5,6 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-import trypact_shop
 from trypact_shop import seed
 from trypact_shop.access import RIGHTS, STOREFRONT, methods_of
 from trypact_shop.contracts.business import STOCK
@@ -13,7 +12,8 @@ from trypact_shop.credentials import token_path, write_secret
 from trypact_shop.credentials.keys import METADATA_KEY, load_keys, write_keys
 from trypact_shop.runtime.endpoints import ENDPOINTS
 
-SHOP = Path(trypact_shop.__path__[0])
+from tests.support.shop.methods import SHOP, all_methods
+
 CONTRACTS = {path.stem for path in (SHOP / "contracts").glob("*.py")}
 # The code that adds the action of an order type as a branch, and the steps that it uses.
 STEPS = {
@@ -22,17 +22,6 @@ STEPS = {
     "sale.release(": ("release",),
     "self.take_back": ("take_back",),
 }
-
-
-def all_methods() -> dict[str, str]:
-    """Return the path of each gRPC method of the shop, by its name in the table."""
-    modules = (import_module(f"trypact_shop.v1.{p.stem}") for p in (SHOP / "v1").glob("*_pb2.py"))
-    return {
-        f"{service.name}.{method.name}": f"/{service.full_name}/{method.name}"
-        for module in modules
-        for service in module.DESCRIPTOR.services_by_name.values()
-        for method in service.methods
-    }
 
 
 def code_of(package: str) -> str:

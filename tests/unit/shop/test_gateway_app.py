@@ -10,7 +10,7 @@ from trypact_shop.gateway.alipay import Alipay
 from trypact_shop.gateway.callbacks import LATE_S
 from trypact_shop.gateway.wechat import WeChatPay
 
-from tests.unit.shop.payment_sandbox import PaymentSandbox
+from tests.support.shop.payment_sandbox import PaymentSandbox
 
 
 class Merchant(PaymentSandbox):

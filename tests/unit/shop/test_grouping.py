@@ -8,7 +8,7 @@ import pytest
 from trypact_shop.runtime import grouping
 from trypact_shop.runtime.grouping import Grouped
 
-from tests.unit.conftest import StoppedClock
+from tests.unit.stopped_clock import StoppedClock
 
 
 class Doubler:

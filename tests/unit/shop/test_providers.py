@@ -17,7 +17,7 @@ from trypact_shop.runtime.providers import (
     open_provider,
 )
 
-from tests.unit.shop.payment_sandbox import PaymentSandbox
+from tests.support.shop.payment_sandbox import PaymentSandbox
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-SECONDS_MAX = 10.0
+from tests.support.waiting import SECONDS_MAX
 
 
 class Scrape:

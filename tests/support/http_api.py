@@ -3,14 +3,13 @@
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import httpx
 from trypact_coordinator.server.http_server import HttpServer
-from trypact_shop.demo.cluster import wait_for
 
-from tests.integration.server.harness import Harness
+from tests.support.harness import Harness
 
 RESERVE = {"action": "inventory.reserve"}
 ORDER = {"name": "order", "branches": [RESERVE]}
@@ -49,11 +48,6 @@ def problem(response: httpx.Response) -> tuple[int, str]:
         True,
     )
     return response.status_code, body["code"]
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Poll a state that has no event."""
-    await asyncio.to_thread(wait_for, "the condition", condition, 60)
 
 
 def head(*headers: str, xid: str = "t") -> bytes:

@@ -31,7 +31,7 @@ from trypact_shop.supplier import tables as supplier_tables
 from trypact_shop.warehouse import actions as warehouse_actions
 from trypact_shop.warehouse import tables as warehouse_tables
 
-from tests.integration.shop.participant_harness import ParticipantHarness
+from tests.support.shop.participant_harness import ParticipantHarness
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ import re
 import shlex
 from dataclasses import dataclass
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 EXAMPLES = ROOT / "examples"
 _INDENT = "    "

@@ -17,8 +17,9 @@ import pymysql
 from pymysql.constants import CLIENT
 from trypact.fence import routines
 
-from tests.repo_rules.repository import ROOT
-from tests.servers.process import SECONDS_MAX, ServerProcess, free_port
+from tests.servers.process import ServerProcess, free_port
+from tests.support.repository import ROOT
+from tests.support.waiting import SECONDS_MAX
 
 SECRET = "whsec_" + base64.b64encode(b"the signing secret of these tests").decode()
 # The time limit of a build, which may have to fetch its dependencies.

@@ -14,7 +14,7 @@ from sqlalchemy import Engine
 from sqlalchemy.engine import URL
 from trypact.fence.django import DjangoFence
 
-from tests.conformance.fence.databases import SqlStock, counted, update
+from tests.support.databases import SqlStock, counted, update
 
 _ENGINES = {"postgresql": "postgresql", "sqlite": "sqlite3", "mysql": "mysql", "mariadb": "mysql"}
 _aliases = counter(1)

@@ -29,7 +29,7 @@ from trypact_coordinator.server import wire
 from trypact_coordinator.server.grpc_server import Server
 from trypact_coordinator.transport.by_scheme import TransportByScheme
 
-from tests.integration.server.scripted_participant import ScriptedParticipant
+from tests.support.scripted_participant import ScriptedParticipant
 
 TCC, SAGA, MESSAGE, NOTICE = 1, 2, 3, 4
 ALL_KINDS = (TCC, SAGA, MESSAGE, NOTICE)

@@ -8,7 +8,7 @@ import click
 from trypact_coordinator.cli.errors import CommandError
 from trypact_coordinator.cli.main import cli
 
-from tests.repo_rules.repository import ROOT, read
+from tests.support.repository import ROOT, read
 
 
 def usage_error(words: Sequence[str]) -> str:

@@ -16,11 +16,10 @@ from trypact_coordinator.bootstrap import RunningServer, running
 from trypact_coordinator.core.errors import UnknownTransaction
 from trypact_coordinator.settings import load_settings
 
-from tests.connections.cell import last_for
-from tests.integration.cli.process import Result, run
 from tests.servers.process import free_address, free_port
+from tests.support.cli import Result, run
+from tests.support.waiting import SECONDS_MAX, last_for
 
-SECONDS_MAX = 30.0
 USE = [trypact.tcc("limits.use", {"cents": 500})]
 Respond = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -30,12 +29,6 @@ def secret_of(text: str) -> str:
 
 
 SECRET = secret_of("first")
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(SECONDS_MAX):
-        while not condition():
-            await last_for(0.01)
 
 
 def response(status: int, body: object, **headers: str) -> Respond:

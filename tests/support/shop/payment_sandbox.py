@@ -10,7 +10,7 @@ from trypact_shop.gateway.trades import Trades
 from trypact_shop.payment.gateways import Gateways, alipay, wechat
 from trypact_shop.runtime.gateway_keys import GatewayKeys
 
-from tests.unit.shop.virtual_clock import VirtualClock
+from tests.support.shop.virtual_clock import VirtualClock
 
 NOTIFY_URL = "http://shop/payed/notify"
 

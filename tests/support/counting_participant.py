@@ -1,6 +1,6 @@
 """A participant with one account that records each effect and can kill itself once.
 
-`python -m tests.crash.counting_participant FILE COORDINATOR LISTEN [NAME]` runs it.
+`python -m tests.support.counting_participant FILE COORDINATOR LISTEN [NAME]` runs it.
 
 A request chooses where the process kills itself: inside a handler, before its local transaction
 commits, or right after the commit, before the reply.

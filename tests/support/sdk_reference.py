@@ -3,7 +3,7 @@
 import importlib
 from functools import cache
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT
 
 
 def documented_modules() -> list[str]:

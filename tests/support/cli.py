@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 from trypact_coordinator.cli.main import main
 
-from tests.integration.server.harness import flush_journals
+from tests.support.harness import flush_journals
 
 TRYPACT = Path(sys.executable).parent / "trypact"
 # `CliRunner` replaces the streams and the environment of the whole process.

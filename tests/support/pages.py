@@ -1,9 +1,10 @@
 """Reads the code blocks of documentation pages: files, commands and output."""
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.repo_rules.repository import ROOT
+from tests.support.repository import ROOT, texts
 
 
 @dataclass(frozen=True)
@@ -36,3 +37,11 @@ def files(blocks: list[Block]) -> dict[str, str]:
         if block.language == "python" and (name := re.fullmatch(r"# (\w+\.py)", first)):
             named[name[1]] = block.text
     return named
+
+
+def shown() -> Iterator[tuple[str, Block]]:
+    """Yield the Python blocks of all pages except the generated ones."""
+    for page in texts(".md"):
+        if not page.path.startswith("docs/reference/"):
+            for blocks in sections(page.path).values():
+                yield from ((page.path, block) for block in blocks if block.language == "python")

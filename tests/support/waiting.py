@@ -1,0 +1,60 @@
+"""The time limit of the tests, and polling for states that have no event."""
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+_FoundT = TypeVar("_FoundT")
+
+# Every time limit that is not the subject of its test. It only ends a test that has already failed,
+# so a shorter limit saves no time, and expires by chance on a busy machine.
+SECONDS_MAX = 30.0
+
+
+def wait_until(
+    condition: Callable[[], _FoundT | None],
+    *,
+    seconds_max: float = SECONDS_MAX,
+    period_s: float = 0.02,
+    ignoring: tuple[type[Exception], ...] = (),
+) -> _FoundT:
+    """Poll until the condition returns a true value, and return that value.
+
+    Raises TimeoutError, from the last error of `ignoring` if the condition has raised any.
+    """
+    deadline, ignored = time.monotonic() + seconds_max, None
+    while True:
+        try:
+            if found := condition():
+                return found
+        except ignoring as error:
+            ignored = error
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the condition is false after {seconds_max:g} s") from ignored
+        threading.Event().wait(period_s)
+
+
+async def until(
+    condition: Callable[[], object], *, seconds_max: float = SECONDS_MAX, period_s: float = 0.01
+) -> None:
+    """Poll on the event loop until the condition, which may be asynchronous, is true.
+
+    Raises TimeoutError.
+    """
+    async with asyncio.timeout(seconds_max):
+        while True:
+            found = condition()
+            if await found if inspect.isawaitable(found) else found:
+                return
+            await last_for(period_s)
+
+
+async def last_for(seconds: float) -> None:
+    """Let a fault last. Never use this to wait for a condition."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.Event().wait()
