@@ -404,16 +404,11 @@ async def test_participants_page_action_fragments_run(rows: SqlAlchemyFence) -> 
     assert names["offer"] == Held("Ada", 2)
 
 
-async def test_participants_page_subscription_fragments_run(rows: SqlAlchemyFence) -> None:
-    (subscribing,) = fragments("docs/how-to/participants.md", "Topics")
+async def test_participants_page_fragment_sets_call_timeout(rows: SqlAlchemyFence) -> None:
     (slow,) = fragments("docs/how-to/participants.md", "Call timeouts")
-    points, payments = (trypact.Participant(name, fence=rows) for name in ("points", "payments"))
-    names = {**NAMES, "points": points, "payments": payments, "Handlers": Handlers}
-    names |= {"Paid": Reserve, "Charge": Reserve}
-    await run(subscribing, names)
-    await run(f"{slow}class Transfers(Handlers): ...", names)
+    payments = trypact.Participant("payments", fence=rows)
+    await run(f"{slow}class Transfers(Handlers): ...", {"payments": payments, "Handlers": Handlers})
 
-    assert dict(points.topics) == {"order.paid": "add_points"}
     assert payments.call_timeouts == {"transfer": 30}
 
 
@@ -573,8 +568,8 @@ async def test_fences_page_redis_fragment_completes_pending_operation(
     redis.close()
 
 
-async def test_fences_page_failover_fragment_sets_timeouts(postgres_url: str) -> None:
-    (fragment,) = fragments("docs/how-to/fences.md", "Failover and outages")
+async def test_databases_page_fragment_sets_timeouts(postgres_url: str) -> None:
+    (fragment,) = fragments("docs/reference/databases.md", "Timeouts")
     pool, client = fragment.splitlines()[:2]
     names = {"ConnectionPool": ConnectionPool, "Redis": Redis, "url": postgres_url}
     await run(pool, names)
@@ -585,14 +580,12 @@ async def test_fences_page_failover_fragment_sets_timeouts(postgres_url: str) ->
     assert names["client"].connection_pool.connection_kwargs["socket_timeout"] == 5
 
 
-async def test_fences_page_cleanup_fragment_removes_rows(rows: SqlAlchemyFence) -> None:
-    automatic, manual = fragments("docs/how-to/fences.md", "Fence cleanup")
+async def test_fences_page_cleanup_fragment_sets_retention(rows: SqlAlchemyFence) -> None:
+    (fragment,) = fragments("docs/how-to/fences.md", "Fence cleanup")
     names = {**NAMES, "fence": rows}
-    await run(automatic, names)
-    with trypact.SyncClient("127.0.0.1:1") as names["client"]:
-        await asyncio.to_thread(exec, manual, names)
-
-    assert names["result"] == fence.CleanupResult(removed=0, kept=0, unknown=0)
+    for line, seconds in zip(fragment.splitlines(), (86_400, 3_600, None), strict=True):
+        await run(line, names)
+        assert names["shop"].fence_retention == seconds
 
 
 # ---------------------------------------------------------------- outbox and inbox

@@ -102,16 +102,6 @@ async def test_participants_page_approval_example_prints_the_shown_output(
     assert await ada + await bob == approved.text
 
 
-def test_participants_page_batch_example_prints_the_shown_output(sandbox: Sandbox) -> None:
-    blocks = sections("docs/how-to/participants.md")["Batch handlers"]
-    sandbox.start_coordinator()
-    sandbox.save(blocks)
-    start, rush, said = blocks[2:]
-    sandbox.terminal(start.text, REGISTERED)
-
-    assert sandbox.run(rush.text) == said.text
-
-
 def test_several_coordinators_page_commands_run(sandbox: Sandbox, postgres_url: str) -> None:
     page = sections("docs/how-to/several-coordinators.md")
     (start,), (workers,), (list_, shown) = (

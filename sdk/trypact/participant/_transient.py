@@ -1,4 +1,4 @@
-"""Recognises the temporary errors of a handler, which docs/how-to/participants.md lists.
+"""Recognises the temporary errors of a handler.
 
 Classes are compared by name, because the libraries that define them need not be installed.
 """

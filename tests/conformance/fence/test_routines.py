@@ -562,8 +562,8 @@ def test_goose_format_encloses_each_routine(dialect: str) -> None:
     assert set(re.findall(r"(?m)^[A-Z]+ [A-Z]*", outside)) <= {"CREATE TABLE", "DROP PROCEDURE"}
 
 
-def test_walk_through_of_the_fences_page_gives_its_answers(postgres_url: str) -> None:
-    section = sections("docs/how-to/fences.md")["SQL routines for other languages"]
+def test_walk_through_of_the_guide_gives_its_answers(postgres_url: str) -> None:
+    section = sections("docs/how-to/another-language.md")["Without a library"]
     blocks = [block.text for block in section if block.language == "sql"]
     run_client(postgres_url, routines.script("postgresql"))
     run_client(postgres_url, "CREATE TABLE stock AS SELECT 10 AS sellable, 0 AS reserved")
