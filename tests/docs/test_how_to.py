@@ -147,14 +147,14 @@ def start_shop(sandbox: Sandbox, up: Block, export: Block) -> ServerProcess:
 
 
 async def test_sample_application_page_commands_print_shown_output(sandbox: Sandbox) -> None:
-    page = sections("docs/how-to/sample-application.md")
+    tour, page = sections("docs/how-to/sample-application.md"), sections("participants/README.md")
     sandbox.start_coordinator()
     listens = [*map(environment_variable, ENDPOINTS), PAYMENT_HTTP_VARIABLE, STOREFRONT_VARIABLE]
     listens.append("TRYPACT_SHOP_GATEWAY_LISTEN")
     ports = Ports(len(listens))
     for variable, port in zip(listens, ports.numbers, strict=True):
         sandbox.environment[variable] = f"127.0.0.1:{port}"
-    shop = start_shop(sandbox, *page["Start the shop"])
+    shop = start_shop(sandbox, *tour["Start the shop"])
 
     (place,) = (block.text.splitlines() for block in page["Place orders"])
     assert "balance 186.50 = to pay 0.00" in sandbox.run(place[0])
@@ -222,8 +222,8 @@ def test_fences_page_describes_each_fence() -> None:
     assert [name for name in fences if f"`{name}" not in page] == []
 
 
-def test_outbox_page_lists_every_publisher() -> None:
-    page = (ROOT / "docs/how-to/outbox.md").read_text()
+def test_brokers_page_lists_every_publisher() -> None:
+    page = (ROOT / "docs/reference/brokers.md").read_text()
     publishers = {name for name in trypact.outbox.__all__ if name.endswith("Publisher")}
 
     assert [name for name in publishers - {"Publisher"} if f"| `{name}(" not in page] == []

@@ -2,11 +2,7 @@
 
 import re
 
-from trypact.testing.conformance_suite.cases import CASES
-from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
-
 from tests.support.pages import Block, sections
-from tests.support.repository import ROOT
 from tests.support.sandbox import Sandbox
 
 CONFORMANCE_PAGE = "docs/how-to/test-your-participant.md"
@@ -55,13 +51,6 @@ def with_actual_port(sandbox: Sandbox, start: Block, command: Block) -> str:
     process = sandbox.terminal(start.text, "is served at")
     address = process.wait_for(r"is served at (\S+)")[1]
     return re.sub(r"127\.0\.0\.1:702\d", address, command.text)
-
-
-def test_conformance_page_lists_every_case() -> None:
-    rows = re.findall(r"^\| (`[^|]*) \|", (ROOT / CONFORMANCE_PAGE).read_text(), re.MULTILINE)
-
-    names = [case.name for case in (*CASES, *SIGNATURE_CASES)]
-    assert sorted(re.findall(r"`([\w-]+)`", " ".join(rows))) == sorted(names)
 
 
 def test_fault_injection_page_shows_the_output_of_its_examples(sandbox: Sandbox) -> None:

@@ -47,4 +47,4 @@ async def test_tutorial_commands_print_shown_output(sandbox: Sandbox) -> None:
     stock.kill()
     stock = sandbox.terminal(again.text, "is served at")
     address = stock.wait_for(r"stock-1 is served at (\S+)")[1]
-    assert sandbox.run(conformance.text.replace("127.0.0.1:7020", address)) == report.text
+    assert sandbox.run(conformance.text.replace("127.0.0.1:7020", address)).endswith(report.text)

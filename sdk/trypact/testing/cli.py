@@ -117,7 +117,7 @@ def conformance(
         raise CommandError(
             f"{action} at {address} is not conformant",
             f"{len(report.failed)} of {len(report.results)} cases fail: {', '.join(report.failed)}",
-            "See the failed calls above; docs/how-to/test-your-participant.md explains each case.",
+            "See the failed calls above; docs/explanation/failure-modes.md explains the faults.",
         )
 
 
