@@ -34,6 +34,7 @@ def body(operation: str, xid: str = "x", payload: str = "null", **fields: Any) -
         "kind": "message" if operation == "deliver" else "tcc",
         "operation": operation,
         "attempt": 1,
+        "timeout_ms": 5000,
         "not_after": None,
         "decision": None,
         "initiator": "",

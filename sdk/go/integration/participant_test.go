@@ -347,6 +347,16 @@ func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 			}[b.dialect])
 			return nil
 		}, unavailable},
+		"idle for too long": {func(b *bank, tx *sql.Tx) error {
+			const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE"
+			must(tx.Exec(lock))
+			must(tx.Exec(map[trypact.Dialect]string{
+				trypact.PostgreSQL: "SET idle_in_transaction_session_timeout = 1",
+				trypact.MySQL:      "SET idle_transaction_timeout = 1",
+			}[b.dialect]))
+			must(open(b.t, b.dialect).Exec(lock))
+			return nil
+		}, unavailable},
 	}
 	for name, fault := range faults {
 		t.Run(name, func(t *testing.T) {
@@ -366,6 +376,42 @@ func TestFaultyHandlerLeavesNoEffectAndCanBeRepeated(t *testing.T) {
 			})
 		})
 	}
+}
+
+// settings returns the id and the settings of the pool's only session.
+func (b *bank) settings() (settings string) {
+	query := `SELECT pg_backend_pid() || string_agg(setting, ' ' ORDER BY name)
+		FROM pg_settings WHERE name !~ '[.]'`
+	if b.dialect == trypact.MySQL {
+		query = `SELECT CONCAT_WS(' ', CONNECTION_ID(), @@autocommit, @@tx_isolation,
+			@@in_transaction, @@wait_timeout, @@innodb_lock_wait_timeout)`
+	}
+	if err := b.db.QueryRow(query).Scan(&settings); err != nil {
+		b.t.Fatal(err)
+	}
+	return settings
+}
+
+func TestPooledConnectionKeepsItsSettings(t *testing.T) {
+	outcomes := map[string]error{
+		`200 {"ok"`: nil, `200 {"refused"`: trypact.Refuse("NO"), "500": errors.New("failed"),
+	}
+	onBothDatabases(t, func(b *bank) {
+		for _, autocommit := range []string{"0", "1"} {
+			if b.dialect == trypact.MySQL {
+				must(b.db.Exec("SET autocommit = " + autocommit))
+			}
+			before := b.settings()
+			for response, err := range outcomes {
+				b.xid += "+"
+				b.returns(nil, err)
+				b.expect(b.debit("try"), response)
+				if after := b.settings(); after != before {
+					b.t.Fatalf("settings %q, expected %q", after, before)
+				}
+			}
+		}
+	})
 }
 
 func TestHandlerThatCommitsIsNeitherOkNorRepeated(t *testing.T) {

@@ -1,6 +1,8 @@
 import assert from "node:assert/strict";
+import { execFile, execFileSync } from "node:child_process";
 import { buffer } from "node:stream/consumers";
 import { test } from "node:test";
+import { promisify } from "node:util";
 
 import callbackMysql from "mysql2";
 import type mysql from "mysql2/promise";
@@ -30,6 +32,43 @@ async function abort(bank: Bank, db: Db) {
   await Promise.all([lock(other, 1), lock(db, 2)]);
   await Promise.all([lock(other, 2), assert.rejects(lock(db, 1), { code: "ER_LOCK_DEADLOCK" })]);
   return other.query("ROLLBACK");
+}
+
+/** Waits for another process, which gets a lock of the session when the server has ended it. */
+async function outwait({ dialect }: Bank, db: Db, run: (file: string, all: string[]) => unknown) {
+  const lock = "SELECT id FROM locks WHERE id = 1 FOR UPDATE";
+  const [limit, pool] =
+    dialect === "MySQL"
+      ? ["idle_transaction_timeout", "require('mysql2/promise').createPool(process.env.MYSQL_URL)"]
+      : [
+          "idle_in_transaction_session_timeout",
+          "new (require('pg').Pool)({ connectionString: process.env.POSTGRES_URL })",
+        ];
+  await db.query(lock);
+  await db.query(`SET ${limit} = ${dialect === "MySQL" ? 1 : 100}`);
+  await run(process.execPath, ["-e", `${pool}.query('${lock}').then(() => process.exit())`]);
+}
+
+// The id and the settings of a session.
+const SETTINGS = {
+  PostgreSQL: `SELECT pg_backend_pid() || string_agg(setting, ' ' ORDER BY name)
+    FROM pg_settings WHERE name !~ '[.]'`,
+  MySQL: `SELECT CONCAT_WS(' ', CONNECTION_ID(), @@autocommit, @@tx_isolation,
+    @@in_transaction, @@wait_timeout, @@innodb_lock_wait_timeout)`,
+};
+
+/** Returns the settings, own methods and error listeners of the pool's only connection. */
+async function connectionState({ dialect, pool }: Bank) {
+  const lent = await (pool instanceof pg.Pool
+    ? pool.connect()
+    : (pool as mysql.Pool).getConnection());
+  const result = (await (lent as Db).query(SETTINGS[dialect])) as { rows?: object; 0: object };
+  const driver = dialect === "MySQL" ? (lent as mysql.PoolConnection).connection : lent;
+  const methods = Object.keys(driver).filter(
+    (name) => Reflect.get(driver, name) instanceof Function,
+  );
+  lent.release();
+  return [result.rows ?? result[0], methods, driver.listenerCount("error")];
 }
 
 const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]> = {
@@ -66,6 +105,8 @@ const FAULTS: Record<string, [(bank: Bank, db: Db) => Promise<unknown>, string]>
     },
     UNAVAILABLE,
   ],
+  "is idle for too long": [(bank, db) => outwait(bank, db, promisify(execFile)), UNAVAILABLE],
+  "is frozen for too long": [(bank, db) => outwait(bank, db, execFileSync), UNAVAILABLE],
 };
 
 class OfflineClient extends Client {
@@ -112,6 +153,20 @@ for (const dialect of DIALECTS) {
       assert.deepEqual(await bank.effects(), ["try"]);
     });
   }
+
+  test(`pooled connection keeps its settings and methods on ${dialect}`, async (t) => {
+    const bank = new Bank(t, dialect);
+    const outcomes = { '200 {"ok":1}': 1, '200 {"refused":"NO"}': new Refuse("NO"), [FAILED]: NaN };
+    for (const autocommit of [0, 1]) {
+      if (dialect === "MySQL") await bank.pool.query(`SET autocommit = ${autocommit}`);
+      const before = await connectionState(bank);
+      for (const [response, result] of Object.entries(outcomes)) {
+        bank.xid += "+";
+        bank.finishTry = async () => result;
+        assert.deepEqual([await bank.call("try"), await connectionState(bank)], [response, before]);
+      }
+    }
+  });
 
   test(`rest of a refused Promise.all writes nothing on ${dialect}`, async (t) => {
     const bank = new Bank(t, dialect);

@@ -18,6 +18,9 @@
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- Procedures whose names begin with an underscore are internal.
 --
+-- These servers have no timeouts for one transaction. So that a lost or frozen client releases its
+-- locks, set idle_transaction_timeout on MariaDB, or wait_timeout on MySQL.
+--
 -- The routines are procedures, because only an administrator can create functions while the binary
 -- log is on. They run with the rights of their caller. Each text names its character set, and no
 -- string has a backslash, so that the database's defaults and the SQL mode do not matter.

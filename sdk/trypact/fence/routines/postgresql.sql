@@ -15,6 +15,7 @@
 --
 -- trypact_enter also answers the operation "inspect", for which no handler runs.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
+-- The routines limit the pauses and lock waits of their transaction; see "time limits" below.
 -- Functions whose names begin with an underscore are internal.
 
 CREATE TABLE IF NOT EXISTS trypact_fence (
@@ -49,28 +50,30 @@ BEGIN
   IF c.operation = 'inspect' THEN
     RETURN _trypact_inspect(body::jsonb);
   END IF;
+  PERFORM _trypact_limit_transaction(body);
   pending := _trypact_pending_status(c.operation);
   IF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, pending, '', 'running')
   THEN
     answer := _trypact_stored_answer(c.xid, c.branch_id, c.action, c.kind, c.operation);
     IF answer IS NOT NULL THEN
-      RETURN answer;
+      RETURN _trypact_without_handler(answer);
     END IF;
     PERFORM _trypact_update(c.xid, c.branch_id, pending, NULL, 'running');
   ELSIF c.operation = 'cancel' THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
     PERFORM _trypact_update(c.xid, c.branch_id, 'CANCELLED', NULL, '');
-    RETURN '{"ok": null}';
+    RETURN _trypact_without_handler('{"ok": null}');
   ELSIF c.operation = 'confirm' THEN
     PERFORM _trypact_delete(c.xid, c.branch_id);
-    RETURN _trypact_refusal('NOT_TRIED: the fence refused confirm: there is no Try to confirm in '
-      'this database; a failover or a restore has lost it, or the participant''s instances use '
+    answer := _trypact_refusal('NOT_TRIED: the fence refused confirm: there is no Try to confirm '
+      'in this database; a failover or a restore has lost it, or the participant''s instances use '
       'different databases', false);
+    RETURN _trypact_without_handler(answer);
   ELSIF c.operation = 'try' AND c.not_after <> 0 AND _trypact_now() > c.not_after THEN
     -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
     -- the insert may have waited for a lock.
     PERFORM _trypact_delete(c.xid, c.branch_id);
-    RETURN '{"error": "try_too_late"}';
+    RETURN _trypact_without_handler('{"error": "try_too_late"}');
   END IF;
   -- PostgreSQL runs the query of such a cursor at COMMIT, unless the cursor is closed before. So a
   -- commit fails until the handler's answer is stored, and so does this call in autocommit mode.
@@ -122,13 +125,13 @@ END $$;
 CREATE OR REPLACE FUNCTION trypact_refuse(body text, reason text) RETURNS text
 LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN _trypact_refuse(body, reason, false);
+  RETURN _trypact_without_handler(_trypact_refuse(body, reason, false));
 END $$;
 
 -- Does the same for a technical reason, such as a payload that does not fit.
 CREATE OR REPLACE FUNCTION trypact_fail(body text, reason text) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN _trypact_refuse(body, reason, true);
+  RETURN _trypact_without_handler(_trypact_refuse(body, reason, true));
 END $$;
 
 -- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns NULL if it was
@@ -144,6 +147,7 @@ DECLARE
   after text := substring(right(spaced, 200) FROM ' *(?:, *' || expiry || ' *)?[}] *$');
   stored trypact_fence;
 BEGIN
+  PERFORM _trypact_limit_transaction(NULL);
   -- The insert waits for a handler that has not committed its pending row yet.
   IF _trypact_insert(xid, branch_id, '', '', 0, pending, '', '') THEN
     PERFORM _trypact_delete(xid, branch_id);
@@ -241,6 +245,7 @@ BEGIN
   IF _trypact_running_result(c.xid, c.branch_id, c.operation) IS NOT NULL THEN
     RAISE 'trypact: the handler''s writes are not rolled back; roll back before the refusal';
   END IF;
+  PERFORM _trypact_limit_transaction(body);
   reason := _trypact_shorten(reason);
   -- Only the refusal of a Try is final. The coordinator repeats the other operations.
   IF c.operation = 'try' THEN
@@ -266,6 +271,37 @@ CREATE OR REPLACE FUNCTION _trypact_reject_commit() RETURNS void LANGUAGE plpgsq
 BEGIN
   RAISE 'trypact: the transaction ends between trypact_enter and trypact_ok or trypact_pending; '
     'call both in one transaction, not in autocommit mode, and do not commit in the handler';
+END $$;
+
+-- ---------------------------------------------------------------- time limits
+
+-- Makes the server release the locks of a lost or frozen client after four timeouts of the call,
+-- and at least 60 s. Lock waits end sooner, because the client's other sessions would otherwise
+-- take over a lock in turn, and each keep it for that time. `body` is NULL outside of a call.
+CREATE OR REPLACE FUNCTION _trypact_limit_transaction(body text) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+  timeout_ms bigint := greatest((_trypact_fields(body) ->> 'timeout_ms')::bigint, 15000);
+BEGIN
+  PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
+    _trypact_lower_timeout('lock_timeout', timeout_ms);
+END $$;
+
+-- Returns an answer after which no handler runs, and gives the client 5 s for its COMMIT.
+CREATE OR REPLACE FUNCTION _trypact_without_handler(answer text) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 5000);
+  RETURN answer;
+END $$;
+
+-- Sets a timeout until the end of the transaction, unless the session has a shorter timeout.
+CREATE OR REPLACE FUNCTION _trypact_lower_timeout(setting text, limit_ms bigint) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  current_ms bigint := extract(epoch FROM current_setting(setting)::interval) * 1000;
+BEGIN
+  RETURN set_config(setting, least(nullif(current_ms, 0), limit_ms, 2147483647)::text, true);
 END $$;
 
 -- ---------------------------------------------------------------- the row
@@ -377,13 +413,19 @@ END $$;
 
 -- Parses only the fields before the metadata and the payload, because PostgreSQL rejects some valid
 -- JSON, such as a NUL in a string. A key with its quotes and colon cannot occur within a string.
+CREATE OR REPLACE FUNCTION _trypact_fields(body text) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  head text := split_part(split_part(body, '"metadata":', 1), '"payload":', 1);
+BEGIN
+  RETURN CASE head WHEN body THEN body ELSE head || '"payload": null}' END;
+END $$;
+
 CREATE OR REPLACE FUNCTION _trypact_read_call(
   body text, OUT xid text, OUT branch_id text, OUT action text, OUT kind text, OUT operation text,
   OUT not_after bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
-  head text := split_part(split_part(body, '"metadata":', 1), '"payload":', 1);
-  fields jsonb := CASE head WHEN body THEN body ELSE head || '"payload": null}' END;
+  fields jsonb := _trypact_fields(body);
 BEGIN
   xid := fields ->> 'xid';
   branch_id := fields ->> 'branch_id';

@@ -19,8 +19,8 @@ import java.util.stream.Stream;
  * failure of the handler, because the coordinator gives a Try up after a few of those.
  */
 final class Failures {
-  // A lost connection, and PostgreSQL's end of a session.
-  private static final String LOST_STATES = "(08|57P).*";
+  // A lost connection, and PostgreSQL's end of a session: idle for too long, or terminated.
+  private static final String LOST_STATES = "(08|25P03|57P).*";
   // Read-only server, deadlock or serialization, resources, lock, timeout.
   private static final String TRANSIENT_STATES = "(25006|40|53|55P03|57).*";
   // The same for MySQL, which has the SQLSTATE HY000 for many of them.

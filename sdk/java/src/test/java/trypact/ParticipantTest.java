@@ -30,6 +30,7 @@ import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.Arguments;
 import org.junit.jupiter.params.provider.MethodSource;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 
 /** Runs on each database, with plain JDBC and with Spring's transactions. */
 @EnabledIfEnvironmentVariable(named = Database.VARIABLE, matches = ".+")
@@ -247,6 +248,62 @@ class ParticipantTest {
     assertEquals("500 {'error':'database_unavailable'}", call(participant, xid, "try", "null"));
     assertEquals("0 null", database.state(xid));
     assertEquals(OK, tryWith(call -> {}));
+  }
+
+  @Test
+  void sessionThatIsIdleForTooLongIsNotAnsweredAsOk() throws Exception {
+    String limit =
+        database.isPostgres() ? "idle_in_transaction_session_timeout = 1" : "wait_timeout = 1";
+    String lock = "SELECT id FROM effect WHERE id = '" + xid + "' FOR UPDATE";
+    database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
+    Handler<Call<Void>> pause =
+        call -> {
+          query(call.connection(), lock);
+          query(call.connection(), "SET " + limit);
+          database.query(lock);
+        };
+
+    assertEquals("500 {'error':'database_unavailable'}", tryWith(pause));
+    assertEquals("0 null", database.state(xid));
+    assertEquals(OK, tryWith(call -> {}));
+  }
+
+  @Test
+  void connectionKeepsItsSettingsEvenIfNoPoolResetsThem() throws Exception {
+    for (boolean autoCommit : List.of(true, false)) {
+      try (Connection connection = database.connect()) {
+        connection.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
+        connection.setAutoCommit(autoCommit);
+        var source = new SingleConnectionDataSource(connection, true);
+        var own =
+            transactions instanceof SpringTransactions
+                ? new SpringTransactions(new DataSourceTransactionManager(source), source)
+                : Transactions.jdbc(source);
+        String before = settings(connection);
+        Map<String, Handler<Call<Void>>> handlers =
+            Map.ofEntries(
+                Map.entry(OK, Database::write),
+                Map.entry(FAILED, throwing(new IOException())),
+                Map.entry("200 {'refused':'NO'}", throwing(new Refusal("NO"))));
+        for (String answer : handlers.keySet()) {
+          var handler = handlers.get(answer);
+          var participant =
+              new Participant(own, SECRET)
+                  .tcc("a.b", Void.class, accepting(handler), handler, handler);
+          assertEquals(answer, call(participant, Database.id(), "try", "null"));
+          assertEquals(before, settings(connection));
+        }
+      }
+    }
+  }
+
+  private String settings(Connection connection) throws SQLException {
+    String sql =
+        database.isPostgres()
+            ? "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings WHERE name !~ '[.]'"
+            : "SELECT CONCAT_WS(' ', @@autocommit, @@wait_timeout, @@innodb_lock_wait_timeout)";
+    int level = connection.getTransactionIsolation();
+    return connection.getAutoCommit() + " " + level + " " + query(connection, sql);
   }
 
   private void kill(Connection connection) throws SQLException {

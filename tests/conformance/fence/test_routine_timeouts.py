@@ -1,0 +1,96 @@
+"""The SQL routines limit their own transaction, and leave the session as they found it."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.conformance.fence.stock import server_of
+from tests.servers.postgres import PostgresServer
+from tests.support.routines import OK, SERVERS, Session, body, installed, instant
+
+IDLE = "idle_in_transaction_session_timeout"
+TIMEOUTS = f"SELECT current_setting('{IDLE}'), current_setting('lock_timeout')"
+LOCK = "UPDATE effects SET operation = 'locked'"
+# A routine with its arguments, and the timeouts of a pause and of a lock wait after it.
+CALLS = {
+    "try": (("enter", body("try", timeout_ms=5000)), ("1min", "15s")),
+    "slow try": (("enter", body("try", timeout_ms=3_600_000)), ("4h", "1h")),
+    "field of the payload": (("enter", body("try", "x", '{"timeout_ms": 99000}')), ("1min", "15s")),
+    "confirm": (("enter", body("confirm", "tried", timeout_ms=20_000)), ("80s", "20s")),
+    "completion": (("complete", "pending", "b", "try", OK), ("1min", "15s")),
+    "duplicate": (("enter", body("try", "tried")), ("5s", "15s")),
+    "late try": (("enter", body("try", not_after=instant(1))), ("5s", "15s")),
+    "cancel without try": (("enter", body("cancel")), ("5s", "15s")),
+    "confirm without try": (("enter", body("confirm")), ("5s", "15s")),
+    "refusal": (("refuse", body("try"), "NO"), ("5s", "15s")),
+    "failure": (("fail", body("try"), "NO"), ("5s", "15s")),
+}
+
+
+@pytest.fixture(scope="module")
+def url(postgres_server: PostgresServer) -> Iterator[str]:
+    with installed(postgres_server) as url:
+        with closing(Session(url)) as session:
+            session.execute("INSERT INTO effects VALUES ('', '')")
+            session.answer(body("try", "tried"))
+            session.answer(body("try", "pending"), lambda: ("pending",))
+        yield url
+
+
+@pytest.mark.parametrize("own", ["0", "1d", "4500ms"])
+@pytest.mark.parametrize("case", CALLS)
+def test_routine_lowers_the_timeouts_but_never_raises_them(url: str, case: str, own: str) -> None:
+    call, limits = CALLS[case]
+    with closing(Session(url, options=f"-c {IDLE}={own} -c lock_timeout={own}")) as session:
+        session.call(*call)
+
+        assert session.execute(TIMEOUTS) == [(own, own) if own == "4500ms" else limits]
+
+
+def settings_of(session: Session) -> dict[str, Any]:
+    with session.transaction():
+        rows = session.execute("SHOW ALL" if session.is_postgresql else "SHOW SESSION VARIABLES")
+    # Any statement or commit changes these variables. A name with a dot belongs to an extension.
+    changing = ("timestamp", "gtid", "statement_id", "rand_seed", ".")
+    return {row[0]: row[1] for row in rows if not any(part in row[0] for part in changing)}
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_routines_leave_the_settings_of_the_session_unchanged(
+    server: str, request: pytest.FixtureRequest
+) -> None:
+    running = request.getfixturevalue(f"{server_of(server)}_server")
+    with installed(running) as url, closing(Session(url)) as session:
+        before = settings_of(session)
+
+        for operation in ("try", "try", "confirm"):
+            session.answer(body(operation))
+        session.answer(body("try", "refused"), lambda: ("refuse", "NO"))
+        session.answer(body("try", "pending"), lambda: ("pending",))
+        with session.transaction():
+            session.call("complete", "pending", "b", "try", OK)
+
+        assert settings_of(session) == before
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(180)
+def test_silent_client_releases_a_row_even_if_its_other_sessions_wait_for_it(url: str) -> None:
+    with ThreadPoolExecutor() as threads, ExitStack() as stack:
+        healthy, holder, *waiters = (stack.enter_context(closing(Session(url))) for _ in range(5))
+        for number, session in enumerate([holder, *waiters]):
+            session.call("enter", body("try", f"silent-{number}", timeout_ms=5000))
+        holder.execute(LOCK)
+        holder.call("ok", body("try", "silent-0"), None)
+        waits = [threads.submit(waiter.execute, LOCK) for waiter in waiters]
+
+        healthy.execute(f"SET statement_timeout = '90s'; {LOCK}")
+
+        assert {type(wait.exception(30)) for wait in waits} == {psycopg.errors.LockNotAvailable}
+        with pytest.raises(psycopg.Error):
+            holder.commit()
+        assert healthy.status("silent-0") is None
