@@ -44,7 +44,7 @@ class Booking:
 
 
 def moving(source: str, target: str) -> sa.Update:
-    pieces = sa.bindparam("pieces")
+    pieces = sa.bindparam("pieces", type_=sa.Integer)
     change = {source: hall.c[source] - pieces, target: hall.c[target] + pieces}
     return sa.update(hall).where(hall.c.show == sa.bindparam("at")).values(change)
 

@@ -107,3 +107,8 @@ def test_decisions_have_required_sections(section: str) -> None:
 
     assert paths
     assert incomplete == []
+
+
+def test_code_blocks_in_numbered_lists_are_indented_by_four_spaces() -> None:
+    # With three spaces, the site ends the list at the block, and numbers the next step 1 again.
+    assert [page.path for page in pages() if "\n   ```" in page.text] == []
