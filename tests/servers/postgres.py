@@ -21,6 +21,7 @@ import psycopg
 
 from tests.servers.process import command_prefix, free_port, give_to_server
 from tests.servers.programs import require
+from tests.support.waiting import SECONDS_MAX
 
 _SETTINGS = {
     "listen_addresses": "127.0.0.1",
@@ -57,7 +58,6 @@ END $$
 # A standby accepts "read-only connections".
 _READY = "database system is ready to accept"
 _STARTS_MAX = 5
-_START_SECONDS_MAX = 30
 
 
 class PostgresServer:
@@ -237,7 +237,7 @@ class PostgresServer:
         ready, ended = threading.Event(), threading.Event()
         reader = threading.Thread(target=self._read_log, args=(process, ready, ended), daemon=True)
         reader.start()
-        if not ready.wait(_START_SECONDS_MAX) or ended.is_set():
+        if not ready.wait(SECONDS_MAX) or ended.is_set():
             process.kill()
             process.wait()
             return False

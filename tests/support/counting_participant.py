@@ -31,9 +31,9 @@ from sqlalchemy import (
 )
 from trypact.fence import SqlAlchemyFence, fence_table, sqlite_engine
 
+from tests.support.waiting import SECONDS_MAX
+
 TOTAL = 1_000
-# Limits the time of a failing test.
-WAIT_S_MAX = 20.0
 
 metadata = MetaData()
 balances = Table(
@@ -131,7 +131,7 @@ class Account:
         """Wait until this process has committed an operation."""
         effect = (branch_id, operation)
         with self._changed:
-            if not self._changed.wait_for(lambda: effect in self.effects_of(xid), WAIT_S_MAX):
+            if not self._changed.wait_for(lambda: effect in self.effects_of(xid), SECONDS_MAX):
                 raise AssertionError(f"{effect} is missing in {self.effects_of(xid)}")
 
 

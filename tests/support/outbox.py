@@ -8,6 +8,8 @@ from sqlalchemy import Engine, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 from trypact.outbox import Delivered, Message, Outbox, PublishResult, Relay, RelayConfig, State
 
+from tests.support.waiting import SECONDS_MAX
+
 SECOND_US = 1_000_000
 CONFIG = RelayConfig(
     poll_interval=60.0, publish_timeout=10.0, retry_initial=1.0, retry_max=8.0, failures_max=3
@@ -39,7 +41,7 @@ class RecordingPublisher:
 
     async def wait_batches(self, batches: int) -> None:
         """Wait until `publish` was called that many times."""
-        async with self.changed, asyncio.timeout(20):
+        async with self.changed, asyncio.timeout(SECONDS_MAX):
             await self.changed.wait_for(lambda: len(self.batches) >= batches)
 
 

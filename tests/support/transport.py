@@ -8,12 +8,14 @@ from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Ope
 from trypact_coordinator.ports import Endpoint
 from trypact_coordinator.transport.grpc import GrpcTransport
 
+from tests.support.waiting import SECONDS_MAX
+
 METADATA = (("locale", "de"), ("tenant", "acme"))
 
 
 def a_call(
     operation: Operation = Operation.TRY,
-    timeout_ms: int = 5_000,
+    timeout_ms: int = int(SECONDS_MAX * 1000),
     attempt: int = 3,
 ) -> Call:
     spec = BranchSpec(id="b", kind=Kind.TCC, action="inventory.reserve", payload=b"\x00\xff")

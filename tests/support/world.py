@@ -19,6 +19,7 @@ from trypact_coordinator.core.transaction import Branch
 from trypact_coordinator.settings import Settings
 
 from tests.servers.process import free_address
+from tests.support.waiting import SECONDS_MAX
 
 FAST = {
     "backoff_base_ms": 10,
@@ -85,7 +86,7 @@ class Freeze:
         self._bank.note(call)
         if call.request.get("hold"):
             self._bank.holding.set()
-            self._bank.release.wait(10)
+            self._bank.release.wait(SECONDS_MAX)
         if call.request.get("pending"):
             return trypact.PENDING
         amount = call.request["amount"]

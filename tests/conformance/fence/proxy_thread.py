@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 from tests.servers.proxy import Cut, Proxy
+from tests.support.waiting import SECONDS_MAX
 
 
 class ProxyThread:
@@ -29,4 +30,4 @@ class ProxyThread:
         self._loop.close()
 
     def _run(self, waiting: object) -> None:
-        asyncio.run_coroutine_threadsafe(waiting, self._loop).result(10)  # type: ignore[arg-type]
+        asyncio.run_coroutine_threadsafe(waiting, self._loop).result(SECONDS_MAX)  # type: ignore[arg-type]

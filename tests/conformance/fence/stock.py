@@ -43,6 +43,7 @@ from tests.support.databases import (
     savepoint,
 )
 from tests.support.django_stock import DjangoStock
+from tests.support.waiting import SECONDS_MAX
 
 INDIVIDUALLY, IN_BATCH = MODES = ("individually", "in a batch")
 SQLITE = ("sqlite", "sqlite with an ordinary engine", "sqlite with a begin hook")
@@ -321,7 +322,7 @@ class Gate:
             result = handler(connection)
             if next(self._passed) == 0:
                 self.inside.set()
-                assert self._open.wait(10)
+                assert self._open.wait(SECONDS_MAX)
             return result
 
         return held

@@ -19,6 +19,7 @@ from trypact.fence import AsyncSqlAlchemyFence, PsycopgFence, async_sqlite_engin
 
 from tests.conformance.fence.stock import server_of
 from tests.support.databases import NUMBERS, ROWS, STATUS, TABLE, Stock, update
+from tests.support.waiting import SECONDS_MAX
 
 DRIVERS = (
     "sqlite+aiosqlite",
@@ -100,7 +101,7 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 
 async def test_async_fence_cancel_waits_for_running_try_and_undoes_it(shop: AsyncShop) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(SECONDS_MAX):
         tried = shop.start("try", shop.held)
         await shop.inside.wait()
         arrived = shop.arrived()
@@ -114,7 +115,7 @@ async def test_async_fence_cancel_waits_for_running_try_and_undoes_it(shop: Asyn
 
 
 async def test_async_fence_runs_concurrent_duplicates_once(shop: AsyncShop) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         answers = await asyncio.gather(*(shop.run("try", shop.try_) for _ in range(8)))
 
     assert answers == [Ok(b"run 1")] * 8
@@ -122,7 +123,7 @@ async def test_async_fence_runs_concurrent_duplicates_once(shop: AsyncShop) -> N
 
 
 async def test_async_fence_leaves_no_reservation_when_try_races_cancels(shop: AsyncShop) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         answers = await asyncio.gather(
             shop.run("cancel"), shop.run("try", shop.try_), shop.run("cancel")
         )
@@ -132,7 +133,7 @@ async def test_async_fence_leaves_no_reservation_when_try_races_cancels(shop: As
 
 
 async def test_async_fence_rolls_back_when_task_is_cancelled_in_handler(shop: AsyncShop) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(SECONDS_MAX):
         tried = shop.start("try", shop.held)
         await shop.inside.wait()
         tried.cancel()
@@ -146,7 +147,7 @@ async def test_async_fence_rolls_back_when_task_is_cancelled_in_handler(shop: As
 async def test_async_fence_cancelled_waiting_task_does_not_affect_lock_holder(
     shop: AsyncShop,
 ) -> None:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         first = shop.start("try", shop.held)
         await shop.inside.wait()
         arrived = shop.arrived()
@@ -237,7 +238,7 @@ async def test_async_fence_retries_after_deadlock(shop: AsyncShop) -> None:
     def call(xid: str) -> FenceRequest:
         return FenceRequest(xid, "b", "inventory.reserve", Kind.TCC, Operation.TRY)
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         answers = await asyncio.gather(
             shop.fence.run(call("1"), lambda connection, _: crossed(connection, "a", "b")),
             shop.fence.run(call("2"), lambda connection, _: crossed(connection, "b", "a")),

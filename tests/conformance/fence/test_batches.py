@@ -23,6 +23,7 @@ from tests.conformance.fence.stock import (
     run_each,
 )
 from tests.support.databases import execute
+from tests.support.waiting import SECONDS_MAX
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
@@ -297,14 +298,14 @@ def test_concurrent_batches_with_same_branches_agree(shop: Shop, gate: Gate) -> 
     cancels = [batch_call(shop, "cancel", xid) for xid in reversed(xids)]
 
     first = shop._threads.submit(shop.run_many, held)
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     taken = shop.store.arrivals(1)
     second = shop._threads.submit(shop.run_many, cancels)
-    assert taken.wait(10)
+    assert taken.wait(SECONDS_MAX)
     gate.open()
 
-    assert [type(each) for each in first.result(10)] == [Ok] * 4
-    assert second.result(10) == [Ok()] * 4
+    assert [type(each) for each in first.result(SECONDS_MAX)] == [Ok] * 4
+    assert second.result(SECONDS_MAX) == [Ok()] * 4
     assert set(statuses(shop).values()) == {"CANCELLED"}
     assert shop.stock == (10, 0, 0)
 

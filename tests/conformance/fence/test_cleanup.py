@@ -27,6 +27,7 @@ from trypact.fence import cleanup as cleanup_module
 from tests.conformance.fence.old_rows import CLOSED, HOUR_US, OPEN, done, on, pending, refuse
 from tests.conformance.fence.stock import DATABASES, MYSQL_FAMILY, Gate, Shop
 from tests.support.databases import AsyncDecisions, Clock, Decisions, execute
+from tests.support.waiting import SECONDS_MAX
 
 every_database = on(*DATABASES)
 
@@ -63,11 +64,11 @@ def test_cleanup_does_not_wait_for_a_running_handler(shop: Shop, gate: Gate) -> 
         shop.run("cancel", xid=xid)
     shop.clock_us += HOUR_US
     running = shop.start("try", gate.hold(done), xid="old-15a")
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
 
     assert shop.store.clean_up(statuses, 3600).removed == 30
     gate.open()
-    assert running.result(10) == Ok(b"done")
+    assert running.result(SECONDS_MAX) == Ok(b"done")
 
 
 @on("postgresql", "psycopg pool", "django postgresql")
@@ -269,11 +270,13 @@ def test_concurrent_cleanups_remove_each_row_once(
     together = threading.Barrier(3)
 
     def clean_up() -> int:
-        together.wait(10)
+        together.wait(SECONDS_MAX)
         return shop.store.clean_up(dict.fromkeys(xids, CLOSED), 3600).removed
 
     with ThreadPoolExecutor(3) as threads:
-        removed = [each.result(30) for each in [threads.submit(clean_up) for _ in range(3)]]
+        removed = [
+            each.result(SECONDS_MAX) for each in [threads.submit(clean_up) for _ in range(3)]
+        ]
     assert sum(removed) == 24
     assert shop.store.keys() == set()
 

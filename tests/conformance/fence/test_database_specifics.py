@@ -29,6 +29,7 @@ from trypact.protocol.limits import RESULT_BYTES_MAX
 
 from tests.conformance.fence.stock import INDIVIDUALLY, Gate, Shop, neighbour, run_all
 from tests.support.databases import PsycopgStock, SqlAlchemyStock, execute
+from tests.support.waiting import SECONDS_MAX
 
 # ---------------------------------------------------------------- PostgreSQL
 
@@ -47,7 +48,7 @@ def test_postgres_fence_retries_after_deadlock(
             update = "UPDATE stock SET sellable = sellable - 1 WHERE sku = "
             connection.execute(text(f"{update}'{first}'"))
             if len(runs) <= 2:
-                both_hold_one.wait(10)
+                both_hold_one.wait(SECONDS_MAX)
             connection.execute(text(f"{update}'{second}'"))
             return b""
 
@@ -58,7 +59,7 @@ def test_postgres_fence_retries_after_deadlock(
         shop.start("try", crossed("b", "a"), xid="2"),
     ]
 
-    assert [future.result(10) for future in futures] == [Ok(), Ok()]
+    assert [future.result(SECONDS_MAX) for future in futures] == [Ok(), Ok()]
     assert len(runs) == 3
     assert shop.stock == (8, 0, 0)
     shop.close()
@@ -77,7 +78,7 @@ def test_postgres_fence_retries_after_serialization_failure(
             connection.execute(text(f"SELECT sellable FROM stock WHERE sku = '{reads}'")).all()
             runs.append(writes)
             if len(runs) <= 2:
-                both_have_read.wait(10)
+                both_have_read.wait(SECONDS_MAX)
             connection.execute(
                 text(f"UPDATE stock SET sellable = sellable - 1 WHERE sku = '{writes}'")
             )
@@ -90,7 +91,7 @@ def test_postgres_fence_retries_after_serialization_failure(
         shop.start("try", skewed("b", "a"), xid="2"),
     ]
 
-    assert [future.result(10) for future in futures] == [Ok(), Ok()]
+    assert [future.result(SECONDS_MAX) for future in futures] == [Ok(), Ok()]
     assert len(runs) > 2
     with engine.connect() as connection:
         assert connection.execute(text("SELECT sum(sellable) FROM stock")).scalar() == 18
@@ -141,7 +142,7 @@ def test_postgres_fence_raises_unavailable_when_pool_is_exhausted(
 ) -> None:
     shop = Shop(SqlAlchemyStock(postgres_engine(pool_size=1, max_overflow=0, pool_timeout=0.05)))
     first = shop.start("try", gate.hold(shop.move_try))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
 
     with pytest.raises(FenceUnavailable, match="QueuePool limit"):
         shop.run("try", xid="y")
@@ -151,7 +152,7 @@ def test_postgres_fence_raises_unavailable_when_pool_is_exhausted(
     )
     assert [type(result) for result in results] == [FenceUnavailable] * 2
     gate.open()
-    assert isinstance(first.result(10), Ok)
+    assert isinstance(first.result(SECONDS_MAX), Ok)
     shop.close()
 
 
@@ -162,7 +163,7 @@ def test_postgres_fence_raises_unavailable_when_pool_is_exhausted(
 )
 def test_postgres_fence_waits_for_running_call_until_call_timeout(shop: Shop, gate: Gate) -> None:
     running = shop.start("try", gate.hold(shop.move_try))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
 
     waits: list[FenceRequest] = []
     for operation in ("try", "cancel"):
@@ -170,7 +171,7 @@ def test_postgres_fence_waits_for_running_call_until_call_timeout(shop: Shop, ga
             shop.run(operation, timeout_ms=10, on_lock_wait=waits.append)
     assert [call.operation for call in waits] == ["try", "cancel"]
     gate.open()
-    assert running.result(10) == Ok(b"result of run 1")
+    assert running.result(SECONDS_MAX) == Ok(b"result of run 1")
     assert shop.run("try", timeout_ms=10) == Ok(b"result of run 1")
 
 
@@ -282,7 +283,7 @@ def test_mysql_fence_retries_after_deadlock(mysql: Engine) -> None:
             update = "UPDATE stock SET sellable = sellable - 1 WHERE sku = "
             connection.execute(text(f"{update}'{first}'"))
             if len(runs) <= 2:
-                both_hold_one.wait(10)
+                both_hold_one.wait(SECONDS_MAX)
             connection.execute(text(f"{update}'{second}'"))
             return b""
 
@@ -293,7 +294,7 @@ def test_mysql_fence_retries_after_deadlock(mysql: Engine) -> None:
         shop.start("try", crossed("b", "a"), xid="2"),
     ]
 
-    assert [future.result(10) for future in futures] == [Ok(), Ok()]
+    assert [future.result(SECONDS_MAX) for future in futures] == [Ok(), Ok()]
     assert len(runs) == 3
     assert shop.stock == (8, 0, 0)
     shop.close()
@@ -324,10 +325,10 @@ def test_mysql_fence_detects_deadlock_hidden_by_handler(
         shop.store.change(connection, sold=7)
         if not holds.is_set():
             shop._threads.submit(other)
-            assert holds.wait(10)
+            assert holds.wait(SECONDS_MAX)
             with contextlib.suppress(DBAPIError):
                 connection.execute(text("UPDATE stock SET sold = 2 WHERE sku = 'b'"))
-            assert done.wait(10)
+            assert done.wait(SECONDS_MAX)
         # This statement begins another transaction implicitly.
         connection.execute(text("UPDATE stock SET sold = sold + 0 WHERE sku = 'a'"))
         return b""
@@ -396,12 +397,12 @@ def test_mysql_fence_raises_unavailable_after_lock_wait_timeout(mysql: Engine, g
     )
     shop = Shop(SqlAlchemyStock(short_timeout))
     first = shop.start("try", gate.hold(shop.move_try))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
 
     with pytest.raises(FenceUnavailable, match="Lock wait timeout exceeded"):
         shop.run("try")
     gate.open()
-    assert isinstance(first.result(10), Ok)
+    assert isinstance(first.result(SECONDS_MAX), Ok)
     assert shop.run("try") == Ok(b"result of run 1")
     shop.close()
 

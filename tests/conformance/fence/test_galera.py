@@ -25,7 +25,7 @@ from tests.conformance.fence.stock import Shop, neighbour, open_store
 from tests.servers.galera import GaleraCluster
 from tests.support.databases import SqlAlchemyStock
 from tests.support.routines import OK, Session, body
-from tests.support.waiting import wait_until
+from tests.support.waiting import SECONDS_MAX, wait_until
 
 pytestmark = [pytest.mark.mariadb, pytest.mark.galera]
 
@@ -73,7 +73,7 @@ class CommitGate:
     def _hold(self, connection: object) -> None:
         if not self.reached.is_set():
             self.reached.set()
-            assert self._open.wait(10)
+            assert self._open.wait(SECONDS_MAX)
 
     def open(self) -> None:
         self._open.set()
@@ -114,11 +114,11 @@ def test_galera_fence_commits_one_of_concurrent_tries(shops: tuple[Shop, Shop]) 
     here, there = shops
     gate = CommitGate(here.engine)
     first = here.start("try")
-    assert gate.reached.wait(10)
+    assert gate.reached.wait(SECONDS_MAX)
     second = there.run("try")
     gate.open()
 
-    assert first.result(20) == second == Ok(b"result of run 1")
+    assert first.result(SECONDS_MAX) == second == Ok(b"result of run 1")
     assert (here.ran, there.ran) == ([TRY], [TRY])
     assert here.stock == there.stock == (8, 2, 0)
 
@@ -127,11 +127,11 @@ def test_galera_fence_refuses_try_overtaken_by_cancel(shops: tuple[Shop, Shop]) 
     here, there = shops
     gate = CommitGate(here.engine)
     tried = here.start("try")
-    assert gate.reached.wait(10)
+    assert gate.reached.wait(SECONDS_MAX)
     assert there.run("cancel") == Ok()
     gate.open()
 
-    answer = tried.result(20)
+    answer = tried.result(SECONDS_MAX)
     assert isinstance(answer, Refused)
     assert answer.reason.startswith("ALREADY_CANCELLED")
     assert here.stock == there.stock == (10, 0, 0)
@@ -143,11 +143,11 @@ def test_galera_fence_commits_one_of_concurrent_confirms(shops: tuple[Shop, Shop
     here.run("try")
     gate = CommitGate(here.engine)
     first = here.start("confirm")
-    assert gate.reached.wait(10)
+    assert gate.reached.wait(SECONDS_MAX)
     second = there.run("confirm")
     gate.open()
 
-    assert first.result(20) == second == Ok()
+    assert first.result(SECONDS_MAX) == second == Ok()
     assert here.stock == there.stock == (8, 0, 2)
 
 

@@ -12,6 +12,7 @@ from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 
 from tests.conformance.fence.old_rows import CLOSED, HOUR_US, OPEN, done, on, pending, refuse
 from tests.conformance.fence.stock import ALL_FENCES, Gate, Shop
+from tests.support.waiting import SECONDS_MAX
 
 
 def named(shop: Shop, *xids: str) -> InspectedPage:
@@ -103,7 +104,7 @@ def check_cutoff(shop: Shop) -> None:
 
 def check_running_handler(shop: Shop, gate: Gate) -> None:
     running: Any = shop.start("confirm", gate.hold(done), xid="tried")
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     # An external fence has committed its intent.
     is_external = "External" in type(shop.store).__name__
     try:
@@ -111,5 +112,5 @@ def check_running_handler(shop: Shop, gate: Gate) -> None:
     finally:
         gate.open()
     assert row.status == ("CONFIRM_PENDING" if is_external else "TRIED")
-    assert running.result(10) == Ok()
+    assert running.result(SECONDS_MAX) == Ok()
     assert named(shop, "tried").rows[0].status == "CONFIRMED"

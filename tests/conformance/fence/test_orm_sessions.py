@@ -20,6 +20,8 @@ from trypact.errors import NotPending
 from trypact.fence import AsyncSqlAlchemyFence, ExternalFence, SqlAlchemyFence, sqlite_engine
 from trypact.fence.protocols import RUN_INDIVIDUALLY
 
+from tests.support.waiting import SECONDS_MAX
+
 
 class Base(DeclarativeBase): ...
 
@@ -142,7 +144,7 @@ def test_fence_retries_handler_with_session_after_deadlock(engine: Engine) -> No
             session.get_one(Seat, number).guest += call.xid
             session.flush()
             if len(runs) <= 2 and number == call.request[0]:
-                both_locked.wait(10)
+                both_locked.wait(SECONDS_MAX)
 
     with Session(engine) as session:
         session.add_all([Seat(number=1, guest=""), Seat(number=2, guest="")])

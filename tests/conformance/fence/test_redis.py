@@ -18,6 +18,7 @@ from trypact.fence.rules import InspectQuery
 from tests.conformance.fence.stock import Gate, Shop, open_store
 from tests.servers.redis import DEPLOYMENTS, RedisSentinel, RedisServer
 from tests.support.databases import REDIS_STOCK, RedisStock
+from tests.support.waiting import SECONDS_MAX
 
 TRY, CONFIRM, CANCEL, DELIVER = Operation
 
@@ -31,12 +32,12 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
 
 def test_redis_fence_refuses_try_overtaken_by_cancel(shop: Shop, gate: Gate) -> None:
     tried = shop.start("try", gate.hold(shop.move_try))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     cancelled = shop.run("cancel")
     gate.open()
 
     assert cancelled == Ok()
-    answer = tried.result(10)
+    answer = tried.result(SECONDS_MAX)
     assert isinstance(answer, Refused)
     assert answer.reason.startswith("ALREADY_CANCELLED")
     assert (shop.status, shop.stock) == ("CANCELLED", (10, 0, 0))
@@ -49,11 +50,11 @@ def test_redis_fence_commits_one_of_concurrent_duplicates(
     if operation != "try":
         shop.run("try")
     first = shop.start(operation, gate.hold(getattr(shop, f"move_{operation}")))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     second = shop.run(operation)
     gate.open()
 
-    assert first.result(10) == second
+    assert first.result(SECONDS_MAX) == second
     assert shop.stock == {"try": (8, 2, 0), "confirm": (8, 0, 2), "cancel": (10, 0, 0)}[operation]
 
 
@@ -66,11 +67,11 @@ def test_redis_fence_commits_one_duplicate_when_watching_connection_is_closed(
         return shop.move_try(pipeline)
 
     first = shop.start("try", gate.hold(closing))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     second = shop.run("try")
     gate.open()
 
-    assert first.result(10) == second
+    assert first.result(SECONDS_MAX) == second
     assert shop.stock == (8, 2, 0)
 
 
@@ -85,23 +86,23 @@ def test_redis_fence_rejects_a_try_that_watches_again_after_losing_the_watch_of_
         return shop.move_try(pipeline)
 
     tried = shop.start("try", gate.hold(watching_again))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     assert shop.run("cancel") == Ok()
     gate.open()
 
     with pytest.raises(ParticipantError):
-        tried.result(10)
+        tried.result(SECONDS_MAX)
     assert (shop.status, shop.stock) == ("CANCELLED", (10, 0, 0))
 
 
 def test_redis_fence_accepts_either_concurrent_confirm_or_cancel(shop: Shop, gate: Gate) -> None:
     shop.run("try")
     confirmed = shop.start("confirm", gate.hold(shop.move_confirm))
-    assert gate.inside.wait(10)
+    assert gate.inside.wait(SECONDS_MAX)
     assert shop.run("cancel") == Ok()
     gate.open()
 
-    assert isinstance(confirmed.result(10), Refused)
+    assert isinstance(confirmed.result(SECONDS_MAX), Refused)
     assert shop.stock == (10, 0, 0)
 
 
@@ -274,12 +275,12 @@ def test_redis_fence_runs_branches_of_one_transaction_concurrently(shop: Shop) -
     start = threading.Barrier(4)
 
     def call(branch_id: str) -> object:
-        start.wait(10)
+        start.wait(SECONDS_MAX)
         return shop.run("try", branch_id=branch_id)
 
     futures = [shop._threads.submit(call, str(number)) for number in range(4)]
 
-    assert all(isinstance(future.result(10), Ok) for future in futures)
+    assert all(isinstance(future.result(SECONDS_MAX), Ok) for future in futures)
     assert shop.stock == (2, 8, 0)
     assert len(shop.ran) == 4
 

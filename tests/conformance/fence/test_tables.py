@@ -30,6 +30,7 @@ from trypact.fence import psycopg as psycopg_fence
 from trypact.fence.protocols import BatchCall
 
 from tests.conformance.fence.stock import run_all
+from tests.support.waiting import SECONDS_MAX
 
 ENVIRONMENT = """
 from alembic import context
@@ -239,7 +240,7 @@ def test_fence_table_is_created_by_concurrent_instances(engine: Engine) -> None:
     start = threading.Barrier(4)
 
     def create() -> None:
-        start.wait(10)
+        start.wait(SECONDS_MAX)
         SqlAlchemyFence(engine, table=fence_table(MetaData())).create_tables()
 
     run_concurrently(create)
@@ -251,7 +252,7 @@ def test_fence_table_is_upgraded_by_concurrent_instances(engine: Engine) -> None
     start = threading.Barrier(4)
 
     def migrate() -> None:
-        start.wait(10)
+        start.wait(SECONDS_MAX)
         SqlAlchemyFence(engine, table=later_table(MetaData())).create_tables()
 
     run_concurrently(migrate)
@@ -262,7 +263,7 @@ def test_psycopg_fence_table_is_created_by_concurrent_instances(postgres_url: st
     start = threading.Barrier(4)
 
     def create() -> None:
-        start.wait(10)
+        start.wait(SECONDS_MAX)
         PsycopgFence(lambda: psycopg.connect(postgres_url)).create_tables()
 
     run_concurrently(create)
@@ -280,4 +281,4 @@ def test_psycopg_fence_raises_when_table_name_is_taken_by_type(
 def run_concurrently(create: Callable[[], None]) -> None:
     with ThreadPoolExecutor(4) as threads:
         for future in [threads.submit(create) for _ in range(4)]:
-            future.result(20)
+            future.result(SECONDS_MAX)

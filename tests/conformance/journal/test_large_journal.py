@@ -25,6 +25,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 from trypact_coordinator.ports import PruneScope, Query
 
 from tests.conformance.journal.cases import ROWS, SEARCHES
+from tests.support.waiting import SECONDS_MAX
 
 # Copies of a closed transaction, of which the older half waits for a timer.
 FILL = f"""
@@ -152,7 +153,7 @@ async def test_requests_sweeper_cleaners_and_counts_do_not_wait_for_searches(
     searches = [asyncio.create_task(large.find(Query(open=True), "", 5)) for _ in range(4)]
     await asyncio.sleep(0)
     try:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(SECONDS_MAX):
             assert await large.load("x") is not None
             assert await large.due(T0, (0, ""), 5) == []
             assert "x" in await large.decisions(["x"])

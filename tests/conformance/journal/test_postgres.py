@@ -39,6 +39,7 @@ from trypact_coordinator.ports import (
 
 from tests.servers.postgres import PostgresServer
 from tests.servers.proxy import Cut, Proxy
+from tests.support.waiting import SECONDS_MAX
 
 COPY_FLUSHED = "CREATE TABLE flushed AS TABLE transactions; ALTER TABLE flushed DROP search_group"
 Database = AsyncConnection[tuple[Any, ...]]
@@ -530,7 +531,7 @@ async def test_exchange_reads_only_the_instances_and_heartbeats_that_have_change
         await journal.objects.save(instance)
     assert (await exchange([])).is_complete
     # An open commit of any session, such as an automatic ANALYZE, repeats the rows after it.
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(SECONDS_MAX):
         while await exchange([]) != InstanceChanges([], [], is_complete=False):
             pass
     assert await exchange([heartbeat]) == InstanceChanges([], [heartbeat], is_complete=False)

@@ -16,6 +16,7 @@ from trypact.outbox import Message
 
 from tests.support.inbox import MESSAGE, Delivery, row_of, ship
 from tests.support.outbox import Shop
+from tests.support.waiting import SECONDS_MAX
 
 
 async def test_consumer_handles_a_duplicate_message_once(shop: Shop, inbox: Inbox) -> None:
@@ -168,7 +169,7 @@ def test_concurrent_consumers_handle_a_message_once(shop: Shop, inbox: Inbox) ->
     barrier = threading.Barrier(4)
 
     def take(_: int) -> bool:
-        barrier.wait(10)
+        barrier.wait(SECONDS_MAX)
         with shop.engine.begin() as connection:
             if first := inbox.take(connection, MESSAGE):
                 ship(MESSAGE, connection)

@@ -26,6 +26,7 @@ from trypact_coordinator.server import supervisor
 from tests.support.cli import RunningCoordinator, run, run_process, serving, start
 from tests.support.harness import TCC, branch
 from tests.support.scripted_participant import ScriptedParticipant, hangs
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.processes
 
@@ -187,7 +188,7 @@ async def test_dev_prints_its_addresses_and_journal(tmp_path: Path) -> None:
         assert re.search(r"metrics       http://127.0.0.1:\d+/metrics", coordinator.output)
         address = re.search(r"console       (http://127.0.0.1:\d+)", coordinator.output)
         assert address
-        async with httpx.AsyncClient(timeout=30) as client:
+        async with httpx.AsyncClient(timeout=SECONDS_MAX) as client:
             assert "No transaction is stuck" in (await client.get(address[1])).text
         await coordinator.stop()
 
@@ -367,7 +368,7 @@ async def test_requests_succeed_while_workers_restart_one_after_another(
         assert all(postgres_url not in command_line_of(pid) for pid in before)
         restarted = asyncio.create_task(wait_for_log(parent, "workers restarted"))
         parent.process.send_signal(signal.SIGHUP)
-        async with trypact.Client(parent.address, request_timeout=20.0) as client:
+        async with trypact.Client(parent.address, request_timeout=SECONDS_MAX) as client:
             for number in itertools.count():
                 cancelled = await client.decision(f"x{number}", cancel_if_unknown=True)
                 assert cancelled.decision is Decision.CANCEL

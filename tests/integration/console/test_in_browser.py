@@ -18,12 +18,13 @@ from tests.servers.programs import require
 from tests.support.console import console_of, execute_until_stuck
 from tests.support.harness import Harness, branch, run_harness
 from tests.support.scripted_participant import ok, refuses
+from tests.support.waiting import SECONDS_MAX
 
 # One coordinator and one browser serve all tests.
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SCRIPT = "<script>alert(1)</script>"
 UPDATE_INTERVAL_MS = 2_000
-TIMEOUT_MS = 10_000
+TIMEOUT_MS = SECONDS_MAX * 1000
 UPDATE_INTERVAL_AFTER_FAILURES_MS = 15_000
 VIEWS: dict[str, dict[str, Any]] = {
     "wide": {"viewport": {"width": 1280, "height": 800}, "color_scheme": "light"},

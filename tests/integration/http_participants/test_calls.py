@@ -42,7 +42,7 @@ from tests.support.http_participant import (
     secret_of,
 )
 from tests.support.metrics_client import scrape
-from tests.support.waiting import last_for, until
+from tests.support.waiting import SECONDS_MAX, last_for, until
 
 pytestmark = pytest.mark.long
 
@@ -242,7 +242,7 @@ async def test_connection_to_a_server_that_only_fails_is_replaced(
 
     service.script["x", "try"] = [fail_on_first_connection] * 1_000
 
-    await deployment.client.execute("pay", USE, xid="x", timeout=30)
+    await deployment.client.execute("pay", USE, xid="x", timeout=SECONDS_MAX)
 
 
 async def test_new_pools_reach_other_addresses_of_a_name_when_its_first_one_is_frozen(
@@ -287,7 +287,7 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         await service.stop()
         await deployment.client.execute("pay", [trypact.message("limits.tell", {})], xid="x")
         coordinator = deployment.server.coordinator
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(SECONDS_MAX):
             while not (await coordinator.initiators.get("x")).branches[0].stuck:
                 await last_for(0.01)
         assert (await deployment.json("participant list"))[0]["breaker"] == "OPEN"
@@ -332,7 +332,7 @@ async def test_wrong_secret_gets_advice_for_http(deployment: Deployment, service
 
     assert (await deployment.first_failure("x")).failure is Failure.CALL_KEY_REJECTED
 
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(SECONDS_MAX):
         while "signing" not in (advice := (await deployment.command("tx explain x")).out):
             pass
     assert not any(word in advice for word in ("gRPC", "heartbeat", "call key", "advertise"))

@@ -23,7 +23,7 @@ from tests.support.http_participant import (
     response,
     secret_of,
 )
-from tests.support.waiting import until
+from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.long
 
@@ -91,7 +91,7 @@ async def test_rotation_signs_with_both_secrets_until_the_overlap_ends(
         f"participant rotate-secret limits --overlap 500ms --secret-file {file}"
     )
 
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(SECONDS_MAX):
         while await signatures(deployment, service) > 1:
             pass
     assert (

@@ -19,6 +19,7 @@ from trypact.protocol.limits import CALL_BODY_MS_MAX
 from trypact.testing.virtual_loop import VirtualLoop
 
 from tests.integration.mounted.calls import SECRET, body_of, new_xid, signed
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, rows
 
 NOTE = {"action": "fees.note", "kind": "message"}
@@ -91,7 +92,7 @@ async def test_application_runs_fence_cleanup(
     await world.start()
     application = world.bank.participant.asgi(secret=SECRET, coordinator=world.endpoint)
 
-    async with asyncio.timeout(30), trypact.Client(world.endpoint) as client:
+    async with asyncio.timeout(SECONDS_MAX), trypact.Client(world.endpoint) as client:
         await client.decision("x", cancel_if_unknown=True)
         cancel = body_of("x", "cancel", action="bank.freeze")
         assert await post(application, cancel) == (200, {"ok": None})
@@ -140,7 +141,7 @@ def test_handler_outlasts_its_request_and_the_end_of_the_loop(fees: trypact.Part
     @fees.message("note")
     def note(call: trypact.Call[Any], connection: Any) -> str:
         runs.pop()()
-        assert released.wait(30)
+        assert released.wait(SECONDS_MAX)
         return threading.current_thread().name
 
     application, body = fees.asgi(secret=SECRET), body_of("x", "deliver", **NOTE)

@@ -9,11 +9,16 @@ from trypact.enums import Kind, Operation
 from trypact.fence import DjangoFence
 
 from tests.support.django_stock import add_database
+from tests.support.waiting import SECONDS_MAX
 
 
 def test_idle_handler_thread_keeps_no_connection_of_the_pool(postgres_url: str) -> None:
     alias = add_database(make_url(postgres_url))
-    connections.databases[alias]["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 20}
+    connections.databases[alias]["OPTIONS"]["pool"] = {
+        "min_size": 1,
+        "max_size": 1,
+        "timeout": SECONDS_MAX,
+    }
     fence, view_connection = DjangoFence(alias), connections[alias]
     call = FenceRequest("x", "b", "fees.charge", Kind.TCC, Operation.TRY)
     try:

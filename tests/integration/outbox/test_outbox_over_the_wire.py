@@ -23,6 +23,7 @@ from trypact_coordinator.core.events import SkipCommand
 from trypact_coordinator.settings import Settings
 
 from tests.servers.process import free_address
+from tests.support.waiting import SECONDS_MAX
 
 FAST = {"backoff_base_ms": 10, "backoff_cap_ms": 50, "shutdown_grace_ms": 1}
 
@@ -81,7 +82,7 @@ async def test_branch_publisher_returns_delivered_after_the_acknowledgement(
         (first,) = await publisher.publish([message])
         (second,) = await publisher.publish([message])
         willing.set()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(SECONDS_MAX):
             while not isinstance((await publisher.publish([message]))[0], Delivered):
                 pass
         outcome = await client.get(message.id)

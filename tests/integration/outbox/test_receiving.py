@@ -43,6 +43,7 @@ from tests.servers.nats import NatsServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import DEPLOYMENTS, RedisDeployment, RedisServer
 from tests.support.outbox import RecordingPublisher
+from tests.support.waiting import SECONDS_MAX
 
 TOPIC = "order.paid"
 _numbers = itertools.count(1)
@@ -67,7 +68,7 @@ def prefix() -> str:
 
 
 async def first_of(subscription: RedisSubscription) -> RedisDelivery:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         return await anext(aiter(subscription))
 
 
@@ -157,7 +158,7 @@ async def test_redis_subscription_is_cancelled_when_redis_py_loses_the_cancellat
         running = asyncio.create_task(acknowledge_all())
         await client.sent.wait()
         running.cancel()
-        await asyncio.wait([running], timeout=5)
+        await asyncio.wait([running], timeout=SECONDS_MAX)
         cancelled = running.cancelled()
         running.cancel()
     assert cancelled
@@ -230,7 +231,7 @@ async def test_redis_subscription_claims_all_idle_entries(client: Redis, prefix:
     await first_of(first_consumer)
 
     taken_over = aiter(second_consumer)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         given = [(await anext(taken_over)).message for _ in messages]
     assert given == messages
 
@@ -315,7 +316,7 @@ async def test_jetstream_subscription_repeats_unacknowledged_messages_and_reject
     nats_server: NatsServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     message = Message(TOPIC, {"order": 17}, key="17")
-    async with await nats.connect(nats_server.url) as connection, asyncio.timeout(20):
+    async with await nats.connect(nats_server.url) as connection, asyncio.timeout(SECONDS_MAX):
         jetstream = connection.jetstream()
         await jetstream.add_stream(name="receiving", subjects=["receiving.>"])
         await jetstream.publish(f"receiving.{TOPIC}", b"{}")
@@ -346,7 +347,7 @@ async def test_rabbitmq_subscription_returns_unacknowledged_messages_to_the_queu
         await queue.bind(exchange, TOPIC)
         await exchange.publish(aio_pika.Message(b"", message_id="x" * 65), TOPIC)
         await RabbitPublisher(exchange).publish([message])
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(SECONDS_MAX):
             async for delivery in RabbitSubscription(queue, idle=0.0):
                 deliveries.append(delivery)
                 if delivery.redelivered:

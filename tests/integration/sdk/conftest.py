@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import trypact
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 
@@ -24,5 +25,5 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 @pytest.fixture
 async def client(world: World) -> AsyncIterator[trypact.Client]:
-    async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
         yield client

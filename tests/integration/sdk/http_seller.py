@@ -12,6 +12,7 @@ import flask
 import trypact
 from werkzeug.serving import make_server
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 
@@ -19,7 +20,7 @@ from tests.support.world import World
 def serving(world: World, **views: Callable[[trypact.SyncClient], Any]) -> Iterator[str]:
     """Run a web service; each view gets a client for joining."""
     app = flask.Flask("seller")
-    with trypact.SyncClient(world.endpoint, request_timeout=5.0) as client:
+    with trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client:
         for name, view in views.items():
             app.add_url_rule(f"/{name}", name, lambda view=view: view(client), methods=["POST"])
         server = make_server("127.0.0.1", 0, app, threaded=True)

@@ -12,6 +12,7 @@ from trypact import errors, tcc
 from trypact.participant.server import ParticipantServer
 
 from tests.integration.sdk.till import Till
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 
@@ -119,7 +120,7 @@ async def test_participant_stop_cancels_async_handler_after_grace(
         client.execute("order", [tcc("till.take", {"hold": True})], xid="17")
     )
     await till.inside.wait()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await server.stop()
 
     assert till.cancelled == 1
@@ -135,7 +136,7 @@ async def test_participant_stop_cancels_async_handler_after_grace(
 async def test_async_handler_continues_when_coordinator_disconnects(
     till: Till, world: World, server: ParticipantServer
 ) -> None:
-    async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
         executed = asyncio.create_task(
             client.execute("order", [tcc("till.take", {"hold": True})], xid="17")
         )
@@ -144,7 +145,7 @@ async def test_async_handler_continues_when_coordinator_disconnects(
         till.release.set()
         await world.start()
         await asyncio.gather(executed, return_exceptions=True)
-    async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
         assert (await client.wait("17")).confirmed
     assert till.cancelled == 0
     assert len(till.contexts) == 1, "the Try ran more than once"

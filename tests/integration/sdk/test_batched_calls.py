@@ -15,6 +15,8 @@ from sqlalchemy import Connection, Engine, create_engine, make_url, text
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 
+from tests.support.waiting import SECONDS_MAX
+
 BRANCHES = 300
 PIECES = 120
 OPERATIONS = {
@@ -164,7 +166,7 @@ async def test_participant_runs_handlers_of_unknown_duration_concurrently(
     class Reserve:
         def try_(self, call: trypact.Call[Any], connection: Connection) -> None:
             # In one local transaction, the first handler would wait for the others until it fails.
-            together.wait(10)
+            together.wait(SECONDS_MAX)
 
         def confirm(self, call: trypact.Call[Any], connection: Connection) -> None: ...
         def cancel(self, call: trypact.Call[Any], connection: Connection) -> None: ...

@@ -9,6 +9,7 @@ from trypact.contrib.http import status_of
 from trypact.enums import BranchState, Decision, State
 
 from tests.servers.process import free_address
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Frozen, World, freeze
 
 # ---------------------------------------------------------------- one-shot transactions
@@ -220,7 +221,7 @@ async def test_client_without_coordinator_raises_unknown_or_unavailable() -> Non
 
 async def test_client_connects_to_a_coordinator_started_later(world: World) -> None:
     await world.stop()
-    async with trypact.Client(world.endpoint, request_timeout=10.0) as client:
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
         request = asyncio.create_task(client.decision("17"))
         await asyncio.sleep(0)
         await world.start()
@@ -233,7 +234,7 @@ async def test_client_execute_survives_coordinator_restart(
 ) -> None:
     branches = [tcc("bank.freeze", freeze(30, hold=True))]
     request = asyncio.create_task(client.execute("order", branches, xid="17"))
-    await asyncio.to_thread(world.bank.holding.wait, 10)
+    await asyncio.to_thread(world.bank.holding.wait, SECONDS_MAX)
     await world.stop()
     world.bank.release.set()
     await world.start()
@@ -257,7 +258,7 @@ async def test_client_gets_outcome_by_xid_after_request_timeout(
             await hasty.wait("17")
         world.bank.release.set()
 
-        assert (await hasty.wait("17", request_timeout=10.0)).confirmed
+        assert (await hasty.wait("17", request_timeout=SECONDS_MAX)).confirmed
         assert (await client.execute("order", branches, xid="17")).confirmed
 
 
@@ -268,7 +269,7 @@ async def test_client_ping_returns_round_trip_time(client: trypact.Client) -> No
 async def test_client_reports_an_address_that_is_not_a_coordinator(world: World) -> None:
     async with (
         world.bank.participant.serve() as server,
-        trypact.Client(server.endpoint, request_timeout=1.0) as client,
+        trypact.Client(server.endpoint, request_timeout=SECONDS_MAX) as client,
     ):
         with pytest.raises(trypact.CoordinatorUnavailable, match="is not a trypact coordinator"):
             await client.get("17")
@@ -278,7 +279,7 @@ async def test_client_close_ends_requests_of_other_tasks(world: World) -> None:
     client = trypact.Client(world.endpoint, request_timeout=60.0)
     branches = [tcc("bank.freeze", freeze(30, hold=True))]
     request = asyncio.create_task(client.execute("order", branches, xid="17"))
-    await asyncio.to_thread(world.bank.holding.wait, 10)
+    await asyncio.to_thread(world.bank.holding.wait, SECONDS_MAX)
     await client.close()
 
     with pytest.raises(trypact.OutcomeUnknown, match="this client was closed"):

@@ -8,6 +8,7 @@ import pytest
 import trypact
 from trypact import tcc
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 RUNS = 30
@@ -16,7 +17,7 @@ RUNS = 30
 async def test_client_reconnects_in_each_asyncio_run(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client = trypact.Client(world.endpoint, request_timeout=10.0)
+    client = trypact.Client(world.endpoint, request_timeout=SECONDS_MAX)
 
     async def execute() -> bool:
         return (await client.execute("order", [tcc("bank.freeze", {"amount": 1})])).confirmed
@@ -31,8 +32,8 @@ async def test_client_reconnects_in_each_asyncio_run(
 
 
 async def test_client_serves_several_event_loops_at_once(world: World) -> None:
-    client = trypact.Client(world.endpoint, request_timeout=10.0)
-    all_connected = threading.Barrier(3, timeout=10)
+    client = trypact.Client(world.endpoint, request_timeout=SECONDS_MAX)
+    all_connected = threading.Barrier(3, timeout=SECONDS_MAX)
 
     async def execute() -> bool:
         await client.ping()

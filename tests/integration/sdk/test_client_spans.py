@@ -13,6 +13,7 @@ from opentelemetry.trace import StatusCode
 from trypact import instrumentation, tcc
 from trypact.contrib.otel import ClientSpans
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, freeze
 
 
@@ -37,7 +38,9 @@ def spans() -> Spans:
 @pytest.fixture
 async def observed(world: World, spans: Spans) -> AsyncIterator[trypact.Client]:
     observer = ClientSpans(spans.provider)
-    async with trypact.Client(world.endpoint, request_timeout=5.0, observer=observer) as client:
+    async with trypact.Client(
+        world.endpoint, request_timeout=SECONDS_MAX, observer=observer
+    ) as client:
         yield client
 
 
@@ -95,11 +98,15 @@ class ContextRecorder:
 
 async def test_logging_context_is_bound_during_client_transactions(world: World) -> None:
     def work() -> None:
-        with trypact.SyncClient(world.endpoint, request_timeout=5.0, observer=recorder) as client:
+        with trypact.SyncClient(
+            world.endpoint, request_timeout=SECONDS_MAX, observer=recorder
+        ) as client:
             client.execute("order", [tcc("bank.freeze", freeze(1))], xid="two")
 
     recorder = ContextRecorder()
-    async with trypact.Client(world.endpoint, request_timeout=5.0, observer=recorder) as client:
+    async with trypact.Client(
+        world.endpoint, request_timeout=SECONDS_MAX, observer=recorder
+    ) as client:
         await client.execute("order", [tcc("bank.freeze", freeze(1))], xid="one")
         assert instrumentation.current() is None
         async with client.transaction("trip", xid="three"):
@@ -153,7 +160,9 @@ async def test_client_spans_record_errors_but_not_refusals(
 async def test_sync_client_spans_are_parents_of_branches(world: World, spans: Spans) -> None:
     def work() -> None:
         observer = ClientSpans(spans.provider)
-        with trypact.SyncClient(world.endpoint, request_timeout=5.0, observer=observer) as client:
+        with trypact.SyncClient(
+            world.endpoint, request_timeout=SECONDS_MAX, observer=observer
+        ) as client:
             client.execute("order", [tcc("bank.freeze", freeze(1))], xid="one")
             with client.transaction("trip", xid="two") as tx:
                 tx.try_("bank.freeze", freeze(1))

@@ -13,6 +13,8 @@ from trypact.client._execute_stream import PATH, ExecuteStream
 from trypact.client._rpc import RpcFailure
 from trypact.v1 import initiator_pb2, transaction_pb2
 
+from tests.support.waiting import SECONDS_MAX
+
 
 class ScriptedCoordinator:
     """A gRPC server with the given methods of TransactionService."""
@@ -110,7 +112,7 @@ async def batches() -> AsyncIterator[tuple[Batches, trypact.Client]]:
     served = Batches()
     async with (
         ScriptedCoordinator(ExecuteStream=served.handler) as coordinator,
-        trypact.Client(coordinator.endpoint, request_timeout=10.0) as client,
+        trypact.Client(coordinator.endpoint, request_timeout=SECONDS_MAX) as client,
     ):
         yield served, client
 
@@ -203,7 +205,7 @@ async def test_client_closes_the_stream_of_a_draining_coordinator_after_its_repl
 
     async with (
         ScriptedCoordinator(ExecuteStream=stream_handler(serve)) as coordinator,
-        trypact.Client(coordinator.endpoint, request_timeout=10.0) as client,
+        trypact.Client(coordinator.endpoint, request_timeout=SECONDS_MAX) as client,
     ):
         waiting = asyncio.create_task(client.execute("order", BRANCHES, xid="waiting"))
         await closed.wait()
@@ -251,7 +253,7 @@ async def test_execute_stream_closed_before_its_first_step_fails_requests(batche
     await client.close()
 
     with pytest.raises(trypact.OutcomeUnknown, match="this client was closed"):
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(SECONDS_MAX):
             await request
 
 

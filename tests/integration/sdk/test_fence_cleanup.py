@@ -16,6 +16,7 @@ from trypact.protocol.limits import PAGE_SIZE_MAX
 
 from tests.integration.sdk.till import Till
 from tests.support.cli import run
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, rows
 
 DAYS_US = 2 * 24 * 3600 * 1_000_000
@@ -40,7 +41,7 @@ async def test_cleanup_follows_transaction_state_of_coordinator(
     await client.execute("order", [freeze, now], xid="closed")
     await client.execute("order", [freeze, now, later], xid="settled")
     opened = client.transaction("order", xid="open")
-    async with asyncio.timeout(10), opened as tx:
+    async with asyncio.timeout(SECONDS_MAX), opened as tx:
         await tx.try_("bank.freeze", {"amount": 10})
         while not (await client.decision("closed")).closed:
             pass
@@ -69,7 +70,10 @@ async def test_participant_reports_time_without_complete_fence_cleanup(tmp_path:
     world = World(tmp_path)
     world.settings |= {"heartbeat_interval_ms": 50}
     await world.start()
-    async with asyncio.timeout(20), world.bank.participant.serve(coordinator=world.endpoint):
+    async with (
+        asyncio.timeout(SECONDS_MAX),
+        world.bank.participant.serve(coordinator=world.endpoint),
+    ):
         assert world.coordinator is not None
         registry = world.coordinator.coordinator.registry
         while not any(view.cleanup_lag_ms > 100 for view in registry.overview()):
@@ -90,7 +94,7 @@ async def test_participant_runs_fence_cleanup_in_background(
     await till.create()
     branches = [tcc("bank.freeze", {"amount": 30}), tcc("till.take", {})]
     async with (
-        asyncio.timeout(20),
+        asyncio.timeout(SECONDS_MAX),
         world.bank.participant.serve(coordinator=world.endpoint) as bank,
         till.participant.serve(coordinator=world.endpoint) as server,
         trypact.Client(world.endpoint) as client,
@@ -120,7 +124,7 @@ async def test_participant_reports_orphaned_reservations(
     for xid in ("lost", "lost-too", "lost-too-2"):
         old.run(FenceRequest(xid, "b", "bank.freeze", Kind.TCC, Operation.TRY), lambda *_: b"")
     async with (
-        asyncio.timeout(20),
+        asyncio.timeout(SECONDS_MAX),
         world.bank.participant.serve(coordinator=world.endpoint) as server,
     ):
         await server.wait_registered()

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 pytestmark = pytest.mark.processes
@@ -29,7 +30,7 @@ except trypact.TransactionCancelled:
 async def run(world: World, *arguments: str) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, "-c", PROGRAM, world.endpoint, *arguments]
     return await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, timeout=30
+        subprocess.run, command, capture_output=True, text=True, timeout=SECONDS_MAX
     )
 
 

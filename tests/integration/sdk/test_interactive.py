@@ -8,6 +8,7 @@ import trypact
 from trypact import errors
 from trypact.enums import BranchState, Decision, State
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Frozen, World, freeze
 
 
@@ -193,7 +194,7 @@ async def test_interactive_block_cancelled_during_try_is_rolled_back(
             await tx.try_("bank.freeze", freeze(30, hold=True))
 
     task = asyncio.create_task(order())
-    await asyncio.to_thread(world.bank.holding.wait, 10)
+    await asyncio.to_thread(world.bank.holding.wait, SECONDS_MAX)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

@@ -29,6 +29,7 @@ from tests.integration.sdk.grpc_seller import (
     serving,
     stub,
 )
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 FREEZE = Action("bank.freeze", request=Struct, result=Struct)
@@ -328,7 +329,7 @@ def calling_synchronously(address: str, method: str) -> Iterator[Any]:
 
 async def test_sync_services_join_the_transaction(world: World) -> None:
     def work() -> None:
-        with trypact.SyncClient(world.endpoint, request_timeout=5.0) as client:
+        with trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client:
 
             @trypact.joins(client, FREEZE, required=False)
             def sell(request: Struct, servicer: Any) -> Struct:
@@ -384,7 +385,7 @@ class BlockedCallbacks(grpc.UnaryUnaryClientInterceptor):  # type: ignore[type-a
 
     def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
         call = continuation(details, request)
-        call.add_done_callback(lambda done: self.released.wait(10))
+        call.add_done_callback(lambda done: self.released.wait(SECONDS_MAX))
         return call
 
 
@@ -394,7 +395,7 @@ async def test_sync_call_is_settled_before_slow_callbacks_end(
     def work() -> None:
         blocked = BlockedCallbacks()
         with (
-            trypact.SyncClient(world.endpoint, request_timeout=5.0) as client,
+            trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client,
             serving_on_threads(Sell=lambda request, servicer: request) as address,
             grpc.insecure_channel(address) as channel,
         ):
@@ -413,8 +414,10 @@ async def test_sync_block_with_unanswered_future_is_rolled_back(
     def work() -> None:
         answered = threading.Event()
         with (
-            trypact.SyncClient(world.endpoint, request_timeout=5.0) as client,
-            serving_on_threads(Sell=lambda request, servicer: answered.wait(10)) as address,
+            trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client,
+            serving_on_threads(
+                Sell=lambda request, servicer: answered.wait(SECONDS_MAX)
+            ) as address,
             calling_synchronously(address, "Sell") as sell,
         ):
             with (

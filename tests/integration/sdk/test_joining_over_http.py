@@ -9,6 +9,7 @@ import trypact
 from trypact import errors
 
 from tests.integration.sdk.http_seller import post, serving
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 
@@ -101,7 +102,7 @@ async def test_sync_services_propagate_transactions_over_http(
 
             with (
                 serving(world, order=order, forget=forget) as office,
-                trypact.SyncClient(world.endpoint, request_timeout=5.0) as client,
+                trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client,
             ):
                 with client.transaction("order") as tx:
                     call = tx.outgoing("office/order")

@@ -27,6 +27,7 @@ from trypact.participant.registration import Registration, registration_request
 from trypact.v1 import participant_pb2, participant_pb2_grpc, transaction_pb2
 from trypact_coordinator.core.transaction import Failure
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 Call = Callable[..., Awaitable[transaction_pb2.Answer]]
@@ -89,7 +90,7 @@ async def call_participant(participant: trypact.Participant) -> AsyncIterator[Ca
                 }
             )
             request = getattr(participant_pb2, f"{operation}Request")(call=call, **extra)
-            response = await getattr(stub, operation)(request, timeout=10)
+            response = await getattr(stub, operation)(request, timeout=SECONDS_MAX)
             answer: transaction_pb2.Answer = response.answer
             return answer
 
@@ -307,7 +308,7 @@ async def test_participant_stop_waits_for_running_call(
 
     def hold() -> Any:
         inside.set()
-        release.wait(10)
+        release.wait(SECONDS_MAX)
         return "done"
 
     scripted.behaviour = hold
@@ -324,7 +325,7 @@ async def test_participant_stop_waits_for_running_call(
             action="inventory.reserve", payload=b'{"sku":"a","quantity":2}',
         )  # fmt: skip
         answered = asyncio.ensure_future(stub.Try(participant_pb2.TryRequest(call=call)))
-        await asyncio.to_thread(inside.wait, 10)
+        await asyncio.to_thread(inside.wait, SECONDS_MAX)
         stopping = asyncio.create_task(server.stop())
         release.set()
 
@@ -373,7 +374,7 @@ def test_participant_process_stops_at_sigterm(tmp_path: Path) -> None:
     assert running.stderr.readline().startswith("one is served at 127.0.0.1:")
     running.send_signal(signal.SIGTERM)
 
-    assert running.wait(10) == 0
+    assert running.wait(SECONDS_MAX) == 0
     assert "Traceback" not in running.stderr.read()
 
 
@@ -418,7 +419,7 @@ async def test_registration_succeeds_when_coordinator_starts_later(
     await world.stop()
     async with participant.serve(coordinator=world.endpoint, grace=0.1) as server:
         await world.start()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             await server.wait_registered()
 
         assert (await live_participants(world))["inventory"]
@@ -558,7 +559,7 @@ async def test_registration_logs_warning_about_different_actions(
         request = registration_request("inventory", instance, world.endpoint, {verb: (Kind.TCC,)})
         registration = Registration(world.endpoint, request)
         registration.start()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             await registration.registered.wait()
         if instance == "one":
             assert not caplog.text
@@ -579,7 +580,7 @@ async def test_registration_logs_warning_if_open_branches_need_a_removed_action(
         request = registration_request("inventory", "one", world.endpoint, served)
         registration = Registration(world.endpoint, request)
         registration.start()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             await registration.registered.wait()
         if served is not actions:
             async with trypact.Client(world.endpoint) as client:
@@ -608,7 +609,7 @@ async def test_registration_logs_recovery_after_coordinator_outage(
         ]
 
     async def beat_until_logged(level: str) -> None:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             while logged_levels()[-1] != level:
                 heartbeat.release()
                 await pauses.get()

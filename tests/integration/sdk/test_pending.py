@@ -15,6 +15,7 @@ from trypact.enums import Operation
 from trypact.participant.completion import AsyncPendingCompleter, CompletionResult
 from trypact.participant.server import ParticipantServer
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Bank, World
 
 # No server listens on this port.
@@ -190,7 +191,7 @@ async def test_cancel_undoes_effect_completed_after_the_decision(
 @pytest.mark.usefixtures("server")
 async def test_sync_completer_completes_pending_try(world: World, client: trypact.Client) -> None:
     def complete() -> CompletionResult:
-        with trypact.SyncClient(world.endpoint, request_timeout=5.0) as client:
+        with trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client:
             return world.bank.participant.completer(client).complete(
                 "17", "charge", "try", {"by": "Ada"}
             )
@@ -253,7 +254,7 @@ async def test_retry_later_overrides_backoff(tmp_path: Path) -> None:
     await world.start()
     async with (
         world.bank.participant.serve(coordinator=world.endpoint, grace=0.1) as server,
-        trypact.Client(world.endpoint, request_timeout=5.0) as client,
+        trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client,
     ):
         await server.wait_registered()
         outcome = await client.execute("order", [trypact.saga("bank.busy")])

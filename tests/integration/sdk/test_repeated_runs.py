@@ -16,6 +16,7 @@ from trypact.contrib.http import status_of
 
 from tests.integration.sdk import grpc_seller as over_grpc
 from tests.integration.sdk import http_seller as over_http
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 XID = "17"
@@ -62,7 +63,7 @@ class Initiator:
 async def initiator(
     request: pytest.FixtureRequest, world: World, client: trypact.Client
 ) -> AsyncIterator[Initiator]:
-    with trypact.SyncClient(world.endpoint, request_timeout=20.0) as sync_client:
+    with trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as sync_client:
         yield Initiator(client if request.param == "async" else sync_client)
 
 

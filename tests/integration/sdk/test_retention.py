@@ -6,13 +6,14 @@ import pytest
 import trypact
 from trypact import tcc
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 
 async def test_xid_is_not_executed_again_after_retention(world: World) -> None:
     branches = [tcc("bank.freeze", {"amount": 30})]
     too_many = [tcc("bank.freeze", {"amount": 300})]
-    async with asyncio.timeout(20), trypact.Client(world.endpoint) as client:
+    async with asyncio.timeout(SECONDS_MAX), trypact.Client(world.endpoint) as client:
         await client.execute("order", branches, xid="order-17")
         with pytest.raises(trypact.TransactionCancelled, match="TOO_LITTLE"):
             await client.execute("order", too_many, xid="order-18")
@@ -20,7 +21,7 @@ async def test_xid_is_not_executed_again_after_retention(world: World) -> None:
     world.settings["retention_ms"] = 1
     await world.start()
     calls = list(world.bank.calls)
-    async with asyncio.timeout(20), trypact.Client(world.endpoint) as client:
+    async with asyncio.timeout(SECONDS_MAX), trypact.Client(world.endpoint) as client:
         while (await client.get("order-17")).branches or (await client.get("order-18")).branches:
             pass
 

@@ -14,6 +14,7 @@ from trypact.protocol import channels
 
 from tests.servers.process import free_address
 from tests.servers.proxy import Proxy
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, freeze
 
 
@@ -48,7 +49,7 @@ async def moving(tmp_path: Path) -> AsyncIterator[MovingCoordinator]:
 async def test_client_receives_the_outcome_from_the_next_coordinator(
     moving: MovingCoordinator,
 ) -> None:
-    async with trypact.Client(",".join(moving.addresses), request_timeout=10.0) as client:
+    async with trypact.Client(",".join(moving.addresses), request_timeout=SECONDS_MAX) as client:
         executing = asyncio.create_task(
             client.execute("order", [tcc("bank.freeze", freeze(30, hold=True))], xid="17")
         )
@@ -63,7 +64,7 @@ async def test_client_receives_the_outcome_from_the_next_coordinator(
 
 async def test_sync_client_uses_the_next_coordinator(moving: MovingCoordinator) -> None:
     branches = [tcc("bank.freeze", freeze(30))]
-    with trypact.SyncClient(",".join(moving.addresses), request_timeout=10.0) as client:
+    with trypact.SyncClient(",".join(moving.addresses), request_timeout=SECONDS_MAX) as client:
         first = await asyncio.to_thread(client.execute, "order", branches, xid="17")
         await moving.move()
 

@@ -9,6 +9,7 @@ import trypact
 from trypact import tcc
 from trypact.participant.server import ParticipantServer
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World, freeze
 
 # Longer than the test's timeout, so that waiting for the whole grace period fails the test.
@@ -31,7 +32,7 @@ async def start_server(world: World) -> ParticipantServer:
 
 async def test_idle_participant_stops_immediately_with_open_stream(world: World) -> None:
     server = await start_server(world)
-    async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
         await client.execute("order", [tcc("bank.freeze", freeze(30))])
         async with asyncio.timeout(GRACE_S / 2):
             await server.stop()
@@ -44,10 +45,10 @@ async def test_participant_stop_answers_running_call_of_stream(
 ) -> None:
     server = await start_server(world)
     bank = world.bank
-    async with trypact.Client(world.endpoint, request_timeout=5.0) as client:
+    async with trypact.Client(world.endpoint, request_timeout=SECONDS_MAX) as client:
         branches = [tcc("bank.freeze", freeze(30, hold=True))]
         executed = asyncio.create_task(client.execute("order", branches, xid="17"))
-        await asyncio.to_thread(bank.holding.wait, 10)
+        await asyncio.to_thread(bank.holding.wait, SECONDS_MAX)
         # The handler ends only after the stream has started to drain.
         servicer: Any = server._servicer
         drain = servicer.drain

@@ -12,6 +12,7 @@ from trypact import errors, tcc
 from trypact.enums import Decision
 
 from tests.servers.process import free_address
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import Frozen, World, freeze
 
 
@@ -19,7 +20,7 @@ async def run_in_thread(world: World, work: Callable[[trypact.SyncClient], Any])
     """Run `work` with a new client in a thread; the coordinator uses the event loop."""
 
     def run() -> Any:
-        with trypact.SyncClient(world.endpoint, request_timeout=5.0) as client:
+        with trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX) as client:
             return work(client)
 
     return await asyncio.to_thread(run)
@@ -104,11 +105,11 @@ async def test_sync_client_close_ends_backoff_of_other_threads() -> None:
         client.get("17")
 
     request = asyncio.create_task(asyncio.to_thread(get))
-    await asyncio.to_thread(started.wait, 10)
+    await asyncio.to_thread(started.wait, SECONDS_MAX)
     client.close()
 
     with pytest.raises(trypact.CoordinatorUnavailable):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             await request
 
 
@@ -122,13 +123,13 @@ async def test_sync_client_close_during_execute_raises_outcome_unknown() -> None
         with connected:
             client.close()
             with pytest.raises(trypact.OutcomeUnknown, match="closed"):
-                async with asyncio.timeout(10):
+                async with asyncio.timeout(SECONDS_MAX):
                     await request
 
 
 async def test_sync_client_closed_in_a_block_does_not_hide_the_exception(world: World) -> None:
     def work() -> None:
-        client = trypact.SyncClient(world.endpoint, request_timeout=5.0)
+        client = trypact.SyncClient(world.endpoint, request_timeout=SECONDS_MAX)
         with pytest.raises(KeyError), client.transaction("order") as tx:
             tx.try_("bank.freeze", freeze(1))
             client.close()

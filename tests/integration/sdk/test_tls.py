@@ -221,7 +221,7 @@ async def test_coordinators_forward_requests_with_tls(folder: Path, postgres_url
         coordinator(folder, journal=postgres_url) as first,
         coordinator(folder, journal=postgres_url) as second,
         trypact.Client(first.address) as starting,
-        trypact.Client(second.address, request_timeout=5.0) as asking,
+        trypact.Client(second.address, request_timeout=SECONDS_MAX) as asking,
     ):
         tx = starting.transaction("order", xid="17")
         await starting._run(tx._ensure_begun())

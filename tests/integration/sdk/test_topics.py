@@ -12,6 +12,7 @@ from sqlalchemy import Connection
 from trypact import Call, message
 from trypact.fence import SqlAlchemyFence, sqlite_engine
 
+from tests.support.waiting import SECONDS_MAX
 from tests.support.world import World
 
 
@@ -50,7 +51,7 @@ async def test_topic_message_reaches_all_subscribers(
         outcome = await client.execute(
             "order", [message(topic="order.paid", payload={"order": "17"})]
         )
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             received = [await subscriber.received.get() for subscriber in subscribers]
 
     assert outcome.confirmed

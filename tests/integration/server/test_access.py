@@ -27,6 +27,7 @@ from tests.support.harness import (
     run_harness,
 )
 from tests.support.scripted_participant import ok, pends
+from tests.support.waiting import SECONDS_MAX
 
 
 @pytest.fixture
@@ -249,7 +250,7 @@ async def test_waiting_call_ends_when_its_token_is_revoked(
     execute = initiator_pb2.ExecuteRequest(
         begin=initiator_pb2.Begin(xid="x", name="test"), branches=[branch()]
     )
-    waiting = harness.transactions.Execute(execute, metadata=metadata(token), timeout=20)
+    waiting = harness.transactions.Execute(execute, metadata=metadata(token), timeout=SECONDS_MAX)
     await harness.participant.called("b", "Try")
 
     await call_socket(harness, "RevokeToken", access_pb2.RevokeTokenRequest(name="shop"))

@@ -19,6 +19,7 @@ from trypact_coordinator.server.access import FORWARDED, certificate_token
 from trypact_coordinator.settings import Settings
 
 from tests.support.harness import TCC, refused
+from tests.support.waiting import SECONDS_MAX
 
 ADA = "trypact://operator/ada"
 
@@ -95,7 +96,7 @@ async def status_of(
         else:
             request = getattr(admin_pb2, f"{method}Request")(xid="x", reason="test")
         try:
-            await getattr(registry if participant else admin, method)(request, timeout=5)
+            await getattr(registry if participant else admin, method)(request, timeout=SECONDS_MAX)
         except grpc.aio.AioRpcError as error:
             return error.code().name
         return "OK"

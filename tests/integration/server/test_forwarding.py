@@ -14,6 +14,7 @@ from trypact_coordinator.journal.memory import MemoryStore
 
 from tests.support.harness import Harness, branch, refused, run_harness
 from tests.support.scripted_participant import hangs, ok
+from tests.support.waiting import SECONDS_MAX
 
 CONFIRMED = 4
 LAST = ((1 << 63) - 1, 0, 0)
@@ -63,7 +64,7 @@ async def test_repeated_execute_joins_the_transaction_of_another_coordinator(pai
 async def test_client_repeats_a_request_of_its_stream_as_a_unary_call(pair: Pair) -> None:
     await pair.driving.begin("17")
     async with (
-        trypact.Client(pair.other.server.address, request_timeout=5.0) as client,
+        trypact.Client(pair.other.server.address, request_timeout=SECONDS_MAX) as client,
         client.transaction("test", xid="17") as tx,
     ):
         await tx.try_("inventory.reserve", id="b")

@@ -24,7 +24,7 @@ from tests.support.harness import (
     refused,
 )
 from tests.support.scripted_participant import hangs, ok
-from tests.support.waiting import until
+from tests.support.waiting import SECONDS_MAX, until
 
 Item = initiator_pb2.ExecuteStreamRequest.Item
 CONFIRMED, CANCELLED = 4, 5
@@ -230,7 +230,7 @@ async def test_rejected_requests_are_released_without_garbage_collection(
         for number in range(10):
             await reject(f"x{number}")
         # The client has the error a few turns before the last request's handler ends.
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             await until(lambda: tracemalloc.get_traced_memory()[0] < 250_000, period_s=0)
     finally:
         tracemalloc.stop()

@@ -101,7 +101,9 @@ async def test_coordinator_rejects_requests_until_it_can_write_again(
 
     @contextlib.asynccontextmanager
     async def lock_sqlite() -> AsyncIterator[None]:
-        with contextlib.closing(sqlite3.connect(tmp_path / "journal.db", timeout=30)) as other:
+        with contextlib.closing(
+            sqlite3.connect(tmp_path / "journal.db", timeout=SECONDS_MAX)
+        ) as other:
             other.execute("BEGIN IMMEDIATE")
             yield
 

@@ -11,6 +11,7 @@ from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
 from tests.support.harness import POLICY, Harness, branch, run_harness
 from tests.support.scripted_participant import ScriptedParticipant, aborts, ok
+from tests.support.waiting import SECONDS_MAX
 
 UNAVAILABLE = aborts(grpc.StatusCode.UNAVAILABLE, "the network is down")
 
@@ -48,7 +49,7 @@ async def test_stuck_branch_is_retried_when_participant_restarts_at_its_address(
 
     async with ScriptedParticipant(port=stopped.port) as restarted:
         await harness.register(restarted.endpoint, "coupon")
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(SECONDS_MAX):
             settled = await harness.coordinator.initiators.wait("x", WaitUntil.SETTLED)
 
     assert settled.state is State.CONFIRMED

@@ -304,7 +304,7 @@ async def test_answer_callback_that_raises_does_not_affect_later_calls(
     transport.send(a_call(), Endpoint(participant.endpoint), fails)
     await taken.wait()
 
-    assert await send(transport, participant.endpoint, a_call(timeout_ms=2_000)) == Ok()
+    assert await send(transport, participant.endpoint, a_call()) == Ok()
 
 
 async def test_transport_close_answers_pending_calls(participant: ScriptedParticipant) -> None:

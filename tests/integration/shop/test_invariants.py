@@ -13,6 +13,8 @@ from trypact_shop.demo.orders import Answers
 from trypact_shop.demo.processes import Children
 from trypact_shop.v1 import order_pb2, payment_pb2
 
+from tests.support.waiting import SECONDS_MAX
+
 
 @dataclass
 class Sold:
@@ -38,11 +40,11 @@ def pay(cluster: ShopCluster, order: order_pb2.Order, cancelled: bool) -> order_
     status = payment_pb2.PAYMENT_STATUS_ACCEPTED
     if cancelled:
         request = order_pb2.CancelOrderRequest(order_id=order.order_id, reason="by the buyer")
-        cluster.order.CancelOrder(request, timeout=20)
+        cluster.order.CancelOrder(request, timeout=SECONDS_MAX)
         status = payment_pb2.PAYMENT_STATUS_REFUNDED
     payments.pay(cluster, order.order_id, page, status)
     query = order_pb2.GetOrderRequest(order_id=order.order_id)
-    return cluster.order.GetOrder(query, timeout=20).order
+    return cluster.order.GetOrder(query, timeout=SECONDS_MAX).order
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +65,7 @@ def sold(tmp_path_factory: pytest.TempPathFactory, processes: None) -> Iterator[
         for name, cancelled in (("paid", False), ("paid-late", True)):
             request = orders.simple(name, buyer=1, money_paid_cents=0)
             answers.add(request, pay(cluster, orders.place(cluster, request), cancelled))
-        wait_for("all is done", lambda: not cluster.transactions("list", "--open"), 20)
+        wait_for("all is done", lambda: not cluster.transactions("list", "--open"), SECONDS_MAX)
         invariants.wait_for_warehouses(cluster)
         yield Sold(cluster, folder, answers)
         cluster.close()

@@ -31,6 +31,7 @@ from tests.support.shop import harnesses
 from tests.support.shop.harnesses import Fixture
 from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.shop.payment_sandbox import NOTIFY_URL
+from tests.support.waiting import SECONDS_MAX
 
 
 @pytest.fixture
@@ -124,7 +125,7 @@ async def test_bills_are_compared_each_night(shop: Shop, caplog: pytest.LogCaptu
     job = asyncio.create_task(
         compare_bills(shop.engine, shop.gateways, now=lambda: RECONCILE_AT_S - 0.01)
     )
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         # There is no event to wait for.
         while "by-hand" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0)

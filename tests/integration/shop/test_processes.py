@@ -19,6 +19,7 @@ from trypact_shop.runtime.failpoint import Failpoint
 from trypact_shop.runtime.serve import serve
 
 from tests.support.shop.keys import credentials
+from tests.support.waiting import SECONDS_MAX
 
 Run = Callable[..., tuple[int, str]]
 
@@ -136,7 +137,7 @@ def test_child_that_ends_right_after_listening_can_be_restarted(
     )
     child = Child("brief", [sys.executable, "-c", program], "", tmp_path, ended.put)
     child.launch()
-    assert ended.get(timeout=30) == "brief"
+    assert ended.get(timeout=SECONDS_MAX) == "brief"
 
     child.wait_ready()
 

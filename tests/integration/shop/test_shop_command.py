@@ -37,6 +37,7 @@ from trypact_shop.v1 import order_pb2, payment_pb2
 from tests.support.shop.buyer import TIMEOUT, USER_IDS, Buyer
 from tests.support.shop.deployments import create_database
 from tests.support.shop.keys import credentials
+from tests.support.waiting import SECONDS_MAX
 
 Run = Callable[..., tuple[int, str, str]]
 Call = Callable[..., Any]
@@ -505,7 +506,9 @@ def test_shop_up_keeps_running_when_a_participant_ends(
     assert "Continue as buyer1" in httpx.get(f"{pages}/sign-in", timeout=60).text
 
     os.kill(_process_of("serve\0coupon", str(tmp_path)), signal.SIGKILL)
-    wait_for("the exit is reported", lambda: "coupon was killed by signal 9" in up.tail(), 30)
+    wait_for(
+        "the exit is reported", lambda: "coupon was killed by signal 9" in up.tail(), SECONDS_MAX
+    )
     (line,) = (line for line in up.tail().splitlines() if line.startswith("coupon was killed"))
     again = shlex.split(line.partition("; restart it with: ")[2])
     assert up.returncode is None

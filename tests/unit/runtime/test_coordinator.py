@@ -48,6 +48,7 @@ from trypact_coordinator.ports import Instance
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
+from tests.support.waiting import SECONDS_MAX
 from tests.unit.runtime.scripted import SECOND
 from tests.unit.runtime.shop import (
     COUPON,
@@ -412,7 +413,7 @@ async def test_stopping_coordinator_loads_no_transaction_whose_record_is_pending
     with pytest.raises(ShuttingDown):
         await run
     with pytest.raises(ShuttingDown):
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(SECONDS_MAX):
             await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)
     shop.journal.gate.set()
     await stopping
@@ -441,7 +442,7 @@ async def test_idle_transaction_is_evicted_and_reloaded_by_sweeper() -> None:
     assert (await shop.coordinator.initiators.get("x")).branches[0].stuck
     sent = shop.transport.next_send()
     shop.now_us += 40 * SECOND
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await sent
     await shop.answer(Ok())
     assert (await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED
@@ -455,7 +456,7 @@ async def test_idle_interactive_transaction_is_evicted_with_its_results() -> Non
     trying = asyncio.create_task(shop.coordinator.initiators.try_branch("x", spec, STOCK))
     await shop.answer(Ok(b"7"))
     await trying
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await shop.coordinator._driver.wait_until_empty()
     assert (await shop.coordinator.initiators.get("x")).branches[0].result == b"7"
     committing = asyncio.create_task(
@@ -513,7 +514,7 @@ async def test_rejected_record_is_recovered_by_next_scan() -> None:
         await run
     sent = shop.transport.next_send()
     shop.now_us += 11 * SECOND
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await sent
     await shop.answer(Ok(), calls=2)
     assert (await shop.coordinator.initiators.wait("x", WaitUntil.SETTLED)).state is State.CONFIRMED

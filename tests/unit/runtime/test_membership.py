@@ -13,6 +13,7 @@ from trypact_coordinator.runtime.cluster.membership import Lease
 from trypact_coordinator.runtime.jobs import Stage
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
+from tests.support.waiting import SECONDS_MAX
 from tests.unit.runtime.scripted import SECOND
 from tests.unit.runtime.shop import SETTINGS, STOCK, Shop, turns_until
 
@@ -91,7 +92,7 @@ async def test_transactions_of_a_failed_coordinator_are_completed_by_another_one
         return len(failed.journal.store.members) == 1
 
     await turns_until(takes_over)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await sent
     await successor.answer(Ok(), calls=2)
     settled = await successor.coordinator.initiators.wait("x", WaitUntil.SETTLED)
@@ -163,7 +164,7 @@ async def test_stopping_coordinator_leaves_slow_transactions_to_another_one() ->
     await turns_until(lambda: shop.transport.unanswered == 1)
     sent = successor.transport.next_send()
 
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         shop.coordinator._lease.wake.set()
         await turns_until(shop.coordinator.membership.has_others)
         await shop.coordinator.stop(grace_ms=60_000)

@@ -12,6 +12,7 @@ from trypact_coordinator.core.transaction import Decision, Operation, State, Tra
 from trypact_coordinator.ports import DueTransaction, Pruned
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 
+from tests.support.waiting import SECONDS_MAX
 from tests.unit.runtime.scripted import SECOND
 from tests.unit.runtime.shop import SETTINGS, STOCK, Shop, memory_is_empty, turns_until
 
@@ -40,7 +41,7 @@ async def test_sweeper_ignores_outdated_page() -> None:
     shop.now_us += 40 * SECOND
     sent = len(shop.transport.sent)
     shop.journal.due = due  # type: ignore[method-assign]
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await taken.wait()
 
     assert (await shop.coordinator.initiators.get("x")).state is State.CONFIRMED
@@ -107,7 +108,7 @@ async def test_sweeper_resumes_transactions_during_a_slow_deletion() -> None:
     shop.journal.audit.prune = prune  # type: ignore[method-assign]
     shop.journal.due = due  # type: ignore[method-assign]
     await shop.open()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await swept.wait()
     await shop.coordinator.stop(grace_ms=0)
 
@@ -123,7 +124,7 @@ async def test_sweeper_searches_only_recent_timers_between_recovery_scans() -> N
 
     shop.journal.due = due  # type: ignore[method-assign]
     await shop.open()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         assert await cursors.get() == 0
         assert shop.now_us - 6 * SECOND < await cursors.get() < shop.now_us
         shop.now_us += 61 * SECOND
@@ -149,7 +150,7 @@ async def test_read_error_ends_with_the_first_page_of_a_long_recovery() -> None:
 
     shop.journal.in_flight = in_flight  # type: ignore[method-assign]
     await shop.open()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(SECONDS_MAX):
         assert [await can_read.get() for _ in range(3)] == [True, False, True]
     await shop.coordinator.stop(grace_ms=0)
 

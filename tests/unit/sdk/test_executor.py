@@ -13,6 +13,7 @@ from trypact.fence.protocols import RUN_INDIVIDUALLY, CallResult
 from trypact.participant import _executor
 from trypact.participant._executor import HandlerExecutor
 
+from tests.support.waiting import SECONDS_MAX
 from tests.unit.stopped_clock import StoppedClock
 
 
@@ -58,7 +59,7 @@ class FakeParticipant:
             self.full.set()
         if call.fenced.xid.startswith("exit"):
             raise SystemExit
-        await asyncio.to_thread(self.release.wait, 10)
+        await asyncio.to_thread(self.release.wait, SECONDS_MAX)
         return Ok(b"async")
 
     def answer_many(self, calls: Sequence[IncomingCall]) -> Sequence[CallResult]:
@@ -82,7 +83,7 @@ class FakeParticipant:
         self.ran.append(xids)
         if any("hold" in xid for xid in xids):
             self.inside.set()
-            assert self.release.wait(10)
+            assert self.release.wait(SECONDS_MAX)
 
 
 Submit = Callable[..., "asyncio.Future[Answer | BaseException]"]
@@ -131,7 +132,7 @@ async def test_executor_batches_calls_that_arrive_during_a_batch(
     participant: FakeParticipant, submit: Submit
 ) -> None:
     first = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     others = [submit(xid) for xid in "abcdef"]
     participant.release.set()
     await asyncio.gather(first, *others)
@@ -143,7 +144,7 @@ async def test_executor_runs_unbatched_calls_beside_a_batch(
     participant: FakeParticipant, submit: Submit
 ) -> None:
     batch = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
 
     assert [await submit("single 1"), await submit("single 2")] == [Ok(b"individually")] * 2
     assert not batch.done()
@@ -191,7 +192,7 @@ async def test_executor_starts_next_batch_after_a_slow_one_times_out(
 ) -> None:
     monkeypatch.setattr(_executor, "BATCH_WAIT_MAX_S", 0.0)
     slow = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
 
     assert await submit("a") == Ok(b"in a batch")
     assert not slow.done()
@@ -204,7 +205,7 @@ async def test_executor_alternates_batches_and_single_calls(
 ) -> None:
     participant.workers = 1
     first = submit("hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     others = [submit(xid) for xid in ("a", "b", "c", "d", "e", "single 1", "single 2")]
     participant.release.set()
     await asyncio.gather(first, *others)
@@ -256,7 +257,7 @@ async def run_batch(
     """Run a batch with the given duration, and remove it from the record."""
     participant.batch_delay = 0.05
     answers = [submit("hold"), *map(submit, xids)]
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     clock.now_s += took_s
     participant.release.set()
     await asyncio.gather(*answers)
@@ -298,7 +299,7 @@ async def test_executor_does_not_accumulate_calls_by_default(
     participant: FakeParticipant, submit: Submit, clock: StoppedClock
 ) -> None:
     answers = [submit("hold"), submit("a")]
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     clock.now_s += 0.1
     participant.release.set()
     await asyncio.gather(*answers)
@@ -329,7 +330,7 @@ async def test_executor_does_not_delay_calls_after_batch_of_one_transaction(
 ) -> None:
     participant.batch_delay = 0.05
     answers = [submit("hold", Operation.TRY, 0, branch) for branch in ("order", "stock")]
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     clock.now_s += 0.1
     participant.release.set()
     await asyncio.gather(*answers)
@@ -352,7 +353,7 @@ async def test_executor_close_cancels_accumulation(
     answers = [loop.create_future() for _ in range(2)]
     for xid, answer in zip(["hold", "a"], answers, strict=True):
         executor.submit(call(xid), answer.set_result)
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     timers: list[asyncio.TimerHandle] = []
     call_later = loop.call_later
 
@@ -378,7 +379,7 @@ async def test_executor_gives_repeated_call_the_answer_of_the_running_one(
 ) -> None:
     participant.workers = 2
     first = submit(xid)
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     repeated = [submit(xid) for _ in range(5)]
     cancel = submit(xid, Operation.CANCEL)
 
@@ -406,7 +407,7 @@ async def test_executor_returns_calls_that_wait_too_long(
     monkeypatch.setattr(_executor, "TIMEOUT_CHECK_INTERVAL_S", 0.0)
     participant.workers = 1
     running = submit("single hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     answers = await asyncio.gather(
         *(submit(xid, Operation.TRY, 1) for xid in ("single hold", "single", "a"))
     )
@@ -434,7 +435,7 @@ async def test_executor_starts_call_within_half_of_its_timeout(
 ) -> None:
     participant.workers = 1
     running = submit("single hold")
-    await asyncio.to_thread(participant.inside.wait, 10)
+    await asyncio.to_thread(participant.inside.wait, SECONDS_MAX)
     loop = asyncio.get_running_loop()
     now_s = loop.time()
     monkeypatch.setattr(loop, "time", lambda: now_s)

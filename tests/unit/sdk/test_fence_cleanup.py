@@ -24,6 +24,8 @@ from trypact.participant import _fence_cleanup
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._fence_cleanup import OUTAGE_DELAY_S, UNKNOWN_LAG_S, FenceCleanupTask
 
+from tests.support.waiting import SECONDS_MAX
+
 OLDER_THAN_S = 60.0
 
 
@@ -98,7 +100,7 @@ async def test_cleanup_task_logs_errors_reports_lag_and_continues(
     )
     with caplog.at_level(logging.WARNING):
         cleanup.start()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(SECONDS_MAX):
             await sleeps.exhausted.wait()
             await cleanup.stop()
 
@@ -143,7 +145,7 @@ async def test_cleanup_task_keeps_recent_rows_when_its_clock_is_ahead(
         "shop", fence, "127.0.0.1:1", OLDER_THAN_S, ignore, clock, sleep=sleeps
     )
     cleanup.start()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(SECONDS_MAX):
         await sleeps.exhausted.wait()
         await cleanup.stop()
 
@@ -162,7 +164,7 @@ async def test_cleanup_task_pauses_for_at_most_six_intervals_after_a_long_run(
         "shop", fence, "127.0.0.1:1", OLDER_THAN_S, ignore, CoordinatorClock(), sleep=sleeps
     )
     cleanup.start()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(SECONDS_MAX):
         await sleeps.exhausted.wait()
         await cleanup.stop()
 

@@ -17,6 +17,8 @@ from trypact.client._propagation import (
 from trypact.client.outgoing_call import OutgoingCall
 from trypact.protocol.limits import BRANCH_ID_BYTES_MAX
 
+from tests.support.waiting import SECONDS_MAX
+
 RESERVE = "/shop.Inventory/Reserve"
 
 
@@ -75,7 +77,7 @@ def test_propagation_ids_are_unique_across_threads() -> None:
     transaction, started = TransactionContext("17"), threading.Barrier(8)
 
     def add(_: int) -> list[str]:
-        started.wait(10)
+        started.wait(SECONDS_MAX)
         return [transaction.with_id(tcc("stock.reserve")).id for _ in range(100)]
 
     interval = sys.getswitchinterval()
