@@ -277,7 +277,7 @@ async def test_interactive_commit_without_answer_raises_outcome_unknown(world: W
                 await tx.try_("bank.freeze", freeze(30))
                 await world.stop()
                 # Only the Commit may time out.
-                tx._request_timeout = 0.3
+                client._rpc_client.request_timeout = 0.3
     await world.start()
 
     assert caught.value.xid == "17"
