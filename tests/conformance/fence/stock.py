@@ -59,6 +59,8 @@ MYSQL_FAMILY = tuple(name for name in LOCKING if "mariadb" in name or "mysql" in
 DATABASES = (*LOCKING, *DEPLOYMENTS)
 # Also fences for external effects, which roll back nothing.
 ALL_FENCES = (*DATABASES, "external", "async external")
+# These stores differ from another store only in how they connect or begin a transaction.
+VARIANTS = (*SQLITE[1:], "psycopg pool", "redis sentinel")
 
 
 def in_all_modes(stores: Sequence[str]) -> list[Any]:

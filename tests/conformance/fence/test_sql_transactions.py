@@ -7,9 +7,12 @@ from trypact.call import PENDING, Ok, Pending, Refused
 from trypact.enums import Kind, Operation
 from trypact.errors import NotPending, ParticipantError, Refuse, RetryLater
 
-from tests.conformance.fence.stock import DATABASES, Shop, in_all_modes, refused_by
+from tests.conformance.fence.stock import DATABASES, VARIANTS, Shop, in_all_modes, refused_by
 
-pytestmark = pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True)
+pytestmark = [
+    pytest.mark.parametrize("shop", in_all_modes(DATABASES), indirect=True),
+    pytest.mark.soak_with(*VARIANTS),
+]
 
 TRY = Operation.TRY
 MESSAGE = {"kind": Kind.MESSAGE, "action": "inventory.ship"}

@@ -37,7 +37,10 @@ def harnesses() -> Iterator[dict[tuple[str, str], ParticipantHarness]]:
         harness.close()
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mariadb", "mysql"])
+# Outside `make soak`, the tests with `cluster` run the shop on MariaDB.
+@pytest.fixture(
+    params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.soak), "mysql"]
+)
 def harness_of(
     request: pytest.FixtureRequest,
     harnesses: dict[tuple[str, str], ParticipantHarness],
