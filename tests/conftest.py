@@ -26,7 +26,7 @@ from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisCluster, RedisSentinel, RedisServer
 from tests.servers.rocketmq import RocketMqServer
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.reports", "tests.tiers"]
 
 # The tests start about a thousand Python processes. With this variable, each of them would compile
 # the modules again, and pytest would rewrite the assertions of all tests in each run.

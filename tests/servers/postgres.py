@@ -21,6 +21,7 @@ import psycopg
 
 from tests.servers.process import command_prefix, free_port, give_to_server
 from tests.servers.programs import require
+from tests.support import process_output
 from tests.support.waiting import SECONDS_MAX
 
 _SETTINGS = {
@@ -251,6 +252,7 @@ class PostgresServer:
         if stderr is not None:
             with stderr:
                 for line in stderr:
+                    process_output.record("postgres", process.pid, line)
                     self._log.append(line)
                     if _READY in line:
                         ready.set()

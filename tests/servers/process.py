@@ -19,6 +19,7 @@ from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 
+from tests.support import process_output
 from tests.support.waiting import SECONDS_MAX
 
 BIN = Path(sys.executable).parent
@@ -77,6 +78,7 @@ class ServerProcess:
         environment: Mapping[str, str] | None = None,
         folder: Path | None = None,
     ) -> None:
+        self._program = Path(command[0]).name
         self._lines: list[str] = []
         self._output_changed = threading.Condition()
         self._ended = False
@@ -147,6 +149,7 @@ class ServerProcess:
         if stream is not None:
             with stream:
                 for line in stream:
+                    process_output.record(self._program, self.pid, line)
                     with self._output_changed:
                         self._lines.append(line)
                         self._output_changed.notify_all()

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from structlog.testing import capture_logs
 from trypact_coordinator.cli.main import main
 
+from tests.support import process_output
 from tests.support.harness import flush_journals
 
 TRYPACT = Path(sys.executable).parent / "trypact"
@@ -60,6 +61,7 @@ async def run_process(*arguments: str, server: str = "", cwd: Path | None = None
     """Run a command as a process, for commands that handle signals or configure logging."""
     process = await start(*arguments, server=server, cwd=cwd)
     out, err = await process.communicate(b"")
+    _record(process, out, err)
     assert process.returncode is not None
     return Result(process.returncode, out.decode(), err.decode())
 
@@ -96,6 +98,7 @@ class RunningCoordinator:
         """Send SIGTERM, as systemd does, and return the result."""
         self.process.send_signal(signal.SIGTERM)
         out, err = await self.process.communicate()
+        _record(self.process, out, err)
         assert self.process.returncode is not None
         return Result(self.process.returncode, out.decode(), self.output + err.decode())
 
@@ -114,9 +117,14 @@ async def serving(
         while not (ready := re.search(r"^listening on (\S+)$", output, re.MULTILINE)):
             line = await process.stderr.readline()
             assert line, f"exit code {await process.wait()} after: {output}"
+            _record(process, line)
             output += line.decode()
         yield RunningCoordinator(process, ready[1], output)
     finally:
         if process.returncode is None:
             process.kill()
-            await process.communicate()
+        _record(process, *await process.communicate())
+
+
+def _record(process: asyncio.subprocess.Process, *output: bytes) -> None:
+    process_output.record(TRYPACT.name, process.pid, b"".join(output).decode(errors="replace"))
