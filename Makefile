@@ -20,17 +20,19 @@ help: ## List all commands
 
 PROJECTS := pyproject.toml participants/pyproject.toml
 
-.venv/.shop: requirements/shop.txt $(PROJECTS)
-	@tools/setup.sh $$([ -e .venv/.dev ] && echo dev || echo shop)
+# Each of these files records that a dependency group is installed.
+.venv/.shop .venv/.test .venv/.dev: .venv/.%: requirements/%.txt $(PROJECTS)
+	@tools/setup.sh $*
 
-.venv/.dev: requirements/dev.txt $(PROJECTS)
-	@tools/setup.sh dev
+# Each group includes the previous one, so a command updates the largest group that is installed.
+TEST_PACKAGES := $(or $(wildcard .venv/.dev),.venv/.test)
+SHOP_PACKAGES := $(or $(wildcard $(TEST_PACKAGES)),.venv/.shop)
 
 .PHONY: setup
-setup: .venv/.dev ## Create .venv with pinned dependencies
+setup: .venv/.dev ## Create .venv with all pinned dependencies
 
 .PHONY: demo
-demo: .venv/.shop ## Run the sample application with crashes and recovery
+demo: $(SHOP_PACKAGES) ## Run the sample application with crashes and recovery
 	@$(PYTHON_IN_VENV) -m trypact_shop.demo $(ARGS)
 
 # ---------------------------------------------------------------- checks
@@ -38,7 +40,7 @@ demo: .venv/.shop ## Run the sample application with crashes and recovery
 PYTEST = $(BIN)/pytest -n $(JOBS) --dist worksteal
 
 .PHONY: test
-test: .venv/.dev ## Run the tests that need only Python
+test: $(TEST_PACKAGES) ## Run the tests that need only Python
 	@$(PYTEST) -m quick $(ARGS)
 	@echo "'make test-all' adds the tests with database servers, brokers, a browser"
 	@echo "or Node, the tests that start or kill processes, and the long simulations."
@@ -68,7 +70,7 @@ lint-code: .venv/.dev ## The part of lint that checks the code
 lint-docs: .venv/.dev ## The part of lint that checks pages and other files
 	$(PYTHON_IN_VENV) tools/pages.py --check
 	$(PYTHON_IN_VENV) tools/docs_site.py build
-	$(BIN)/pytest -q -m lint
+	$(BIN)/pytest -q -m lint $(ARGS)
 
 .PHONY: model
 model: .venv/.dev ## Check the protocol model with 4 branches
@@ -152,6 +154,7 @@ PIN := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generat
 .PHONY: requirements
 requirements: .venv/.dev ## Pin all dependencies; newest versions: ARGS=--upgrade
 	$(PIN) --group dev --output-file requirements/dev.txt $(ARGS)
+	$(PIN) --group test --constraint requirements/dev.txt --output-file requirements/test.txt
 	$(PIN) --group shop --constraint requirements/dev.txt --output-file requirements/shop.txt
 
 .PHONY: dist

@@ -4,7 +4,7 @@
   It also has the slow variants of tests that run in another tier (`soak_with`), and most
   repetitions of MariaDB's cases on MySQL (`DIFFERS_ON_MYSQL`).
 * `extended` (added by `make test-all`): the test needs a program of `PROGRAMS` or RocketMQ, or has
-  the marker `processes` or `long`.
+  the marker `processes` or `long`, or its module is in `NEED_DEV_PACKAGES`.
 * `lint` (`make lint`): the test has the marker `reads_repository`.
 * `quick` (`make test`): all other tests, and the few tests with processes that are marked `smoke`.
 
@@ -18,6 +18,8 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -37,6 +39,7 @@ MARKERS = {
     "processes": "starts Python processes",
     "smoke": "runs in `make test` although it starts processes",
     "long": "runs in one process, but takes too long for `make test`",
+    "dev_packages": "needs a package that requirements/test.txt lacks",
     "linux": "needs Linux, for example /proc",
     "namespaces": "needs the right to create a mount namespace of Linux",
     "rocketmq": f"needs the server that {ROCKETMQ_VARIABLE} names; skipped without it",
@@ -82,6 +85,14 @@ DIFFERS_ON_MYSQL = re.compile(
     r"|shop/test_(bulk_insert|concurrent_creation|databases|order_life|participants|schema|shards)"
     r"|shop/test_order_details|journal/test_(mysql|stateful|takeover)"
 )
+# These modules import packages that `make test` does not install, such as Matplotlib, Playwright
+# and the schemas of Kubernetes. Their tests are never quick, so that tier need not import them.
+NEED_DEV_PACKAGES = (
+    "tests/bench/test_bench.py",
+    "tests/deploy/test_*.py",
+    "tests/docs/test_site.py",
+    "test_*in_browser.py",
+)
 _AND = " & "
 
 
@@ -104,6 +115,12 @@ def processes() -> None:
     """A fixture that starts Python processes requests this one, to mark its tests."""
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("markexpr") == "quick" and _needs_dev_packages(collection_path):
+        return True
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Add the derived markers and the tier, before `-m` selects tests."""
@@ -112,6 +129,8 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         differs = DIFFERS_ON_MYSQL.search(item.path.as_posix())
         if "galera" in selected or ("mysql" in selected and not differs):
             selected.add("soak")
+        if _needs_dev_packages(item.path):
+            selected.add("dev_packages")
         for marker in item.iter_markers("soak_with"):
             if any(text in item.callspec.id for text in marker.args):
                 selected.add("soak")
@@ -173,7 +192,14 @@ def _tier(markers: set[str]) -> str:
         return "extended"
     if "reads_repository" in markers:
         return "lint"
+    if "dev_packages" in markers:
+        return "extended"
     return "extended" if markers & {"processes", "long"} and "smoke" not in markers else "quick"
+
+
+@cache
+def _needs_dev_packages(module: Path) -> bool:
+    return any(map(module.match, NEED_DEV_PACKAGES))
 
 
 def _markers(item: pytest.Item) -> set[str]:

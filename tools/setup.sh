@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Creates .venv with trypact and its sample application, both editable: `tools/setup.sh shop|dev`.
-# The dependency group `shop` has what the sample application needs, and `dev` adds the tools for
-# tests, linters and generators. All packages are pinned by version and hash in requirements/.
+# Creates .venv with trypact and its sample application, both editable: `tools/setup.sh GROUP`.
+# The dependency group `shop` has what the sample application needs, `test` adds the packages of
+# `make test`, and `dev` those of the other tests, the linters and the generators. All packages are
+# pinned by version and hash in requirements/.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-group="${1:?shop or dev}"
+group="${1:?shop, test or dev}"
 venv=.venv
 
 info() { printf '\033[1m==>\033[0m %s\n' "$*" >&2; }
@@ -55,8 +56,8 @@ info "installing the pinned packages of requirements/$group.txt"
 pip install --quiet --no-compile --no-deps --require-hashes --only-binary :all: \
     -r "requirements/$group.txt"
 # pip would compile on one core. Like pip, ignore files that are not valid for this Python.
-"$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" || true
+# The tests compile the modules that they import, which are a small part of all.
+[ "$group" = test ] || "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" || true
 info "installing trypact and trypact-shop (editable)"
 pip install --quiet --no-deps --no-build-isolation --editable . --editable participants
-touch "$venv/.shop"
-[ "$group" != dev ] || touch "$venv/.dev"
+touch "$venv/.shop" "$venv/.$group"

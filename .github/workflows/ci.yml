@@ -31,7 +31,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
           cache: pip
-          cache-dependency-path: requirements/dev.txt
+          cache-dependency-path: requirements/test.txt
       - run: make test
 
   all:
@@ -59,3 +59,8 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs
+          path: build/test-logs

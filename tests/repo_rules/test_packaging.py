@@ -98,16 +98,23 @@ def test_package_imports_only_declared_dependencies(package: str) -> None:
     assert undeclared == set()
 
 
-@pytest.mark.parametrize("group", ["shop", "dev"])
-def test_pinned_versions_satisfy_the_dependency_group(group: str) -> None:
+def pins_of(group: str) -> dict[str, str]:
     text = (ROOT / f"requirements/{group}.txt").read_text()
-    lines = (line.split()[0] for line in text.splitlines() if line[:1].isalpha())
-    pins = dict(line.split("==") for line in lines)
+    return dict(line.split()[0].split("==") for line in text.splitlines() if line[:1].isalpha())
+
+
+def test_larger_groups_only_add_to_the_pinned_versions() -> None:
+    assert pins_of("shop").items() <= pins_of("test").items() <= pins_of("dev").items()
+
+
+@pytest.mark.parametrize("group", ["shop", "test", "dev"])
+def test_pinned_versions_satisfy_the_dependency_group(group: str) -> None:
+    pins = pins_of(group)
     groups = PYPROJECT["dependency-groups"]
 
     unsatisfied = [
         str(requirement)
-        for requirement in expanded([*groups["shop"], *groups[group]])
+        for requirement in expanded(groups[group])
         if (pin := pins.get(canonicalize_name(requirement.name))) is None
         or pin not in requirement.specifier
     ]
