@@ -81,6 +81,8 @@ class FenceRequest(NamedTuple):
     # How long the caller waits for the answer, in milliseconds; 0 for no limit.
     timeout_ms: int = 0
     on_lock_wait: "Callable[[FenceRequest], object] | None" = None
+    # Whether the handler is a statement, so that no code of the user delays its transaction.
+    is_statement: bool = False
 
     def report_lock_wait(self, *, of_batch: bool = False) -> None:
         """Report that a timeout or a deadlock has ended a wait of this call for a lock.

@@ -65,9 +65,9 @@ class DjangoStock(SqlStock):
         self.fence.create_tables()
         begin = self.fence.store.begin
 
-        def counted_begin(*args: int) -> Any:
+        def counted_begin(*args: int, **options: bool) -> Any:
             self._arrived()
-            return begin(*args)
+            return begin(*args, **options)
 
         self.fence.store.begin = counted_begin
 

@@ -1,9 +1,13 @@
-"""Takes connections from the user's SQLAlchemy engine, and replaces them after a failover."""
+"""Takes connections from the user's SQLAlchemy engine, and replaces them after a failover.
+
+The listeners on the engine act only while trypact itself takes or returns a connection.
+"""
 
 import asyncio
 import os
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -14,15 +18,24 @@ from sqlalchemy.exc import InvalidatePoolError
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from trypact._database.errors import driver_message, is_read_only
-from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Probe
+from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Probe, Watch
+from trypact._database.locking import send
 from trypact._database.poolers import adapt_checkout, prepare_engine
-from trypact._database.sqlite_file import watch_file
+from trypact._database.sqlite_file import SqliteFile, file_of
+from trypact._database.time_limits import (
+    TimeLimits,
+    limited_mysql_session,
+)
 from trypact.errors import FenceUnavailable, TrypactError
 
 # Engines with other execution options share the dialect and the pool.
-_monitors: "WeakKeyDictionary[Dialect, FailoverMonitor | None]" = WeakKeyDictionary()
-# Whether trypact, and not the user, takes a connection from a pool.
-_is_own_checkout = ContextVar("trypact_is_own_checkout", default=False)
+_monitors: "WeakKeyDictionary[Dialect, FailoverMonitor | SqliteFile]" = WeakKeyDictionary()
+# While trypact takes a connection: the engine's dialect, and the transaction unless it is a probe.
+_own_checkout: ContextVar[tuple[Dialect | None, Watch | None]] = ContextVar(
+    "trypact_own_checkout", default=(None, None)
+)
+# In the `info` of a connection that trypact has taken: its Watch.
+_WATCH = "trypact.watch"
 
 
 class EngineConnections:
@@ -30,46 +43,50 @@ class EngineConnections:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._monitor = watch_engine(engine)
+        if engine.dialect not in _monitors:
+            is_sqlite = engine.dialect.name == "sqlite"
+            _monitors[engine.dialect] = file_of(engine) if is_sqlite else _monitor(engine)
+        self._monitor = _monitors[engine.dialect]
 
     @contextmanager
-    def connect(self, table: str) -> Iterator[Connection]:
+    def connect(self, table: str, limits: TimeLimits) -> Iterator[Connection]:
         """Provide a connection for work on a table. Raises FenceUnavailable if there is none."""
-        if self._monitor is None:
-            with self._engine.connect() as connection:
+        monitor, dialect = self._monitor, self._engine.dialect
+        if isinstance(monitor, SqliteFile):
+            with monitor.unchanged(), self._engine.connect() as connection:
                 yield connection
             return
         probe: Probe = self._probe
-        if self._engine.dialect.is_async:
+        greenlet = None
+        if dialect.is_async:
             probe = partial(_on_loop, probe, asyncio.get_running_loop())
-        with self._monitor.watching(probe), _checkout(self._engine.connect) as connection:
+            greenlet = sys.modules["greenlet"].getcurrent()
+        with monitor.watching(probe, table, limits, greenlet) as watch, ExitStack() as stack:
+            connection = stack.enter_context(_checkout(self._engine.connect, dialect, watch))
+            if dialect.name != "postgresql":
+                run, discard = partial(send, connection), partial(_discard, connection)
+                stack.enter_context(limited_mysql_session(limits, run, discard))
             try:
-                with self._monitor.identify(connection.connection.dbapi_connection).taken(table):
-                    yield connection
+                yield connection
             except Exception as error:
                 # After a lost connection, SQLAlchemy itself replaces the others.
                 if is_read_only(error):
-                    self._monitor.replace_connections()
+                    monitor.replace_connections()
                 raise
 
     def _probe(self, examine: Callable[[Any], None]) -> None:
         # The engine's own pool may be exhausted, and has connections to the former server.
         pool = self._engine.pool.recreate()
         try:
-            with closing(_checkout(pool.connect)) as connection:
+            with closing(_checkout(pool.connect, self._engine.dialect)) as connection:
                 examine(connection.dbapi_connection)
         finally:
             pool.dispose()
 
 
-def watch_engine(engine: Engine) -> FailoverMonitor | None:
-    """Watch an engine's server or SQLite file, once; return the monitor of a server."""
-    if engine.dialect not in _monitors:
-        is_sqlite = engine.dialect.name == "sqlite"
-        _monitors[engine.dialect] = None if is_sqlite else _monitor(engine)
-        if is_sqlite:
-            watch_file(engine)
-    return _monitors[engine.dialect]
+def _discard(connection: Connection) -> None:
+    if not connection.closed:
+        connection.invalidate()
 
 
 def _on_loop(probe: Probe, loop: asyncio.AbstractEventLoop, examine: Callable[[Any], None]) -> None:
@@ -83,8 +100,8 @@ def _on_loop(probe: Probe, loop: asyncio.AbstractEventLoop, examine: Callable[[A
         done.result()
 
 
-def _checkout(connect: Callable[[], Any]) -> Any:
-    token = _is_own_checkout.set(True)
+def _checkout(connect: Callable[[], Any], dialect: Dialect, watch: Watch | None = None) -> Any:
+    token = _own_checkout.set((dialect, watch))
     try:
         return connect()
     except TrypactError:
@@ -93,40 +110,61 @@ def _checkout(connect: Callable[[], Any]) -> Any:
         # Not all errors of async drivers are wrapped.
         raise FenceUnavailable(driver_message(error)) from error
     finally:
-        _is_own_checkout.reset(token)
+        _own_checkout.reset(token)
 
 
 def _monitor(engine: Engine) -> FailoverMonitor:
-    """Return a monitor of all connections of an engine, since the pool may hand out any of them."""
+    """Return a monitor of the connections that trypact takes from an engine."""
     dialect = engine.dialect
     monitor = FailoverMonitor(dialect.name)
 
-    def on_checkout(connection: Any, record: object, proxy: object) -> None:
+    def on_checkout(connection: Any, record: Any, proxy: object) -> None:
+        owner, watch = _own_checkout.get()
+        if owner is not dialect or watch is None:
+            return
+        record.info[_WATCH] = watch
         # After this error, the pool replaces all its connections and repeats the checkout.
         try:
-            session = monitor.identify(connection)
+            session = monitor.take(watch, connection)
         except dialect.loaded_dbapi.Error as error:
             raise InvalidatePoolError(driver_message(error)) from error
         if session.is_obsolete:
             raise InvalidatePoolError("the connection may be silent, or lead to a former primary")
         adapt_checkout(dialect, record, session.id)
 
+    def on_checkin(connection: Any, record: Any) -> None:
+        if (watch := record.info.pop(_WATCH, None)) and monitor.release(watch):
+            record.invalidate(soft=True)
+
+    def on_close(connection: Any, record: object) -> None:
+        # asyncpg would wait 2 s for the server to close each silent connection.
+        if _own_checkout.get()[0] is dialect:
+            connection.driver_connection.terminate()
+
     prepare_engine(engine)
     # Before the user's listeners, which may begin a transaction.
     event.listen(engine, "checkout", on_checkout, insert=True)
+    event.listen(engine, "checkin", on_checkin)
+    event.listen(engine, "do_connect", _on_connect)
     if dialect.driver == "asyncpg":
-        # It would wait 2 s for the server to close each silent connection.
-        event.listen(engine, "close", lambda connection, _: monitor.drop_if_obsolete(connection))
-    # A listener of `do_connect` could not limit the time without replacing those of the user.
-    dialect.connect = partial(_connect, dialect, dialect.connect)  # type: ignore[method-assign]
-    dialect.do_ping = monitor.watched_ping(dialect.do_ping)  # type: ignore[method-assign,assignment]
+        event.listen(engine, "close", on_close)
     return monitor
 
 
-def _connect(dialect: Dialect, connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Open a connection of the driver; for trypact, with a timeout unless the user has set one."""
-    if not _is_own_checkout.get():
-        return connect(*arguments, **options)
+def _on_connect(dialect: Any, record: object, arguments: Any, options: Any) -> Any:
+    if _own_checkout.get()[0] is not dialect:
+        return None
+    # SQLAlchemy skips the user's later listeners once this listener returns a connection.
+    listeners = list(dialect.dispatch.do_connect)
+    for listener in listeners[listeners.index(_on_connect) + 1 :]:
+        if (connection := listener(dialect, record, arguments, options)) is not None:
+            return connection
+    return _connect(dialect, arguments, options)
+
+
+def _connect(dialect: Dialect, arguments: Any, options: Any) -> Any:
+    """Open a connection of the driver, with a timeout unless the user has set one."""
+    connect: Callable[..., Any] = dialect.connect
     given = options.get("connect_timeout", options.get("timeout"))
     if dialect.driver in ("psycopg", "psycopg2"):
         # The timeout applies to each of several hosts.

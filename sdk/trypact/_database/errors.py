@@ -24,6 +24,8 @@ _UNAVAILABLE_NUMBERS = frozenset(
 )
 # A write on a standby, or on a server with one of the settings for read-only transactions.
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
+# The server has ended a session that was idle for too long.
+_IDLE_TOO_LONG = frozenset({"25P03", 4031})
 _CANCELLED = frozenset({"57014", 1317})
 # Lock timeouts and deadlocks.
 _LOCK_WAITS = frozenset({"55P03", "40P01", 1205, 1213, "SQLITE_BUSY"})
@@ -55,7 +57,7 @@ def classify(error: Exception, *, operational: bool) -> ErrorClass:
     code = error_code(error)
     if code in _RETRYABLE:
         return ErrorClass.RETRYABLE
-    if code in _READ_ONLY:
+    if code in _READ_ONLY or code in _IDLE_TOO_LONG:
         return ErrorClass.UNAVAILABLE
     if isinstance(code, int):
         unavailable = code in _UNAVAILABLE_NUMBERS

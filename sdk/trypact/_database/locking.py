@@ -7,6 +7,7 @@ would deadlock with the transactions that add messages. PostgreSQL would abort o
 from typing import Any
 
 from sqlalchemy import Connection, Delete, RootTransaction, Table, Update, update
+from sqlalchemy.exc import ResourceClosedError
 from sqlalchemy.ext.compiler import compiles
 
 from trypact._database.errors import error_code
@@ -17,31 +18,37 @@ SET_READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 _TRANSACTION_IN_PROGRESS = 1568
 
 
+def send(connection: Connection, text: str) -> Any:
+    """Run a statement without the engine's listeners of "begin"; return its first row, if any."""
+    if connection.invalidated:
+        # SQLAlchemy would take another connection from the pool.
+        raise ResourceClosedError("the connection is lost")
+    try:
+        cursor = connection.connection.cursor()
+        cursor.execute(text)
+        row = cursor.fetchone() if cursor.description else None
+        cursor.close()
+    except BaseException as error:
+        connection._handle_dbapi_exception(error, text, None, None, None)  # noqa: SLF001
+    return row
+
+
 def begin_read_committed(connection: Connection) -> RootTransaction:
     """Begin a transaction at READ COMMITTED; on SQLite, which has no levels, an ordinary one."""
-    if connection.dialect.name != "sqlite":
-        # Before the engine's listeners of "begin", because a query would fix the level.
-        try:
-            _set_read_committed(connection.connection, connection.dialect.name)
-        except BaseException as error:
-            connection._handle_dbapi_exception(error, SET_READ_COMMITTED, None, None, None)  # noqa: SLF001
-    return connection.begin()
-
-
-def _set_read_committed(pooled: Any, dialect: str) -> None:
-    """Set the level, although a listener of the pool may have begun a transaction."""
-    if dialect == "postgresql" and is_in_transaction(pooled.driver_connection):
-        # Ending it would undo settings such as SET LOCAL ROLE, so it keeps its level.
-        return
-    cursor = pooled.cursor()
+    name, pooled = connection.dialect.name, connection.connection
+    # A listener of the pool may have begun a transaction. On PostgreSQL it keeps its level, because
+    # ending it would undo settings such as SET LOCAL ROLE.
+    if name == "sqlite" or (name == "postgresql" and is_in_transaction(pooled.driver_connection)):
+        return connection.begin()
+    # Before the engine's listeners of "begin", because a query would fix the level.
     try:
-        cursor.execute(SET_READ_COMMITTED)
+        send(connection, SET_READ_COMMITTED)
     except Exception as error:
         if error_code(error) != _TRANSACTION_IN_PROGRESS:
             raise
-        pooled.commit()
-        cursor.execute(SET_READ_COMMITTED)
-    cursor.close()
+        send(connection, "COMMIT")
+        send(connection, SET_READ_COMMITTED)
+    return connection.begin()
 
 
 def is_in_transaction(driver: Any) -> bool:

@@ -5,7 +5,8 @@ connection would create an empty database.
 """
 
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,15 @@ class SqliteFile:
                 f"Restore it, or delete {self._marker} to begin with an empty database"
             )
 
+    @contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Check the file before and after the block."""
+        self.require_unchanged()
+        try:
+            yield
+        finally:
+            self.require_unchanged()
+
     def _compare(self, name: str, known: Identities) -> None:
         # Read first, because another thread may create the file and note it meanwhile.
         was_found = name in known
@@ -72,9 +82,16 @@ class SqliteFile:
                 self._marker.touch()
 
 
+def file_of(engine: Engine) -> SqliteFile:
+    """Return the file of an engine, which may be another one after `dispose`."""
+    file = SqliteFile(engine.url.database or ":memory:")
+    event.listen(engine, "engine_disposed", lambda _: file.forget())
+    return file
+
+
 def watch_file(engine: Engine) -> None:
-    """Check an engine's file before each connection and checkout, and after each commit."""
-    file, commit = SqliteFile(engine.url.database or ":memory:"), engine.dialect.do_commit
+    """Check the file for every transaction of an engine that trypact has created."""
+    file, commit = file_of(engine), engine.dialect.do_commit
 
     def on_checkout(connection: object, record: Any, proxy: object) -> None:
         file.require_unchanged(record.info.get(LOG))
@@ -87,6 +104,5 @@ def watch_file(engine: Engine) -> None:
 
     event.listen(engine, "do_connect", lambda *_: file.require_unchanged(), insert=True)
     event.listen(engine, "checkout", on_checkout)
-    event.listen(engine, "engine_disposed", lambda _: file.forget())
     # SQLAlchemy has no event after a commit.
     engine.dialect.do_commit = checked_commit  # type: ignore[method-assign,assignment]

@@ -2,7 +2,8 @@
 
 SQLite has no queue. A connection that finds the database locked polls it at intervals that grow to
 100 ms, so under constant load newer connections overtake it until its busy timeout ends. Here only
-the first waiting connection polls.
+the first waiting connection polls. A fence stays at the head of the queue until it has committed,
+so that the next thread need not poll at all.
 """
 
 import asyncio
@@ -19,11 +20,13 @@ from sqlalchemy.util import await_only
 
 # Shorter than the coordinator's call timeout.
 BUSY_TIMEOUT_MS = 4_000
+# A fence's wait in the queue, after which SQLite's own timeout begins.
+TURN_TIMEOUT_MS = 2_000
 # A longer time in the queue is subtracted from the busy timeout, which takes three statements.
 _NOTABLE_WAIT_MS = 250
 
 # The queue of each engine. An async engine's queue is stored with its event loop.
-_threads: WeakKeyDictionary[Dialect, Any] = WeakKeyDictionary()
+_threads: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 _tasks: WeakKeyDictionary[Dialect, tuple[object, asyncio.Lock]] = WeakKeyDictionary()
 
 if hasattr(os, "register_at_fork"):
@@ -32,7 +35,7 @@ if hasattr(os, "register_at_fork"):
 
 def begin_immediate(connection: Connection) -> None:
     """Begin a transaction with the write lock. Raises OperationalError after the busy timeout."""
-    queue = _first_task if connection.dialect.is_async else _first_thread
+    queue = _first_task if connection.dialect.is_async else first_thread
     queued_at = time.monotonic()
     with queue(connection.dialect):
         waited_ms = round((time.monotonic() - queued_at) * 1_000)
@@ -49,10 +52,10 @@ def begin_immediate(connection: Connection) -> None:
 
 
 @contextmanager
-def _first_thread(dialect: Dialect) -> Iterator[None]:
-    """Wait until no earlier thread is in this block, for at most BUSY_TIMEOUT_MS."""
-    lock = _threads.setdefault(dialect, threading.Lock())
-    is_first = lock.acquire(timeout=BUSY_TIMEOUT_MS / 1_000)
+def first_thread(database: object, timeout_ms: int = BUSY_TIMEOUT_MS) -> Iterator[None]:
+    """Wait until no earlier thread is in this block for the same database, or for the timeout."""
+    lock = _threads.setdefault(database, threading.RLock())
+    is_first = lock.acquire(timeout=timeout_ms / 1_000)
     try:
         yield
     finally:

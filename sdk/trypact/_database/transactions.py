@@ -17,11 +17,14 @@ from trypact._database.compiled import Parameters, Schemas, compiled, dialect_na
 from trypact._database.engine_connections import EngineConnections
 from trypact._database.errors import BEGIN_FIRST, cancel_as_outage
 from trypact._database.loaded_types import is_loaded_type, is_orm_session
-from trypact._database.locking import begin_read_committed
+from trypact._database.locking import begin_read_committed, send
 from trypact._database.queries import Queries as Queries
 from trypact._database.queries import Query as Query
 from trypact._database.queries import Result as Result
 from trypact._database.queries import result_of
+from trypact._database.time_limits import (
+    time_limits,
+)
 from trypact.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -106,8 +109,11 @@ class LocalDatabase:
         return await asyncio.to_thread(self._run, work)
 
     def _run(self, work: Callable[[Connection], ResultT]) -> ResultT:
-        connecting = self._connections.connect(self._table)
+        limits = time_limits()
+        connecting = self._connections.connect(self._table, limits)
         with connecting as connection, cancel_as_outage(), begin_read_committed(connection):
+            if connection.dialect.name == "postgresql":
+                send(connection, limits.for_postgresql)
             return work(connection)
 
 

@@ -46,7 +46,7 @@ class BatchTransaction(LocalTransaction, Protocol):
 class BatchRowStore(RowStore, Protocol):
     """A database whose local transactions many calls can share."""
 
-    def begin_batch(self) -> AbstractContextManager[BatchTransaction]:
+    def begin_batch(self, timeout_ms: int) -> AbstractContextManager[BatchTransaction]:
         """Begin a local transaction with short waits. Leaving it without a commit rolls back."""
         ...
 
@@ -64,18 +64,21 @@ def run_batch(
             return [fence.run(calls[0].call, calls[0].handler)]
         except Exception as error:
             return [error]
-    with ExitStack() as stack:
-        try:
-            transaction = fence.run_with_retries(lambda: stack.enter_context(store.begin_batch()))
-        except FenceUnavailable as error:
-            return [FenceUnavailable(str(error)) for _ in calls]
-        try:
+    timeout_ms, stack = max(one.call.timeout_ms for one in calls), ExitStack()
+    try:
+        transaction = fence.run_with_retries(
+            lambda: stack.enter_context(store.begin_batch(timeout_ms))
+        )
+    except FenceUnavailable as error:
+        return [FenceUnavailable(str(error)) for _ in calls]
+    try:
+        with stack:
             results = _Batch(transaction, fence.now).run(calls, handler)
             transaction.commit()
-        except Exception as error:
-            _report_failure(calls, error)
-            return [RUN_INDIVIDUALLY] * len(calls)
-        return results
+    except Exception as error:
+        _report_failure(calls, error)
+        return [RUN_INDIVIDUALLY] * len(calls)
+    return results
 
 
 def _report_failure(calls: Sequence[BatchCall], error: Exception) -> None:

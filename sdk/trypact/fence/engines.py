@@ -9,9 +9,9 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import InvalidatePoolError
 
-from trypact._database.engine_connections import watch_engine
-from trypact._database.handlers.sqlalchemy import DURABLE, IMMEDIATE, READ_ONLY
-from trypact._database.sqlite_file import LOG
+from trypact._database.handlers.sqlalchemy import IS_PREPARED, READ_ONLY
+from trypact._database.poolers import adapt_psycopg
+from trypact._database.sqlite_file import LOG, watch_file
 from trypact._database.sqlite_writers import BUSY_TIMEOUT_MS, begin_immediate
 from trypact._optional_imports import requires_extra
 from trypact.protocol.private_files import create_private
@@ -24,6 +24,13 @@ if TYPE_CHECKING:
 TESTED_AFTER_S = 1.0
 # One connection for each of a participant's workers, and as many for the service's own queries.
 _POOL = {"pool_size": 8, "max_overflow": 8}
+# With these options of libpq, the kernel closes a connection whose peer has been gone for 20 s.
+_KEEPALIVES = {
+    "keepalives_idle": "10",
+    "keepalives_interval": "2",
+    "keepalives_count": "5",
+    "tcp_user_timeout": "20000",
+}
 _OWN_POOL = {"pool", "poolclass", "creator"}
 # In the `info` of a pooled connection: when it was last used.
 _USED_AT = "trypact.used_at"
@@ -79,7 +86,7 @@ def async_sqlite_engine(database: str | Path | URL, **arguments: Any) -> "AsyncE
 
 
 def _set_up_sqlite(engine: Engine) -> None:
-    watch_engine(engine)
+    watch_file(engine)
 
     @event.listens_for(engine, "do_connect")
     def _connecting(dialect: object, record: object, positional: Any, named: Any) -> None:
@@ -102,7 +109,7 @@ def _set_up_sqlite(engine: Engine) -> None:
         ):
             cursor.execute(f"PRAGMA {pragma}")
         cursor.close()
-        record.info.update({DURABLE: True, IMMEDIATE: True, LOG: {}})
+        record.info.update({IS_PREPARED: True, LOG: {}})
 
     @event.listens_for(engine, "begin")
     def _begun(connection: Connection) -> None:
@@ -145,6 +152,8 @@ def postgresql_engine(url: str | URL, **arguments: Any) -> Engine:
     * A connection is tested before its use if it was idle for a second. If the database restarts
       within that second, the call fails, and the coordinator repeats it.
     * The pool has 8 connections and 8 more under load, for the 8 workers of a participant.
+    * TCP keepalives and `tcp_user_timeout` close a connection whose peer is gone for 20 s.
+    * Behind a pooler such as PgBouncer, psycopg prepares no statements.
     * Error messages contain no parameters.
 
     Args:
@@ -164,13 +173,24 @@ def postgresql_engine(url: str | URL, **arguments: Any) -> Engine:
         raise ValueError(
             f"url: is for {parsed.drivername}; allowed: postgresql:// with a synchronous driver"
         )
+    if parsed.get_driver_name() in ("psycopg", "psycopg2"):
+        defaults = {name: value for name, value in _KEEPALIVES.items() if name not in parsed.query}
+        arguments["connect_args"] = {**defaults, **arguments.get("connect_args", {})}
     pool = {} if _OWN_POOL & arguments.keys() else _POOL
     with requires_extra("trypact.fence.postgresql_engine"):
         engine = create_engine(parsed, **{"hide_parameters": True, **pool, **arguments})
     # SQLAlchemy has no argument for this attribute of the dialect.
     engine.dialect.use_insertmanyvalues_wo_returning = True
     _test_idle_connections(engine)
+    if engine.dialect.driver == "psycopg":
+        event.listen(engine, "connect", _adapt_to_pooler)
     return engine
+
+
+def _adapt_to_pooler(connection: Any, record: object) -> None:
+    (backend_pid,) = connection.execute("SELECT pg_backend_pid()", prepare=False).fetchone()
+    connection.rollback()
+    adapt_psycopg(connection, backend_pid)
 
 
 def _test_idle_connections(engine: Engine) -> None:

@@ -172,7 +172,7 @@ class ExternalFence:
         return Ok()
 
     def _stored_result(self, call: FenceRequest) -> bytes:
-        with self.local.store.begin() as transaction:
+        with self.local.store.begin(runs_user_code=False) as transaction:
             row = transaction.read((call.xid, call.branch_id))
         return row.result if row else b""
 

@@ -106,10 +106,13 @@ class LocalTransaction(Protocol):
 class RowStore(Protocol):
     """The database in which a fence keeps its rows."""
 
-    def begin(self, lock_timeout_ms: int = 0) -> AbstractContextManager[LocalTransaction]:
+    def begin(
+        self, timeout_ms: int = 0, *, runs_user_code: bool = True
+    ) -> AbstractContextManager[LocalTransaction]:
         """Begin a local transaction. Leaving the context without a commit rolls it back.
 
-        On PostgreSQL, waiting for a lock fails after `lock_timeout_ms`; 0 keeps the default.
+        Its time limits follow from the call's timeout (0 for none), and from whether code of the
+        user runs between its statements.
         """
         ...
 
@@ -182,7 +185,7 @@ class LocalFence:
 
     def run_once(self, call: FenceRequest, handler: Handler) -> Answer:
         """Do the same as `run` in a single local transaction, without retries."""
-        with self.store.begin(call.timeout_ms) as transaction:
+        with self.store.begin(call.timeout_ms, runs_user_code=not call.is_statement) as transaction:
             outcome, try_result, is_done = self._claim(transaction, call)
             if outcome is None:
                 result = _run_handler(

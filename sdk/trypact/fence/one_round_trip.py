@@ -15,6 +15,7 @@ from typing import Any
 from trypact._database.compiled import Parameters, compiled, table_name
 from trypact._database.handlers.guard import SqlConnection, send_together
 from trypact._database.queries import Result
+from trypact._database.time_limits import TimeLimits, at_most, time_limits
 from trypact.call import Answer
 from trypact.enums import Operation
 from trypact.errors import Refuse
@@ -52,7 +53,7 @@ SELECT CAST(CASE WHEN EXISTS (SELECT FROM trypact_row)
     AND (SELECT count(*) FROM trypact_changed) IN ({changed})
     THEN CAST((SELECT count(*) FROM trypact_changed) AS text)
     ELSE 'trypact runs this call again in a transaction of its own' END AS integer){columns}
-FROM set_config('lock_timeout', '{timeout_ms}', true){join}"""
+FROM {limit_lock_waits}{join}"""
 # The fence's parameters with their types. Confirm and Cancel use the first five.
 _PARAMETERS = {
     "xid": "text",
@@ -83,12 +84,15 @@ class OneRoundTrip:
         Raises the database's error, usually without having committed anything.
         """
         statements = [self._statement(one, now) for one in calls]
-        with self._database.autocommit() as connection:
+        limits = time_limits(max(one.call.timeout_ms for one in calls))
+        with self._database.autocommit(limits) as connection:
             stores_results = any(one.returns for one in calls)
             if not stores_results and (len(calls) == 1 or connection.psycopg is not None):
                 return self._answers(calls, send_together(connection, statements), now)[0]
             try:
-                return self._run_between_begin_and_commit(connection, calls, statements, now)
+                return self._run_between_begin_and_commit(
+                    connection, calls, statements, now, limits
+                )
             except Exception:
                 with suppress(Exception):
                     connection.send("ROLLBACK")
@@ -100,9 +104,11 @@ class OneRoundTrip:
         calls: Sequence[StatementCall],
         statements: list[tuple[str, Parameters]],
         now: int,
+        limits: TimeLimits,
     ) -> list[Answer | Exception]:
         """Run the statements, and store their encoded results in a second round trip."""
-        _, *results = send_together(connection, [("BEGIN", None), *statements])
+        begin = [("BEGIN", None), (limits.for_postgresql, None)]
+        results = send_together(connection, [*begin, *statements])[len(begin) :]
         answers, rows = self._answers(calls, results, now)
         writes = [self._rows.bulk.write(rows)] if rows else []
         send_together(connection, [*writes, ("COMMIT", None)])
@@ -140,7 +146,7 @@ class OneRoundTrip:
             # Only the refusal of a Try is stored.
             changed="0, 1" if operation is Operation.TRY else "1",
             columns=", trypact_changed.*" if one.returns else "",
-            timeout_ms=BATCH_LOCK_TIMEOUT_MS,
+            limit_lock_waits=at_most("lock_timeout", BATCH_LOCK_TIMEOUT_MS),
             join=" LEFT JOIN trypact_changed ON true" if one.returns else "",
         )
         return text, [f"trypact_{name}" for name in names]

@@ -435,7 +435,9 @@ class _Database:
             raise errors[0]
 
     @contextmanager
-    def begin(self, lock_timeout_ms: int = 0) -> Iterator["_Transaction"]:
+    def begin(
+        self, timeout_ms: int = 0, *, runs_user_code: bool = True
+    ) -> Iterator["_Transaction"]:
         # Redis has no locks to wait for.
         with self._pipeline() as pipeline:
             yield _Transaction(pipeline, self._replicas)

@@ -8,6 +8,7 @@ from sqlalchemy import Table
 
 from trypact._database.errors import ErrorClass, error_code
 from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction
+from trypact._database.time_limits import TimeLimits, at_most, time_limits
 from trypact.call import FenceRequest
 from trypact.errors import ParticipantError
 from trypact.fence.bulk_statements import BulkStatements, bulk_statements, row_of
@@ -31,8 +32,10 @@ ResultT = TypeVar("ResultT")
 # A batch waits this long for a lock, because its other calls wait too.
 BATCH_LOCK_TIMEOUT_MS = 100
 # A handler that also writes through a connection of its own can wait for a row that its batch has
-# locked. PostgreSQL cannot detect this deadlock, because the batch's session is only idle.
+# locked. The server cannot detect this deadlock, because the batch's session is only idle.
 BATCH_IDLE_TIMEOUT_MS = 3_000
+# Shorter than the coordinator's call timeout; the server's default is 50 s.
+_MYSQL_LOCK_WAIT_S = 4
 # One page of changed rows scans so many keys, and returns so many rows.
 SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
@@ -53,18 +56,20 @@ class FenceTable:
         database.limit_waits_for(table)
 
     @contextmanager
-    def begin(self, lock_timeout_ms: int = 0) -> Iterator["SqlRows"]:
-        with self.database.begin() as transaction:
-            yield SqlRows(transaction, self.sql, self.bulk, lock_timeout_ms)
+    def begin(self, timeout_ms: int = 0, *, runs_user_code: bool = True) -> Iterator["SqlRows"]:
+        limits = time_limits(timeout_ms, runs_user_code=runs_user_code)
+        with self.database.begin(limits._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)) as opened:
+            yield SqlRows(opened, self.sql, self.bulk, timeout_ms or None, limits.idle_ms)
 
     @contextmanager
-    def begin_batch(self) -> Iterator["SqlRows"]:
-        with self.begin() as rows:
+    def begin_batch(self, timeout_ms: int) -> Iterator["SqlRows"]:
+        deadline_ms = time_limits(timeout_ms).deadline_ms
+        limits = TimeLimits(deadline_ms, BATCH_IDLE_TIMEOUT_MS, _MYSQL_LOCK_WAIT_S)
+        with self.database.begin(limits) as transaction:
             if self._dialect == "postgresql":
-                rows.transaction.defer(f"SET LOCAL lock_timeout = {BATCH_LOCK_TIMEOUT_MS}")
-                idle = f"SET LOCAL idle_in_transaction_session_timeout = {BATCH_IDLE_TIMEOUT_MS}"
-                rows.transaction.defer(idle)
-            yield rows
+                lock_timeout = at_most("lock_timeout", BATCH_LOCK_TIMEOUT_MS)
+                transaction.defer(f"{limits.for_postgresql}, {lock_timeout}")
+            yield SqlRows(transaction, self.sql, self.bulk)
 
     def join(self, handle: Any) -> "SqlRows":
         return SqlRows(self.database.join(handle), self.sql, self.bulk)
@@ -75,7 +80,7 @@ class FenceTable:
     def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
         values = {"after": after, "before_us": before_us, "limit": limit}
         # Read-only, because SQLite's write lock would block all handlers.
-        with self.database.begin(read_only=True, read_committed=True) as transaction:
+        with self.database.begin(time_limits(), read_only=True, read_committed=True) as transaction:
             ((last, count),) = transaction.execute(self.sql.select_range, values).rows
             found = transaction.execute(self.sql.select_expired, {**values, "last": last or ""})
         return ExpiredPage(list(map(ExpiredRow._make, found.rows)), last if count == limit else "")
@@ -84,7 +89,10 @@ class FenceTable:
         xids = list(dict.fromkeys([row.xid for row in rows]))
         kinds, statuses = list(map(str, removable.kinds)), list(map(str, removable.statuses))
         values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
-        with self.database.begin(read_committed=True) as transaction:
+        limits = time_limits()._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)
+        with self.database.begin(limits, read_committed=True) as transaction:
+            if self._dialect == "postgresql":
+                transaction.defer(limits.for_postgresql)
             deleted = transaction.execute(self.sql.delete_removable, values).changed
             if deleted:
                 transaction.execute(self.sql.mark_cleanup, {"before_us": before_us})
@@ -92,7 +100,7 @@ class FenceTable:
         return deleted
 
     def find_rows(self, query: InspectQuery) -> FoundRows:
-        with self.database.begin(read_only=True, read_committed=True) as transaction:
+        with self.database.begin(time_limits(), read_only=True, read_committed=True) as transaction:
             if self._dialect in MYSQL:
                 _wait_for_galera(transaction)
             if self._dialect != "sqlite":
@@ -143,11 +151,12 @@ class SqlRows:
         transaction: SqlTransaction,
         sql: Statements,
         bulk: BulkStatements,
-        lock_timeout_ms: int = 0,
+        lock_ms: int | None = None,
+        idle_ms: int | None = None,
     ) -> None:
         self.transaction = transaction
-        # On PostgreSQL, `insert` and `finish_tried` set it for the whole transaction.
-        self._lock_timeout = str(lock_timeout_ms) if lock_timeout_ms else None
+        # On PostgreSQL, `insert`, `finish_tried` and `lock` set them for the whole transaction.
+        self._timeouts = {"lock_ms": lock_ms, "idle_ms": idle_ms}
         self._sql = sql
         self._bulk = bulk
         self._is_mysql = transaction.dialect.name in MYSQL
@@ -164,7 +173,7 @@ class SqlRows:
     # ------------------------------------------------------------ one row
 
     def insert(self, row: FenceRow) -> bool:
-        values = {**row._asdict(), "lock_timeout": self._lock_timeout}
+        values = {**row._asdict(), **self._timeouts}
         # MySQL counts an existing row that ON DUPLICATE KEY has updated as two.
         return self.transaction.execute(self._sql.insert, values).changed == 1
 
@@ -178,7 +187,7 @@ class SqlRows:
             "key_kind": str(call.kind),
             "status": str(DONE_STATUS[call.operation]),
             "updated_at": now,
-            "lock_timeout": self._lock_timeout,
+            **self._timeouts,
         }
         found = self.transaction.execute(self._sql.finish_tried, values).rows
         return bytes(found[0][0]) if found else None
@@ -207,7 +216,8 @@ class SqlRows:
         return self._select(key)
 
     def lock(self, key: Key, now: int) -> None:
-        self.transaction.execute(self._sql.lock, {**key_values(*key), "updated_at": now})
+        values = {**key_values(*key), "updated_at": now, **self._timeouts}
+        self.transaction.execute(self._sql.lock, values)
 
     def write(
         self, key: Key, status: Status, now: int, result: bytes = b"", reason: str = ""

@@ -3,13 +3,15 @@
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
 
-from sqlalchemy import Engine, MetaData, Table, event
+from sqlalchemy import Engine, MetaData, Table
 
 from trypact._database.errors import driver_message, is_lock_wait
-from trypact._database.handlers.guard import MYSQL, SqlDatabase
+from trypact._database.handlers.guard import SqlDatabase
 from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
+from trypact._database.time_limits import (
+    time_limits,
+)
 from trypact.clock import now_us
 from trypact.fence import rules
 from trypact.fence.batch import run_batch
@@ -27,11 +29,6 @@ from trypact.fence.rows import FenceTable
 from trypact.fence.table import fence_table
 
 logger = logging.getLogger("trypact.fence")
-
-# Shorter than the coordinator's call timeout.
-_SET_LOCK_WAIT_TIMEOUT = (
-    "SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, 4) AS UNSIGNED)"
-)
 
 
 class SqlFence(LocalFence):
@@ -106,7 +103,7 @@ class SqlFence(LocalFence):
         return [RUN_INDIVIDUALLY] * len(calls)
 
     def _read_isolation_level(self) -> str:
-        with self.database.begin(read_only=True) as transaction:
+        with self.database.begin(time_limits(), read_only=True) as transaction:
             return str(transaction.send("SHOW transaction_isolation").rows[0][0])
 
 
@@ -151,13 +148,4 @@ def database_and_table(engine: Engine, table: Table | None) -> tuple[SqlDatabase
     database = SqlAlchemyDatabase(engine)
     if engine.dialect.name == "sqlite":
         require_file(engine.url)
-    if engine.dialect.name in MYSQL:
-        event.listen(engine, "connect", _limit_lock_waits)
     return database, fence_table(MetaData()) if table is None else table
-
-
-def _limit_lock_waits(connection: Any, record: Any) -> None:
-    """Set MySQL's lock wait timeout, which is 50 s by default and has no transaction scope."""
-    cursor = connection.cursor()
-    cursor.execute(_SET_LOCK_WAIT_TIMEOUT)
-    cursor.close()

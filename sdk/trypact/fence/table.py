@@ -26,6 +26,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from trypact._database.handlers.guard import MYSQL
 from trypact._database.locking import by_primary_key
+from trypact._database.time_limits import IDLE_SETTING, at_most
 from trypact.fence import rules
 from trypact.fence.rules import FenceRow, Status
 
@@ -40,11 +41,10 @@ INSERTS: dict[str, Callable[[Table], Any]] = {
 # for bytes is smaller than the largest result.
 _MYSQL_TABLE = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
 _BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
-# A condition that PostgreSQL evaluates before the rest of its statement. It has the effect of
-# SET LOCAL without the round trip. NULL keeps the database's default.
-_LIMIT_LOCK_WAITS = text(
-    "(SELECT set_config('lock_timeout',"
-    " coalesce(CAST(:lock_timeout AS text), current_setting('lock_timeout')), true)) IS NOT NULL"
+# A condition that PostgreSQL evaluates before the rest of its statement.
+_SET_TIMEOUTS = text(
+    f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {at_most(IDLE_SETTING, ':idle_ms')})"
+    " IS NOT NULL"
 )
 # The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows. No
 # transaction has its xid, and scans begin after it.
@@ -105,14 +105,14 @@ class Statements:
             .where(*by_key)
             .with_for_update()
         )
+        limit = (_SET_TIMEOUTS,) if dialect == "postgresql" else ()
         # A write takes the row's lock; on SQLite, the database's write lock.
-        self.lock = _update(table, by_key, "updated_at")
+        self.lock = _update(table, (*by_key, *limit), "updated_at")
         tried = (
             columns.action == bindparam("key_action"),
             columns.kind == bindparam("key_kind"),
             columns.status == literal_column(f"'{Status.TRIED}'"),
         )
-        limit = (_LIMIT_LOCK_WAITS,) if dialect == "postgresql" else ()
         finish_tried = _update(table, (*by_key, *tried, *limit), "status", "updated_at")
         self.finish_tried = finish_tried.returning(columns.result)
         self.update = _update(table, by_key, "status", "updated_at")
@@ -196,7 +196,7 @@ def _insert(table: Table, dialect: str) -> Any:
         # Each parameter costs CPU time, and a new row has no result.
         empty: Any = literal_column("''")
         values.update(result=empty, reason=empty, updated_at=values["created_at"])
-        row = select(*values.values()).where(_LIMIT_LOCK_WAITS)
+        row = select(*values.values()).where(_SET_TIMEOUTS)
         return postgresql.insert(table).from_select(list(values), row).on_conflict_do_nothing()
     insert = INSERTS[dialect](table).values(values)
     if dialect == "sqlite":

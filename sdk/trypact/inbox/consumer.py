@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import AsyncIterable, Awaitable, Callable
@@ -16,6 +17,9 @@ from trypact._database.errors import cancel_as_outage, driver_message, is_outage
 from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
+from trypact._database.time_limits import (
+    time_limits,
+)
 from trypact._database.transactions import LocalDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
@@ -101,9 +105,11 @@ class Consumer:
             `async def` with an AsyncEngine. An exception rolls the effects back, and the message is
             retried until it is DEAD. The same happens if the handler ends the transaction, hides a
             database error that aborts it, or omits an `await`.
+        call_timeout: the seconds that a slow handler needs. As in a participant, its local
+            transaction is rolled back after four times as long, and at least 60 s.
 
     Raises TypeError for a handler that does not match the engine, and ValueError for an engine in
-    AUTOCOMMIT.
+    AUTOCOMMIT or an invalid `call_timeout`.
 
     >>> from redis.asyncio import Redis
     >>> from trypact.outbox import Message, RedisPublisher, RedisSubscription
@@ -121,8 +127,16 @@ class Consumer:
     """
 
     def __init__(
-        self, engine: "Engine | AsyncEngine", inbox: Inbox, handler: Handler | AsyncHandler
+        self,
+        engine: "Engine | AsyncEngine",
+        inbox: Inbox,
+        handler: Handler | AsyncHandler,
+        *,
+        call_timeout: float = 15.0,
     ) -> None:
+        if not 0 < call_timeout < math.inf:
+            raise ValueError(f"call_timeout: {call_timeout}; allowed: a positive number of seconds")
+        self._limits = time_limits(round(call_timeout * 1_000), runs_user_code=True)
         self._engine = engine
         self._database = LocalDatabase(engine, inbox.table)
         if inspect.iscoroutinefunction(handler) == isinstance(engine, Engine):
@@ -352,7 +366,9 @@ class Consumer:
     def _take_and_commit(
         self, message: Message, handler: Callable[[Connection], object], subject: str
     ) -> Exception | None:
-        with self._guarded.begin() as transaction:
+        with self._guarded.begin(self._limits) as transaction:
+            if transaction.dialect.name == "postgresql":
+                transaction.send(self._limits.for_postgresql)
             with cancel_as_outage():
                 is_new = self._inbox.take(transaction.handle, message)
             try:

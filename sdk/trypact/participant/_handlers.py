@@ -264,7 +264,9 @@ class BoundHandler:
         )
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
-        return FenceRequest(*call.fenced[:-1], self._running.report_lock_wait)
+        return call.fenced._replace(
+            on_lock_wait=self._running.report_lock_wait, is_statement=self.statement is not None
+        )
 
     async def _run_one_async(
         self, incoming: IncomingCall, connection: Any, try_result: bytes

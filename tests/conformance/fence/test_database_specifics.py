@@ -374,14 +374,6 @@ def test_mysql_batch_rejects_statement_with_implicit_commit(mysql: Engine) -> No
 
 def test_mysql_batch_that_waits_for_itself_runs_individually(mysql: Engine) -> None:
     shop = Shop(SqlAlchemyStock(mysql))
-    mysql.dispose()  # connections that are older than the fence have other settings
-    with mysql.connect() as connection:
-        assert connection.execute(text("SELECT @@innodb_lock_wait_timeout")).scalar() == 4
-
-    @event.listens_for(mysql, "begin")
-    def begun(connection: Connection) -> None:
-        connection.exec_driver_sql("SET SESSION innodb_lock_wait_timeout = 1")
-
     handler = _count_through_own_connection(mysql)
     calls = [neighbour(xid, handler) for xid in "ab"]
 

@@ -16,7 +16,7 @@ import pytest
 from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.util import await_only
-from trypact._database import failover
+from trypact._database import failover, time_limits
 from trypact._database.errors import is_read_only
 from trypact.call import FenceRequest, Ok
 from trypact.enums import Kind, Operation
@@ -91,16 +91,9 @@ SERVERS = [
 ]
 
 
-@pytest.fixture
-def early_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("_CHECK_INTERVAL_S", "_QUIET_S", "_REPLY_S"):
-        monkeypatch.setattr(failover, name, 0.1)
-
-
-@pytest.mark.usefixtures("early_suspicion")
 @pytest.mark.parametrize("name", SERVERS)
-def test_fence_ends_the_session_of_a_connection_that_goes_silent_in_a_transaction(
-    shop: Shop, proxy: ProxyThread, caplog: pytest.LogCaptureFixture
+def test_fence_leaves_a_silent_connection_at_the_deadline(
+    shop: Shop, proxy: ProxyThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def handler(handle: Any) -> bytes:
         result = shop.move_try(handle)
@@ -108,20 +101,23 @@ def test_fence_ends_the_session_of_a_connection_that_goes_silent_in_a_transactio
         proxy.proxy.abandon_connections()
         return result
 
-    with pytest.raises(FenceUnavailable):
-        shop.run("try", handler)
+    with monkeypatch.context() as patch:
+        patch.setattr(time_limits, "DEADLINE_MIN_MS", 400)
+        with pytest.raises(FenceUnavailable, match=r"deadline of 0\.4 s.*call_timeout"):
+            shop.run("try", handler)
 
     # It needs the locks of the abandoned session.
     assert isinstance(shop.run("try"), Ok)
-    assert caplog.text.count("a connection is silent") == 1
     proxy.close_connections()
     assert shop.stock == (8, 2, 0)
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("early_suspicion")
 @pytest.mark.parametrize("name", SERVERS)
-def test_slow_handler_and_slow_statement_are_not_taken_for_silence(shop: Shop, name: str) -> None:
+def test_call_timeout_extends_the_deadline(
+    shop: Shop, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_limits, "DEADLINE_MIN_MS", 400)
     is_mysql = name in MYSQL_FAMILY
 
     def handler(handle: Any) -> bytes:
@@ -131,7 +127,7 @@ def test_slow_handler_and_slow_statement_are_not_taken_for_silence(shop: Shop, n
             threading.Event().wait(3)
         return sleeping("DO SLEEP(3)" if is_mysql else "SELECT pg_sleep(3)")(handle)
 
-    assert isinstance(shop.run("try", handler), Ok)
+    assert isinstance(shop.run("try", handler, timeout_ms=5_000), Ok)
 
 
 @pytest.mark.parametrize("name", ["postgresql", "asyncpg", "psycopg pool", "django postgresql"])
@@ -203,29 +199,6 @@ def outlast_probes(connection: Any, try_result: bytes) -> bytes:
     return b""
 
 
-@pytest.mark.soak
-@pytest.mark.usefixtures("early_suspicion")
-def test_slow_use_of_psycopg_is_not_taken_for_silence(postgres_address: str) -> None:
-    def slow_parameters() -> Iterator[tuple[int]]:
-        for number in range(2):
-            threading.Event().wait(1.5)
-            yield (number,)
-
-    def handler(connection: Any, try_result: bytes) -> bytes:
-        connection.cursor().executemany("SELECT %s", slow_parameters())
-        with connection.pipeline():
-            connection.execute("SELECT 1")
-            threading.Event().wait(1.5)
-        for _ in connection.cursor().stream("SELECT generate_series(1, 2)"):
-            threading.Event().wait(1.5)
-        return b""
-
-    fence = PsycopgFence(lambda: psycopg.connect(postgres_address))
-    fence.create_tables()
-
-    assert fence.run(TRY, handler) == Ok()
-
-
 def test_probe_does_not_use_the_connection_of_the_running_handler(postgres_address: str) -> None:
     def handler(connection: Any, try_result: bytes) -> bytes:
         connection.execute("INSERT INTO payments VALUES (1)")
@@ -243,9 +216,8 @@ def test_probe_does_not_use_the_connection_of_the_running_handler(postgres_addre
 
 
 def test_probe_does_not_close_a_pooled_connection_that_only_the_user_has_taken(
-    postgres_address: str, monkeypatch: pytest.MonkeyPatch
+    postgres_address: str,
 ) -> None:
-    monkeypatch.setattr(failover, "_QUIET_S", 0.1)
     check = ConnectionPool.check_connection
     with ConnectionPool(postgres_address, min_size=1, max_size=3, check=check) as pool:
         fence = PsycopgFence(pool.connection)

@@ -19,6 +19,7 @@ from sqlalchemy import Engine, MetaData, create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 from trypact import fence as fences
+from trypact._database import time_limits
 from trypact.fence import cleanup
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Delivered, Message, Outbox, Relay
@@ -394,10 +395,16 @@ def with_same_server(row: Row) -> Row:
     """Return a row whose connections hang while their server accepts new ones, as behind NAT."""
     kind, how = row.start.args
     same = type(kind.__name__, (kind,), {"is_replaced_when_hung": False})
+
+    def start(fault: Fault, folder: Path) -> Any:
+        # Only the deadline ends such a wait. It is shortened here, in the process of the cell.
+        time_limits.DEADLINE_MIN_MS, time_limits._CALL_TIMEOUTS = 8_000, 1
+        return row.start.func(same, how, fault, folder, **row.start.keywords)
+
     return replace(
         row,
         name=f"{row.name}, same server",
-        start=partial(row.start.func, same, how, **row.start.keywords),
+        start=start,
         causes={Fault.HANG: "a connection is silent"},
         reasons=dict.fromkeys(set(Fault) - {Fault.HANG}, "The row differs only in its hang."),
     )

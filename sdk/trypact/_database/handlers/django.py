@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from django.db import (
@@ -23,7 +23,7 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
-from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
+from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Watch
 from trypact._database.handlers.guard import (
     SqlDatabase,
     SqlTransaction,
@@ -32,6 +32,11 @@ from trypact._database.handlers.guard import (
 from trypact._database.handlers.sql_text import is_write
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.sqlite_file import SqliteFile
+from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, first_thread
+from trypact._database.time_limits import (
+    TimeLimits,
+    limited_mysql_session,
+)
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
@@ -61,67 +66,77 @@ class DjangoDatabase(SqlDatabase):
 
     @contextmanager
     def begin(
-        self, *, read_only: bool = False, read_committed: bool = False
+        self, limits: TimeLimits, *, read_only: bool = False, read_committed: bool = False
     ) -> Iterator[SqlTransaction]:
-        with self._current_connection() as connection, ExitStack() as turn:
+        with self._current_connection(limits) as (connection, borrowed):
             opened = DjangoTransaction(connection)
-            turn.enter_context(self._write_turn(read_only=read_only))
+            if self.dialect.name == "sqlite" and not read_only:
+                borrowed.enter_context(first_thread(self, TURN_TIMEOUT_MS))
+            if connection.vendor == "mysql":
+                send = partial(_send, connection, connection.connection)
+                borrowed.enter_context(limited_mysql_session(limits, send, connection.close))
             # With the option IMMEDIATE, `atomic()` would take SQLite's write lock.
             if not (read_only and self.dialect.name == "sqlite"):
                 opened.begin()
             if read_committed and self.dialect.name != "sqlite":
                 opened.defer(SET_READ_COMMITTED)
-            # Before the handler's callbacks, which may be slow.
-            opened.handle.on_commit(turn.close)
+            # Before the handler's callbacks, which may be slow and may use the connection.
+            opened.handle.on_commit(borrowed.close)
             try:
                 yield opened
             finally:
                 opened.close()
 
     @contextmanager
-    def autocommit(self) -> Iterator[SqlTransaction]:
-        with self._current_connection() as connection:
+    def autocommit(self, limits: TimeLimits) -> Iterator[SqlTransaction]:
+        with self._current_connection(limits) as (connection, _):
             yield DjangoTransaction(connection)
 
     @contextmanager
-    def _current_connection(self) -> Iterator[Any]:
-        """Provide the thread's connection, and release it as Django does after a request."""
+    def _current_connection(self, limits: TimeLimits) -> Iterator[tuple[Any, ExitStack]]:
+        """Provide the thread's connection, and release it as Django does after a request.
+
+        Closing the provided stack returns the connection to the application before the block ends.
+        """
         try:
-            with self._working_connection() as connection:
-                yield connection
+            if (monitor := self._monitor) is None:
+                file = self._file_of(connections[self._using].settings_dict["NAME"])
+                with file.unchanged(), ExitStack() as borrowed:
+                    yield self._idle_connection(), borrowed
+                return
+            with (
+                monitor.watching(self._probe, self._table, limits) as watch,
+                self._working_connection(monitor, watch) as connection,
+                ExitStack() as borrowed,
+            ):
+                borrowed.callback(monitor.release, watch)
+                yield connection, borrowed
         finally:
             # An idle thread would otherwise keep a connection of the pool that views need too.
             _close_expired()
 
     @contextmanager
-    def _working_connection(self) -> Iterator[Any]:
+    def _working_connection(self, monitor: FailoverMonitor, watch: Watch) -> Iterator[Any]:
         """Provide the thread's connection, and reopen it if a failover has made it obsolete."""
-        if self._monitor is None:
-            file = self._file_of(connections[self._using].settings_dict["NAME"])
-            file.require_unchanged()
-            yield self._idle_connection()
-            file.require_unchanged()
-            return
-        with self._monitor.watching(self._probe):
-            while True:
-                connection = self._idle_connection()
-                driver = connection.connection
-                self._monitor.watch_pool(getattr(connection, "pool", None))
-                try:
-                    with connection.wrap_database_errors:
-                        session = self._monitor.identify(driver)
-                    if not session.is_obsolete:
-                        with session.taken(self._table):
-                            yield connection
-                        return
-                except Exception as error:
-                    if is_read_only(error) or _has_lost(connection, driver, error):
-                        self._monitor.replace_connections()
-                    raise
-                if self._monitor.pool is not None:
-                    # Otherwise Django would return the connection to its pool.
-                    driver.close()
-                connection.close()
+        while True:
+            connection = self._idle_connection()
+            driver = connection.connection
+            monitor.pool = getattr(connection, "pool", None)
+            try:
+                with connection.wrap_database_errors:
+                    session = monitor.take(watch, driver)
+                if not session.is_obsolete:
+                    yield connection
+                    return
+            except Exception as error:
+                if is_read_only(error) or _has_lost(connection, driver, error):
+                    monitor.replace_connections()
+                raise
+            monitor.release(watch)
+            if monitor.pool is not None:
+                # Otherwise Django would return the connection to its pool.
+                driver.close()
+            connection.close()
 
     def _probe(self, examine: Callable[[Any], None]) -> None:
         # Without Django's pool, which may be exhausted and has connections to the former server.
@@ -246,6 +261,12 @@ class DjangoTransaction(SqlTransaction):
         if atomic is not None:
             self.handle.needs_rollback = True
             atomic.__exit__(None, None, None)
+
+
+def _send(connection: Any, driver: Any, text: str) -> None:
+    """Run a statement in one session; Django's own cursor would replace a closed connection."""
+    with connection.wrap_database_errors, driver.cursor() as cursor:
+        cursor.execute(text)
 
 
 def _close_expired() -> None:

@@ -9,10 +9,9 @@ they begin a new transaction without notice. The guard therefore does two things
 """
 
 import logging
-import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import Dialect, Table
@@ -21,6 +20,9 @@ from trypact._database.compiled import Parameters, Schemas, compiled, table_name
 from trypact._database.errors import ErrorClass, driver_message, error_code
 from trypact._database.handlers.sql_text import find_transaction_end
 from trypact._database.queries import Result, result_of
+from trypact._database.time_limits import (
+    TimeLimits,
+)
 from trypact.call import (
     ENDED_TRANSACTION,
     HID_DATABASE_ERROR,
@@ -35,7 +37,6 @@ ResultT = TypeVar("ResultT")
 MYSQL = ("mysql", "mariadb")
 MAYBE_COMMITTED = "the local transaction may or may not have been committed"
 
-_TURN_TIMEOUT_S = 2.0
 _SAVEPOINT = "SAVEPOINT trypact"
 # The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.
 _NO_SAVEPOINT = (1305, "3B001", "25P01")
@@ -281,42 +282,24 @@ class SqlDatabase(ABC):
         self.dialect = dialect
         self.schemas = schemas
         self._table = ""
-        self._writer = threading.Lock()
 
     def limit_waits_for(self, table: Table) -> None:
         """Cancel the statements that wait long for a lock on this whole table."""
         self._table = table_name(table, self.dialect, self.schemas)
 
-    @contextmanager
-    def _turn_to_write(self) -> Iterator[None]:
-        """Queue the threads of this process for SQLite's write lock.
-
-        SQLite itself only retries with growing pauses, so a call could lose to newer ones for
-        seconds. After the timeout, SQLite reports the lock.
-        """
-        acquired = self._writer.acquire(timeout=_TURN_TIMEOUT_S)
-        try:
-            yield
-        finally:
-            if acquired:
-                self._writer.release()
-
-    def _write_turn(self, *, read_only: bool) -> AbstractContextManager[None]:
-        queues = self.dialect.name == "sqlite" and not (read_only or self.dialect.is_async)
-        return self._turn_to_write() if queues else nullcontext()
-
     @abstractmethod
     def begin(
-        self, *, read_only: bool = False, read_committed: bool = False
+        self, limits: TimeLimits, *, read_only: bool = False, read_committed: bool = False
     ) -> AbstractContextManager[SqlTransaction]:
         """Begin a local transaction. Leaving the context without a commit rolls it back.
 
         On SQLite the transaction takes the write lock at once, unless it is `read_only`. It has the
         application's isolation level unless it is `read_committed`, so handlers must not run then.
+        On PostgreSQL the caller applies `limits.idle_ms`, if possible within its first statement.
         """
 
     @abstractmethod
-    def autocommit(self) -> AbstractContextManager[SqlConnection]:
+    def autocommit(self, limits: TimeLimits) -> AbstractContextManager[SqlConnection]:
         """Provide a connection that commits each statement by itself."""
 
     @abstractmethod

@@ -1,5 +1,6 @@
 """Local transactions of psycopg 3."""
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
@@ -21,11 +22,14 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
-from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor
+from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Watch
 from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
+from trypact._database.time_limits import (
+    TimeLimits,
+)
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError, WrongTable
 
@@ -54,10 +58,10 @@ class PsycopgDatabase(SqlDatabase):
 
     @contextmanager
     def begin(
-        self, *, read_only: bool = False, read_committed: bool = False
+        self, limits: TimeLimits, *, read_only: bool = False, read_committed: bool = False
     ) -> Iterator[SqlTransaction]:
         # The driver's own BEGIN has the connection's isolation level.
-        with self._connection(autocommit=False) as connection:
+        with self._connection(limits, autocommit=False) as connection:
             transaction = PsycopgTransaction(connection)
             if read_committed:
                 transaction.defer(SET_READ_COMMITTED)
@@ -67,13 +71,14 @@ class PsycopgDatabase(SqlDatabase):
                 transaction.close()
 
     @contextmanager
-    def autocommit(self) -> Iterator[SqlTransaction]:
-        with self._connection(autocommit=True) as connection:
+    def autocommit(self, limits: TimeLimits) -> Iterator[SqlTransaction]:
+        with self._connection(limits, autocommit=True) as connection:
             yield PsycopgTransaction(connection)
 
     @contextmanager
-    def _connection(self, *, autocommit: bool) -> Iterator["Connection[Any]"]:
-        with self._monitor.watching(self._probe), self._current_connection() as connection:
+    def _connection(self, limits: TimeLimits, *, autocommit: bool) -> Iterator["Connection[Any]"]:
+        watching = self._monitor.watching(self._probe, self._table, limits)
+        with watching as watch, self._current_connection(watch) as connection:
             before, connection.autocommit = connection.autocommit, autocommit
             try:
                 yield connection
@@ -83,27 +88,28 @@ class PsycopgDatabase(SqlDatabase):
                     connection.autocommit = before
 
     @contextmanager
-    def _current_connection(self) -> Iterator["Connection[Any]"]:
+    def _current_connection(self, watch: Watch) -> Iterator["Connection[Any]"]:
         """Provide an idle connection, and skip those that a failover has made obsolete."""
         while True:
             with self._connect() as connection:
-                self._monitor.watch_pool(getattr(connection, "_pool", None))
+                self._monitor.pool = getattr(connection, "_pool", None)
                 if connection.info.transaction_status is not TransactionStatus.IDLE:
                     raise ParticipantError("the fence got a connection with an open transaction")
                 if connection.info.encoding == "ascii":
                     raise ParticipantError(_SQL_ASCII)
                 try:
-                    session = self._monitor.identify(connection)
+                    session = self._monitor.take(watch, connection)
                     if not session.is_obsolete:
                         adapt_psycopg(connection, session.id)
-                        with session.taken(self._table):
-                            yield connection
+                        yield connection
                         return
                 except Exception as error:
                     if connection.broken or is_read_only(error):
                         self._monitor.replace_connections()
                     raise
-                connection.close()
+                finally:
+                    if self._monitor.release(watch):
+                        connection.close()
 
     def _probe(self, examine: Callable[[Any], None]) -> None:
         if (pool := self._monitor.pool) is None:
@@ -138,7 +144,7 @@ class PsycopgDatabase(SqlDatabase):
     def _create_table(self, table: Table) -> None:
         dialect = self.dialect
         name = dialect.identifier_preparer.format_table(table)
-        with self.begin() as transaction:
+        with self.begin(TimeLimits()) as transaction:
             transaction.send(str(CreateTable(table, if_not_exists=True).compile(dialect=dialect)))
             found = transaction.send(f"SELECT * FROM {name} LIMIT 0")  # noqa: S608
             present = {column.name for column in found.columns}
@@ -256,7 +262,12 @@ def run_pipeline(
     if isinstance(connection, AsyncConnection):
         return await_only(_run_pipeline_async(connection, statements))
     cursors: list[psycopg.Cursor[Any]] = []
-    with _first_error() as errors, connection.pipeline(), _recorded(errors):
+    with (
+        _first_error() as errors,
+        connection.pipeline() as pipeline,
+        _recorded(errors),
+        _SingleWrite(pipeline),
+    ):
         cursors += (
             psycopg.Cursor(connection, row_factory=tuple_row).execute(*s) for s in statements
         )
@@ -268,8 +279,8 @@ async def _run_pipeline_async(
 ) -> list[Result]:
     cursors: list[psycopg.AsyncCursor[Any]] = []
     with _first_error() as errors:
-        async with connection.pipeline():
-            with _recorded(errors):
+        async with connection.pipeline() as pipeline:
+            with _recorded(errors), _SingleWrite(pipeline):
                 cursors += [await connection.execute(*each) for each in statements]
     return [
         Result(await each.fetchall(), each.rowcount, each.description)
@@ -277,6 +288,34 @@ async def _run_pipeline_async(
         else Result([], each.rowcount)
         for each in cursors
     ]
+
+
+class _SingleWrite(deque[Callable[[], None]]):
+    """The queue of trypact's own pipeline, which sends a block's commands with the final Sync.
+
+    PostgreSQL does not count a session as idle before the Sync. If the statements were sent one by
+    one, a process that froze between them would keep its locks despite the idle timeout.
+    """
+
+    def __init__(self, pipeline: Any) -> None:
+        self._held: deque[Callable[[], None]] = deque()
+        self._is_holding = False
+        pipeline.command_queue = self
+
+    def __enter__(self) -> None:
+        self._is_holding = True
+
+    def __exit__(self, *_: object) -> None:
+        self._is_holding = False
+
+    def append(self, command: Callable[[], None], /) -> None:
+        self._held.append(command)
+        if not self._is_holding:
+            super().append(self._send)
+
+    def _send(self) -> None:
+        while self._held:
+            self._held.popleft()()
 
 
 # An error that leaves the block of a pipeline makes psycopg log a warning about the statements that

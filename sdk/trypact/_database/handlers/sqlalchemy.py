@@ -26,16 +26,19 @@ from trypact._database.handlers.guard import (
     is_sync_psycopg,
 )
 from trypact._database.handlers.session_events import defer_commit_events
-from trypact._database.locking import begin_read_committed, is_in_transaction
+from trypact._database.locking import begin_read_committed, is_in_transaction, send
 from trypact._database.schema import create_table, lacking
-from trypact._database.sqlite_writers import begin_immediate
+from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, begin_immediate, first_thread
+from trypact._database.time_limits import (
+    TimeLimits,
+)
 from trypact._database.transactions import is_autocommit, schemas_of
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
-# Keys in the `info` of a pooled connection to SQLite: settings that need no further check.
-DURABLE = "trypact.durable"
-IMMEDIATE = "trypact.immediate"
+# In the `info` of a connection of `sqlite_engine`, which is durable and takes the write lock.
+IS_PREPARED = "trypact.is_prepared"
+_SYNCHRONOUS_FULL = 2
 # Execution option of a connection that only reads and needs no write lock.
 READ_ONLY = "trypact_reads"
 # Key in the `info` of a connection on which a handler runs: its transaction.
@@ -66,15 +69,18 @@ class SqlAlchemyDatabase(SqlDatabase):
 
     @contextmanager
     def begin(
-        self, *, read_only: bool = False, read_committed: bool = False
+        self, limits: TimeLimits, *, read_only: bool = False, read_committed: bool = False
     ) -> Iterator[SqlTransaction]:
-        with self._connect(self._table) as connection, ExitStack() as turn:
-            turn.enter_context(self._write_turn(read_only=read_only))
+        writes_sqlite = self.dialect.name == "sqlite" and not read_only
+        with self._connect(self._table, limits) as connection, ExitStack() as turn:
+            if writes_sqlite and not self.dialect.is_async:
+                turn.enter_context(first_thread(self.dialect, TURN_TIMEOUT_MS))
             if read_only:
                 connection.execution_options(**{READ_ONLY: True})
-            begin_read_committed(connection) if read_committed else connection.begin()
-            if self.dialect.name == "sqlite" and not read_only:
-                _begin_immediate(connection)
+            if writes_sqlite and not connection.info.get(IS_PREPARED):
+                turn.enter_context(_durable_and_immediate(connection))
+            else:
+                begin_read_committed(connection) if read_committed else connection.begin()
             transaction = SqlAlchemyTransaction(connection)
             # Before the handler's hooks, which may be slow.
             transaction.after_transaction(lambda committed: turn.close())
@@ -84,8 +90,8 @@ class SqlAlchemyDatabase(SqlDatabase):
                 transaction.close()
 
     @contextmanager
-    def autocommit(self) -> Iterator[SqlTransaction]:
-        with self._connect(self._table) as connection:
+    def autocommit(self, limits: TimeLimits) -> Iterator[SqlTransaction]:
+        with self._connect(self._table, limits) as connection:
             driver: Any = connection.connection.driver_connection
             if is_in_transaction(driver):
                 # Leaving it would roll back a setting such as the search_path.
@@ -119,7 +125,7 @@ class SqlAlchemyDatabase(SqlDatabase):
 
     def create_table(self, table: Table) -> None:
         try:
-            with self.engine.begin() as connection:
+            with self._connect("", TimeLimits()) as connection, connection.begin():
                 create_table(connection, table)
         except DBAPIError:
             # Another instance may create the table concurrently.
@@ -237,29 +243,30 @@ def _watch_sessions() -> None:
 # ---------------------------------------------------------------- SQLite
 
 
-def _begin_immediate(connection: Connection) -> None:
-    """Take the write lock and make commits durable, even if `sqlite_engine` did not make it."""
-    if connection.info.get(IMMEDIATE):
-        return
+@contextmanager
+def _durable_and_immediate(connection: Connection) -> Iterator[None]:
+    """Begin a transaction as `sqlite_engine` would, and restore the user's setting after it."""
     raw: Any = connection.connection.driver_connection
-    if not connection.info.get(DURABLE):
-        _require_full_sync(connection.connection.dbapi_connection, raw.in_transaction)
-        connection.info[DURABLE] = True
-    if raw.in_transaction:
-        # The engine has the event hook of SQLAlchemy's documentation, which began a deferred
-        # transaction. It has no writes yet and can be restarted.
-        connection.exec_driver_sql("ROLLBACK")
-    begin_immediate(connection)
+    (level,) = send(connection, "PRAGMA synchronous")
 
+    def set_level(value: int) -> None:
+        if level >= _SYNCHRONOUS_FULL or connection.closed or connection.invalidated:
+            return
+        # The level cannot change in a transaction, and with `autocommit=False` one is always open.
+        if was_open := raw.in_transaction:
+            send(connection, "ROLLBACK")
+        send(connection, f"PRAGMA synchronous = {value}")
+        if was_open:
+            send(connection, "BEGIN")
 
-def _require_full_sync(connection: Any, in_transaction: bool) -> None:
-    cursor = connection.cursor()
     try:
-        cursor.execute("PRAGMA synchronous")
-        (level,) = cursor.fetchone()
-        if level < 2:
-            if in_transaction:
-                connection.rollback()
-            cursor.execute("PRAGMA synchronous = FULL")
+        set_level(_SYNCHRONOUS_FULL)
+        connection.begin()
+        if raw.in_transaction:
+            # The engine has the event hook of SQLAlchemy's documentation, which began a deferred
+            # transaction. It has no writes yet and can be restarted.
+            connection.exec_driver_sql("ROLLBACK")
+        begin_immediate(connection)
+        yield
     finally:
-        cursor.close()
+        set_level(level)
