@@ -5,10 +5,11 @@ columns need a `server_default`, for existing rows and for running instances of 
 Other changes need their own migration step here. Alembic finds the same differences.
 """
 
+from collections.abc import Callable, Collection
 from typing import Any
 
-from sqlalchemy import Column, Connection, Table, inspect
-from sqlalchemy.schema import CreateColumn
+from sqlalchemy import Dialect, Table, inspect
+from sqlalchemy.schema import CreateColumn, CreateIndex, CreateTable
 
 from trypact._database import django
 from trypact.errors import WrongTable
@@ -17,34 +18,44 @@ from trypact.errors import WrongTable
 def create_table(connection: Any, table: Table) -> None:
     """Create a table unless it exists, and add missing columns and indexes.
 
-    Raises WrongTable if another table has its name, and the errors of the database. A concurrent
-    call can cause such an error; `lacking` then shows whether the table is complete.
+    Raises WrongTable if another table has its name, and the errors of the database. After an error
+    that a concurrent call has caused, a second call succeeds.
     """
     if django.is_django_connection(connection):
-        django.create_table(connection, table)
+        _create_with_django(connection, table)
         return
-    if not _exists(connection, table):
+    inspector = inspect(connection)
+    if not inspector.has_table(table.name, table.schema):
+        # Also runs the table's listeners, which the user may have added.
         table.create(connection)
         return
-    prepared = connection.dialect.identifier_preparer.format_table(table)
-    for column in lacking(connection, table):
-        if not column.nullable and column.server_default is None:
-            # No version adds a column like this, so the table is not trypact's.
-            raise WrongTable(table.name, column.name)
-        definition = CreateColumn(column).compile(dialect=connection.dialect)
-        connection.exec_driver_sql(f"ALTER TABLE {prepared} ADD COLUMN {definition}")
+    columns = {each["name"] for each in inspector.get_columns(table.name, table.schema)}
+    complete_table(table, columns, connection.dialect, connection.exec_driver_sql)
     for index in table.indexes:
         index.create(connection, checkfirst=True)
 
 
-def lacking(connection: Connection, table: Table) -> list[Column[Any]]:
-    """Return the columns missing in the database; all of them if the table does not exist."""
-    present = set()
-    if _exists(connection, table):
-        found = inspect(connection).get_columns(table.name, table.schema)
-        present = {column["name"] for column in found}
-    return [column for column in table.columns if column.name not in present]
+def complete_table(
+    table: Table, present: Collection[str], dialect: Dialect, send: Callable[[str], object]
+) -> None:
+    """Add the columns that are not present, or the whole table if none is. Raises WrongTable."""
+    if not present:
+        send(str(CreateTable(table).compile(dialect=dialect)))
+        return
+    name = dialect.identifier_preparer.format_table(table)
+    for column in (each for each in table.columns if each.name not in present):
+        if not column.nullable and column.server_default is None:
+            # No version adds a column like this, so the table is not trypact's.
+            raise WrongTable(table.name, column.name)
+        send(f"ALTER TABLE {name} ADD COLUMN {CreateColumn(column).compile(dialect=dialect)}")
 
 
-def _exists(connection: Connection, table: Table) -> bool:
-    return inspect(connection).has_table(table.name, table.schema)
+def _create_with_django(connection: Any, table: Table) -> None:
+    dialect, introspection = django.dialect_of(connection), connection.introspection
+    with django.atomic(connection), connection.cursor() as cursor:
+        exists = table.name in introspection.table_names(cursor)
+        columns = introspection.get_table_description(cursor, table.name) if exists else ()
+        indexes = introspection.get_constraints(cursor, table.name) if exists else ()
+        complete_table(table, {each.name for each in columns}, dialect, cursor.execute)
+        for index in (each for each in table.indexes if each.name not in indexes):
+            cursor.execute(str(CreateIndex(index).compile(dialect=dialect)))

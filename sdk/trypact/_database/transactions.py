@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from sqlalchemy import Connection, Engine, Table
+from sqlalchemy import Connection, Dialect, Engine, Table
 from sqlalchemy.util import greenlet_spawn
 
 from trypact._database import django
@@ -54,10 +54,10 @@ def run_queries(connection: Any, plan: QueryPlan[ResultT]) -> ResultT:
     if django.is_django_connection(connection):
         if not connection.in_atomic_block:
             raise InvalidRequest(BEGIN_FIRST)
-        return _run(plan(connection.vendor), lambda query: django.execute(connection, query))
+        return _run_on_cursor(connection, django.dialect_of(connection), plan)
     if is_loaded_type(connection, "psycopg", "Connection"):
         _require_transaction(connection)
-        return _run(plan("postgresql"), lambda query: _execute_plain(connection, query))
+        return _run_on_cursor(connection, dialect_named("postgresql", "psycopg"), plan)
     if _is_async_sqlalchemy(connection) or _is_async_psycopg(connection):
         raise TypeError("the connection is async: call the method whose name ends in _async")
     raise _not_a_connection(connection)
@@ -75,7 +75,7 @@ async def run_queries_async(connection: Any, plan: QueryPlan[ResultT]) -> Result
     try:
         query = next(queries)
         while True:
-            text, values = _compile_for_psycopg(query)
+            text, values = _bind(query, dialect_named("postgresql", "psycopg"))
             cursor = await connection.execute(text, values)
             rows = await cursor.fetchall() if cursor.description else []
             query = queries.send(Result(rows, cursor.rowcount))
@@ -145,12 +145,16 @@ def _execute(connection: Connection, query: Query) -> Result:
     return Result(list(result) if result.returns_rows else [], result.rowcount)
 
 
-def _execute_plain(connection: Any, query: Query) -> Result:
-    return result_of(connection.execute(*_compile_for_psycopg(query)))
+def _run_on_cursor(connection: Any, dialect: Dialect, plan: QueryPlan[ResultT]) -> ResultT:
+    def execute(query: Query) -> Result:
+        with connection.cursor() as cursor:
+            cursor.execute(*_bind(query, dialect))
+            return result_of(cursor)
+
+    return _run(plan(dialect.name), execute)
 
 
-def _compile_for_psycopg(query: Query) -> tuple[str, Parameters]:
-    dialect = dialect_named("postgresql", "psycopg")
+def _bind(query: Query, dialect: Dialect) -> tuple[str, Parameters]:
     return compiled(query.statement, dialect, (), tuple(query.values)).bind(query.values)
 
 

@@ -15,7 +15,7 @@ from django.db import (
 )
 from sqlalchemy import Table
 
-from trypact._database.django import create_table, dialect_of, is_django_connection
+from trypact._database.django import dialect_of, is_django_connection
 from trypact._database.errors import (
     BEGIN_FIRST,
     ErrorClass,
@@ -31,6 +31,7 @@ from trypact._database.handlers.guard import (
 )
 from trypact._database.handlers.sql_text import is_write
 from trypact._database.locking import SET_READ_COMMITTED
+from trypact._database.schema import create_table
 from trypact._database.sqlite_file import SqliteFile
 from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, first_thread
 from trypact._database.time_limits import (
@@ -170,13 +171,8 @@ class DjangoDatabase(SqlDatabase):
     def classify_error(self, error: Exception) -> ErrorClass:
         return _classify(error)
 
-    def create_table(self, table: Table) -> None:
-        connection = connections[self._using]
-        try:
-            create_table(connection, table)
-        except DatabaseError:
-            # Another instance may have created the table at the same time.
-            create_table(connection, table)
+    def _create_table(self, table: Table) -> None:
+        create_table(connections[self._using], table)
 
 
 class DjangoTransaction(SqlTransaction):

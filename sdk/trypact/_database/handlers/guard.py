@@ -313,9 +313,18 @@ class SqlDatabase(ABC):
     def classify_error(self, error: Exception) -> ErrorClass:
         """Return the meaning of an error for the transaction that raised it."""
 
-    @abstractmethod
     def create_table(self, table: Table) -> None:
         """Create a table, or add its missing columns. Raises WrongTable."""
+        try:
+            self._create_table(table)
+        except Exception as error:
+            if not error_code(error) or self.classify_error(error) is ErrorClass.UNAVAILABLE:
+                raise
+            # Another instance may have created the table at the same time.
+            self._create_table(table)
+
+    @abstractmethod
+    def _create_table(self, table: Table) -> None: ...
 
     @property
     def has_begin_hooks(self) -> bool:

@@ -11,7 +11,6 @@ from psycopg import AsyncConnection, Connection, sql
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from sqlalchemy import Table
-from sqlalchemy.schema import CreateColumn, CreateTable
 from sqlalchemy.util import await_only
 
 from trypact._database.compiled import Parameters, dialect_named
@@ -27,21 +26,18 @@ from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
+from trypact._database.schema import complete_table
 from trypact._database.time_limits import (
     TimeLimits,
 )
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
-from trypact.errors import InvalidRequest, ParticipantError, WrongTable
+from trypact.errors import InvalidRequest, ParticipantError
 
 # Returns a context manager that provides a connection.
 Connect = Callable[[], AbstractContextManager["Connection[Any]"]]
 
-# PostgreSQL's errors for concurrent creation of one table, depending on the timing.
-_CREATED_CONCURRENTLY = (
-    psycopg.errors.UniqueViolation,
-    psycopg.errors.DuplicateTable,
-    psycopg.errors.DuplicateObject,
-)
+_COLUMNS = """SELECT column_name FROM information_schema.columns
+    WHERE table_schema = coalesce(%s, current_schema()) AND table_name = %s"""
 _SQL_ASCII = (
     "the connection's client_encoding is SQL_ASCII, so psycopg returns texts as bytes; allowed: "
     "UTF8, for example with `psycopg.connect(url, client_encoding='UTF8')`"
@@ -134,25 +130,10 @@ class PsycopgDatabase(SqlDatabase):
     def classify_error(self, error: Exception) -> ErrorClass:
         return _classify(error)
 
-    def create_table(self, table: Table) -> None:
-        try:
-            self._create_table(table)
-        except _CREATED_CONCURRENTLY:
-            # Another instance has just created the table.
-            self._create_table(table)
-
     def _create_table(self, table: Table) -> None:
-        dialect = self.dialect
-        name = dialect.identifier_preparer.format_table(table)
         with self.begin(TimeLimits()) as transaction:
-            transaction.send(str(CreateTable(table, if_not_exists=True).compile(dialect=dialect)))
-            found = transaction.send(f"SELECT * FROM {name} LIMIT 0")  # noqa: S608
-            present = {column.name for column in found.columns}
-            for column in (each for each in table.columns if each.name not in present):
-                if not column.nullable and column.server_default is None:
-                    raise WrongTable(table.name, column.name)
-                definition = CreateColumn(column).compile(dialect=dialect)
-                transaction.send(f"ALTER TABLE {name} ADD COLUMN IF NOT EXISTS {definition}")
+            found = transaction.send(_COLUMNS, [table.schema, table.name]).rows
+            complete_table(table, {name for (name,) in found}, self.dialect, transaction.send)
             transaction.commit()
 
 

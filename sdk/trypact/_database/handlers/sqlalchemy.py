@@ -27,7 +27,7 @@ from trypact._database.handlers.guard import (
 )
 from trypact._database.handlers.session_events import defer_commit_events
 from trypact._database.locking import begin_read_committed, is_in_transaction, send
-from trypact._database.schema import create_table, lacking
+from trypact._database.schema import create_table
 from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, begin_immediate, first_thread
 from trypact._database.time_limits import (
     TimeLimits,
@@ -123,15 +123,9 @@ class SqlAlchemyDatabase(SqlDatabase):
     def classify_error(self, error: Exception) -> ErrorClass:
         return _classify(error)
 
-    def create_table(self, table: Table) -> None:
-        try:
-            with self._connect("", TimeLimits()) as connection, connection.begin():
-                create_table(connection, table)
-        except DBAPIError:
-            # Another instance may create the table concurrently.
-            with self.engine.connect() as connection:
-                if lacking(connection, table):
-                    raise
+    def _create_table(self, table: Table) -> None:
+        with self._connect("", TimeLimits()) as connection, connection.begin():
+            create_table(connection, table)
 
     @property
     def has_begin_hooks(self) -> bool:
