@@ -151,7 +151,7 @@ def _monitor(engine: Engine) -> FailoverMonitor:
     return monitor
 
 
-def _on_connect(dialect: Any, record: object, arguments: Any, options: Any) -> Any:
+def _on_connect(dialect: Dialect, record: object, arguments: Any, options: Any) -> Any:
     if _own_checkout.get()[0] is not dialect:
         return None
     # SQLAlchemy skips the user's later listeners once this listener returns a connection.

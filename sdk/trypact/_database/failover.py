@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from types import FrameType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -220,6 +221,8 @@ class FailoverMonitor:
             session = Session(descriptor)
             with suppress(OSError, ValueError), _duplicate(descriptor) as duplicate:
                 session.fingerprint = _fingerprint(duplicate)
+            if descriptor < 0:
+                _warn_of_hidden_socket(type(driver).__module__)
             with self._lock:
                 self._sessions[driver] = session
         return session
@@ -432,6 +435,11 @@ def _duplicate(descriptor: int) -> Iterator[socket.socket]:
 
 def _fingerprint(of: socket.socket) -> object:
     return os.fstat(of.fileno()).st_ino, of.getsockname()
+
+
+@cache
+def _warn_of_hidden_socket(driver: str) -> None:
+    logger.warning("%s hides its socket, so only its own read timeout ends a silent wait", driver)
 
 
 def _descriptor_of(driver: Any) -> int:
