@@ -36,6 +36,7 @@ LIMIT_DESCRIPTIONS = {
     "CALL_BODY_MS_MAX": "The time in which that body must arrive at an ASGI application",
     "RESULT_BYTES_MAX": "The result of a Try or Deliver",
     "REASON_BYTES_MAX": "The reason of a refusal, a rollback or an operator's command",
+    "REFUSAL_CODE_CHARACTERS_MAX": "The code of a refusal",
     "ACTOR_BYTES_MAX": "The name of an operator",
     "AUDITED_CALLS_MAX": "Reads of results, new endpoints, or the same command on the same target, "
     "of one caller in a minute",

@@ -52,6 +52,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trypact.protocol.limits import RETRY_AFTER_MS_MAX
+from trypact.protocol.refusals import decode_reason, encode_reason
 from trypact.protocol.text import shorten
 
 if TYPE_CHECKING:
@@ -111,6 +112,11 @@ class TransactionCancelled(TrypactError):
         """The transaction's id."""
         return self.outcome.xid
 
+    @property
+    def refusal(self) -> "Refuse | None":
+        """The participant's refusal, with its `code` and `text`; None if no branch refused."""
+        return self.outcome.refusal
+
 
 class TransactionFailed(TransactionCancelled):
     """The transaction was cancelled because a participant failed; its branches are undone.
@@ -160,6 +166,11 @@ class BranchRefused(TrypactError):
 
     def __reduce__(self) -> tuple[type, tuple[str, str, str, str]]:
         return type(self), (self.xid, self.branch_id, self.action, self.reason)
+
+    @property
+    def refusal(self) -> "Refuse":
+        """The participant's refusal, with its `code` and `text`."""
+        return Refuse(self.reason)
 
 
 class OutcomeUnknown(TrypactError):
@@ -627,11 +638,14 @@ class HandlerAnswer(TrypactError):
 class Refuse(HandlerAnswer):
     """Refuses the call for a business reason. Refusing a Try cancels the transaction.
 
-    A handler raises or returns it: `raise Refuse("OUT_OF_STOCK: 3 of sku-1 wanted, 2 left")`. Its
-    database changes are rolled back.
+    A handler raises or returns it: `raise Refuse("out_of_stock", "3 wanted, 2 left")`. Its
+    database changes are rolled back, and the initiator reads `refusal.code` and `refusal.text` of
+    its error or outcome. The attribute `reason` has both in one string, cut to 1 KiB.
 
     Args:
-        reason: the reason for the initiator, which may show it to its user; cut to 1 KiB.
+        reason: a code for programs, of at most 64 ASCII letters, digits, "_", "." and "-". Without
+            `text`, it can also be a sentence, or the `reason` of another refusal.
+        text: the explanation, which the initiator may show to its user.
         failed: the reason is a technical one, and a retry would not help. The initiator gets
             TransactionFailed. Raise any other exception if a retry may help.
 
@@ -640,8 +654,15 @@ class Refuse(HandlerAnswer):
         ...         raise Refuse("invalid_amount")
     """
 
-    def __init__(self, reason: str = "refused without a reason", *, failed: bool = False) -> None:
-        self.reason = shorten(str(reason))
+    def __init__(
+        self,
+        reason: str = "refused without a reason",
+        text: str | None = None,
+        *,
+        failed: bool = False,
+    ) -> None:
+        self.reason = shorten(str(reason) if text is None else encode_reason(reason, text))
+        self.code, self.text = decode_reason(self.reason)
         self.failed = failed
         super().__init__(self.reason)
 

@@ -82,15 +82,16 @@ class Freeze:
         def freeze(request: FreezeRequest) -> None:
             left = available.get(request.user_id)
             if left is None:
-                raise Refuse(f"no_account: user {request.user_id} has no account")
+                raise Refuse("no_account", f"user {request.user_id} has no account")
             if left < request.amount:
                 raise Refuse(
-                    f"balance_short: user {request.user_id} has {wallet.text(left)} available,"
-                    f" {wallet.text(request.amount)} were requested"
+                    "balance_short",
+                    f"user {request.user_id} has {wallet.text(left)} available,"
+                    f" {wallet.text(request.amount)} were requested",
                 )
             if request.order_id in charged:
                 raise Refuse(
-                    f"already_charged: order {request.order_id} was charged in {wallet.asset}"
+                    "already_charged", f"order {request.order_id} was charged in {wallet.asset}"
                 )
             available[request.user_id] = left - request.amount
             charged.add(request.order_id)
@@ -152,10 +153,11 @@ class Refund:
             return
         row = connection.execute(select(charge.c.state, left.label("left")).where(order)).first()
         if row is None or row.state != "spent":
-            raise Refuse(f"not_charged: order {request.order_id} spent no {wallet.asset}")
+            raise Refuse("not_charged", f"order {request.order_id} spent no {wallet.asset}")
         raise Refuse(
-            f"refund_too_large: order {request.order_id} has {wallet.text(row.left)} left,"
-            f" {wallet.text(request.amount)} were requested"
+            "refund_too_large",
+            f"order {request.order_id} has {wallet.text(row.left)} left,"
+            f" {wallet.text(request.amount)} were requested",
         )
 
     def confirm(self, call: Call[RefundRequest], connection: Connection) -> None:
@@ -167,7 +169,7 @@ class Refund:
             )
         )
         if user_id is None:
-            raise Refuse(f"not_charged: order {request.order_id} spent no {wallet.asset}")
+            raise Refuse("not_charged", f"order {request.order_id} spent no {wallet.asset}")
         paid = FreezeRequest(request.order_id, user_id, request.amount)
         _move_all(connection, [paid], wallet.spent, wallet.available)
         _set_charge(

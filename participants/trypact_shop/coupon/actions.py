@@ -66,25 +66,26 @@ class UseCoupon:
         def lock(request: UseRequest) -> UseResult:
             row = found.get(request.coupon_id)
             if row is None:
-                raise Refuse(f"unknown_coupon: there is no coupon {request.coupon_id}")
+                raise Refuse("unknown_coupon", f"there is no coupon {request.coupon_id}")
             if row.user_id != request.user_id:
                 raise Refuse(
-                    f"foreign_coupon: coupon {request.coupon_id} is not user {request.user_id}'s"
+                    "foreign_coupon", f"coupon {request.coupon_id} is not user {request.user_id}'s"
                 )
             if has_expired(row):
-                raise Refuse(f"coupon_expired: coupon {request.coupon_id} has expired")
+                raise Refuse("coupon_expired", f"coupon {request.coupon_id} has expired")
             # A discount of nothing would waste the coupon.
             least = max(row.least_cents, 1)
             if request.price_cents < least:
                 shop = f" of shop {row.shop_id}" if row.shop_id else ""
                 raise Refuse(
-                    f"coupon_minimum: coupon {request.coupon_id} needs goods{shop}"
-                    f" for {yuan(least)} yuan, the order has {yuan(request.price_cents)}"
+                    "coupon_minimum",
+                    f"coupon {request.coupon_id} needs goods{shop}"
+                    f" for {yuan(least)} yuan, the order has {yuan(request.price_cents)}",
                 )
             order_id = locked.get(request.coupon_id, row.order_id)
             if order_id is not None:
                 verb = "was used for" if row.is_used == Use.USED else "is held for"
-                raise Refuse(f"coupon_used: coupon {request.coupon_id} {verb} order {order_id}")
+                raise Refuse("coupon_used", f"coupon {request.coupon_id} {verb} order {order_id}")
             locked[request.coupon_id] = request.order_id
             return UseResult(row.coupon_price_cents)
 
@@ -117,7 +118,8 @@ class GiveBack:
         )
         if marked.rowcount != 1:
             raise Refuse(
-                f"coupon_not_used: order {request.order_id} did not use coupon {request.coupon_id}"
+                "coupon_not_used",
+                f"order {request.order_id} did not use coupon {request.coupon_id}",
             )
 
     def confirm(self, call: Call[GiveBackRequest], connection: Connection) -> None:

@@ -20,10 +20,21 @@ TRANSACTIONS_MAX = 3
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The participant that refused, and its reason."""
+    """The participant that refused, with the code and the text of its refusal."""
 
     participant: str
-    reason: str
+    code: str
+    text: str = ""
+
+    @property
+    def reason(self) -> str:
+        """Code and text as the SDK encodes them, for logs and for a single column."""
+        return trypact.Refuse(self.code, self.text).reason
+
+    @classmethod
+    def of(cls, participant: str, refusal: trypact.Refuse) -> "Refused":
+        """Return a participant's refusal. Its code is "refused" if the participant gave none."""
+        return cls(participant, refusal.code or "refused", refusal.text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,5 +166,8 @@ def refusal(outcome: trypact.Outcome) -> Refused:
         (b.action.partition(".")[0] for b in outcome.branches if b.id == decisive), "coordinator"
     )
     # The reason of a failed branch, or of a transaction that never started, is not for the buyer.
-    has_failed = outcome.failed_branch_id or not outcome.branches
-    return Refused(by, "failed: try again later" if has_failed else outcome.reason)
+    if outcome.failed_branch_id or not outcome.branches:
+        return Refused(by, "failed", "try again later")
+    if outcome.refusal is None:
+        return Refused(by, "cancelled", outcome.reason)
+    return Refused.of(by, outcome.refusal)

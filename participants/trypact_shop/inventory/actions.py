@@ -120,7 +120,7 @@ class Reserve:
 
         def reserve(request: ReserveRequest) -> ReserveResult:
             if request.order_id in known:
-                raise Refuse(f"already_reserved: order {request.order_id} has a stock work order")
+                raise Refuse("already_reserved", f"order {request.order_id} has a stock work order")
             held = available.take(request.lines)
             known.add(request.order_id)
             return ReserveResult(held)
@@ -187,14 +187,14 @@ class _MoveHeld:
         order_id = call.request.order_id
         states = _lock_states(connection, order_id)
         if not states:
-            raise Refuse(f"nothing_held: no stock is held for order {order_id}")
+            raise Refuse("nothing_held", f"no stock is held for order {order_id}")
         now = f"the stock of order {order_id} is {', '.join(sorted(states))}"
         if states & _UNDECIDED:
             raise RetryLater(BUSY_RETRY_S, now)
         if states == {self.before}:
             _set_states(connection, [order_id], self.before, self.during)
         elif states != {self.after}:
-            raise Refuse(f"not_{self.before}: {now}")
+            raise Refuse(f"not_{self.before}", f"{now}")
 
     def confirm(self, call: Call[OrderStockRequest], connection: Connection) -> None:
         """Move the pieces that Try has marked."""
@@ -259,8 +259,9 @@ class _TakeBack:
                     missing -= taken
             if missing:
                 raise Refuse(
-                    f"not_sold: order {order_id} has {line.quantity - missing} sold pieces of sku"
-                    f" {line.sku_id}, {line.quantity} were to be taken back"
+                    "not_sold",
+                    f"order {order_id} has {line.quantity - missing} sold pieces of sku"
+                    f" {line.sku_id}, {line.quantity} were to be taken back",
                 )
         execute_all(connection, _MARK_TAKING, ({"order": order_id, **mark} for mark in marks))
 
@@ -330,7 +331,7 @@ def _held_of_each(
 
 
 def _lost(order_id: int, state: str) -> Refuse:
-    return Refuse(f"reservation_lost: no stock of order {order_id} is {state}")
+    return Refuse("reservation_lost", f"no stock of order {order_id} is {state}")
 
 
 def _move_all(

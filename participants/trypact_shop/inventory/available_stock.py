@@ -39,12 +39,12 @@ class AvailableStock:
         """Allocate a line from one warehouse if its stock suffices, else from several."""
         pieces = self._pieces.get(line.sku_id)
         if pieces is None:
-            raise Refuse(f"unknown_goods: sku {line.sku_id} is not stocked")
+            raise Refuse("unknown_goods", f"sku {line.sku_id} is not stocked")
         available = sum(pieces.values())
         if available < line.quantity:
             raise Refuse(
-                f"out_of_stock: sku {line.sku_id} has {available} left,"
-                f" {line.quantity} were requested"
+                "out_of_stock",
+                f"sku {line.sku_id} has {available} left, {line.quantity} were requested",
             )
         whole = [warehouse for warehouse in pieces if pieces[warehouse] >= line.quantity]
         found, missing = [], line.quantity

@@ -56,7 +56,7 @@ def add_points(
 
     def earn(request: AddPointsRequest) -> None:
         if request.order_id in earned:
-            raise Refuse(f"already_earned: order {request.order_id} has earned its points")
+            raise Refuse("already_earned", f"order {request.order_id} has earned its points")
         earned.add(request.order_id)
 
     results = decide_each(calls, earn)

@@ -24,9 +24,9 @@ class Extend:
         """Record the months; refuse too many or a repeated order."""
         request, months = call.request, months_of(call.request)
         if months > MONTHS_MAX:
-            raise Refuse(f"membership_limit: {months} months; one order may add {MONTHS_MAX}")
+            raise Refuse("membership_limit", f"{months} months; one order may add {MONTHS_MAX}")
         if _lock(connection, request.order_id) is not None:
-            raise Refuse(f"already_extended: order {request.order_id} has extended a membership")
+            raise Refuse("already_extended", f"order {request.order_id} has extended a membership")
         connection.execute(
             insert(membership_order).values(
                 order_id=request.order_id,
@@ -66,7 +66,9 @@ class Shorten:
             raise RetryLater(BUSY_RETRY_S, f"order {request.order_id} changes a membership")
         if extended is None or extended.months < months:
             left = 0 if extended is None else extended.months
-            raise Refuse(f"not_extended: order {request.order_id} has {left} months, not {months}")
+            raise Refuse(
+                "not_extended", f"order {request.order_id} has {left} months, not {months}"
+            )
         _set_state(connection, request.order_id, MembershipState.SHORTENING)
 
     def confirm(self, call: Call[GoodsRequest], connection: Connection) -> None:

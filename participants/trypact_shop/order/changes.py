@@ -98,7 +98,7 @@ class OrderChanges:
         """Record a payment, and deliver the goods; return the refusal."""
         order = await self._find(order_id)
         if order is None:
-            return Refused("order", f"unknown_order: there is no order {order_id}")
+            return Refused("order", "unknown_order", f"there is no order {order_id}")
         if order.status == order_pb2.ORDER_STATUS_PENDING:
             # A pending order can lack the goods that the flow delivers.
             raise NotAnswering(f"order {order_id} is being created; repeat the request")
@@ -168,7 +168,7 @@ class OrderChanges:
             if isinstance(flow, Refused):
                 return order, flow
             order, refused = await self._run(flow)
-            if refused is None or version or not _has_changed(refused):
+            if refused is None or version or refused.code != ORDER_CHANGED:
                 return order, refused
         raise NotAnswering(f"order {shop_order_id} changes too often; repeat the request")
 
@@ -200,12 +200,12 @@ class OrderChanges:
             else:
                 flow = refunds.refund(order, pieces, reason, goods)
                 if isinstance(flow, Refused):
-                    if _has_changed(flow):
+                    if flow.code == ORDER_CHANGED:
                         continue
                     return order, flow
                 xid = await self._begin(flow)
             refused = await self._wait(xid)
-            if refused is None or version or not _has_changed(refused):
+            if refused is None or version or refused.code != ORDER_CHANGED:
                 return await self._get(order_id), refused
         raise NotAnswering(f"order {order_id} changes too often; repeat the request")
 
@@ -232,7 +232,7 @@ class OrderChanges:
 
     async def _refuse(self, row: Any, refused: Refused) -> None:
         """Record the refusal of a return's refund; repeat it if only the order has changed."""
-        reason = "" if _has_changed(refused) else refused.reason
+        reason = "" if refused.code == ORDER_CHANGED else refused.text or refused.code
         await self.locally(returns.refuse_refund, row.return_id, row.version, reason)
 
     async def start_return_timer(self, return_id: int, version: int, state: str) -> None:
@@ -311,7 +311,7 @@ class OrderChanges:
                 flow,
                 lambda shop: shop.status == order_pb2.ORDER_STATUS_COMPLETED,
             )
-            if refused is None or not _has_changed(refused):
+            if refused is None or refused.code != ORDER_CHANGED:
                 return order, refused
         raise NotAnswering(f"order {shop_order_id} changes too often; repeat the request")
 
@@ -345,7 +345,7 @@ class OrderChanges:
                     except RetryLater as busy:
                         await asyncio.sleep(busy.after)
         except Refuse as refused:
-            raise NotFound(refused.reason) from None
+            raise NotFound(refused.text) from None
         except TimeoutError:
             raise NotAnswering("a transaction changes the order; repeat the request") from None
 
@@ -423,10 +423,6 @@ def _has_price(
     shop = queries.shop_order_of(order, shop_order_id)
     has_shipping = ship_expense_cents in (None, shop.ship_expense_cents)
     return shop.promotion_amount_cents == shop_discount_cents and has_shipping
-
-
-def _has_changed(refused: Refused) -> bool:
-    return refused.reason.startswith(f"{ORDER_CHANGED}:")
 
 
 def _refund_of(order: order_pb2.Order, row: Any) -> RefundOrder | Refused:

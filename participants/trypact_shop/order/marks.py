@@ -45,7 +45,7 @@ def lock(connection: Connection, order_id: int) -> Row[Any]:
     query = select(orders).where(this, orders.c.level == 1)
     order = connection.execute(query.with_for_update()).first()
     if order is None or (order.visible == Visible.INITIAL and order.status_ex == StatusEx.NONE):
-        raise Refuse(f"unknown_order: there is no order {order_id}")
+        raise Refuse("unknown_order", f"there is no order {order_id}")
     if order.status_ex != StatusEx.NONE:
         raise RetryLater(
             BUSY_RETRY_S,
@@ -178,12 +178,12 @@ def _state(row: Any) -> str:
 
 def illegal(operation: str, order: Row[Any]) -> Refuse:
     """Return the refusal of a change that the order's status does not allow."""
-    return Refuse(f"illegal_{operation}: order {order.order_id} is {Status(order.status).name}")
+    return Refuse(f"illegal_{operation}", f"order {order.order_id} is {Status(order.status).name}")
 
 
 def check_version(order: Row[Any], version: int) -> None:
     """Raise Refuse if the order has changed since the version that the caller has read."""
     if order.version != version:
         raise Refuse(
-            f"{ORDER_CHANGED}: order {order.order_id} has version {order.version}, not {version}"
+            ORDER_CHANGED, f"order {order.order_id} has version {order.version}, not {version}"
         )

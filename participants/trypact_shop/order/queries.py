@@ -21,12 +21,13 @@ from sqlalchemy import (
     true,
     update,
 )
-from trypact import payload
+from trypact import Refuse, payload
 
 from trypact_shop.contracts import validation as checks
 from trypact_shop.contracts.business import STOCK, Business
 from trypact_shop.contracts.errors import Invalid, NotFound, PreconditionFailed
 from trypact_shop.contracts.order import CreateRequest, apply_coupons
+from trypact_shop.flows.flow import Refused
 from trypact_shop.flows.submit import xid_of
 from trypact_shop.order.levels import Rows, order_rows
 from trypact_shop.order.seller_notes import notes_of
@@ -638,11 +639,14 @@ def _order(row: Row[Any], shops: list[order_pb2.ShopOrder]) -> order_pb2.Order:
         order.refunded_coins = row.refunded_coins
         order.refunded_money_cents = row.refunded_money_cents
     if row.refused_by:
-        code, _, _ = row.refused_reason.partition(":")
-        order.refusal.participant = row.refused_by
-        order.refusal.code = code
-        order.refusal.reason = row.refused_reason
+        refused = Refused.of(row.refused_by, Refuse(row.refused_reason))
+        order.refusal.CopyFrom(as_refusal(refused))
     return order
+
+
+def as_refusal(refused: Refused) -> order_pb2.Refusal:
+    """Return a refusal as a message of the API."""
+    return order_pb2.Refusal(**asdict(refused), reason=refused.reason)
 
 
 def _submission_status(row: Row[Any]) -> order_pb2.OrderStatus.ValueType:

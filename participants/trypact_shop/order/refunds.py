@@ -115,18 +115,18 @@ def _refusal(
     """Return why goods of these shops cannot be refunded; None if they can."""
     business = business_of(order)
     if not business.is_refundable:
-        reason = f"illegal_refund: orders of the type {business.name} are not refunded"
-        return Refused("order", reason)
+        text = f"orders of the type {business.name} are not refunded"
+        return Refused("order", "illegal_refund", text)
     statuses = _RETURNABLE if is_return else RULES[business.delivery].refundable
     allowed = {status.name for status in statuses}
     # Without shops, no pieces are left.
     for each in shops or (order,):
         status = order_pb2.OrderStatus.Name(each.status).removeprefix("ORDER_STATUS_")
         if status not in allowed:
-            return Refused("order", f"illegal_refund: order {each.order_id} is {status}")
+            return Refused("order", "illegal_refund", f"order {each.order_id} is {status}")
     if not shops:
         # A refund was confirmed between the reads of the order and of its items.
-        return Refused("order", f"{ORDER_CHANGED}: order {order.order_id} has no pieces left")
+        return Refused("order", ORDER_CHANGED, f"order {order.order_id} has no pieces left")
     return None
 
 

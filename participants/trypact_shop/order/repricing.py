@@ -37,7 +37,7 @@ def reprice(
     """
     if order.status != order_pb2.ORDER_STATUS_CREATED:
         status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
-        return Refused("order", f"illegal_reprice: order {order.order_id} is {status}")
+        return Refused("order", "illegal_reprice", f"order {order.order_id} is {status}")
     cart = _cart(order)
     number = [shop.order_id for shop in order.shops].index(shop_order_id)
     old = cart.shops[number]

@@ -378,7 +378,4 @@ def _answer(changed: Changed) -> tuple[order_pb2.Order, order_pb2.Refusal | None
 
 
 def _refusal(refused: Refused | None) -> order_pb2.Refusal | None:
-    if refused is None:
-        return None
-    code, _, _ = refused.reason.partition(":")
-    return order_pb2.Refusal(participant=refused.participant, code=code, reason=refused.reason)
+    return None if refused is None else queries.as_refusal(refused)

@@ -63,7 +63,7 @@ class Refund:
             connection.scalar(select(refund.c.pay_id).where(refund.c.refund_id == refund_id))
             is None
         ):
-            raise Refuse(f"unknown_refund: there is no refund {refund_id}")
+            raise Refuse("unknown_refund", f"there is no refund {refund_id}")
         paid = select(pay_flow.c.id).where(pay_flow.c.out_request_no == str(refund_id))
         if connection.scalar(paid) is not None:
             return None

@@ -11,7 +11,6 @@ from sqlalchemy import Connection, Engine, select
 from trypact.errors import NotPending, ParticipantError
 from trypact.outbox import Delivered, PublishResult, Sent, Unknown
 from trypact.participant.completion import AsyncPendingCompleter
-from trypact.protocol.text import shorten
 
 from trypact_shop.flows.refund_payment import RefundPayment
 from trypact_shop.payment import payments
@@ -63,7 +62,8 @@ class FlowPublisher(TopicPublisher):
         except TimeoutError:
             return Sent("order.pay is not decided")
         if answer.HasField("refusal"):
-            await in_thread(self._engine, payments.give_back, row.pay_id, answer.refusal.reason)
+            text = answer.refusal.text or answer.refusal.reason
+            await in_thread(self._engine, payments.give_back, row.pay_id, text)
         else:
             await in_thread(self._engine, payments.accept, row.pay_id)
         return Delivered()
@@ -122,10 +122,11 @@ class GatewayPublisher(TopicPublisher):
         try:
             await gateway.refund(row.out_trade_no, number, row.amount_cents, row.paid_cents)
         except RefundRefused as error:
-            reason = shorten(f"refund_refused: {error}")
+            text = f"The payment gateway refused the refund (code {error}). No money was refunded"
+            refusal = trypact.Refuse("refund_refused", text)
             status = Status(request["refused_status"])
-            await in_thread(self._engine, payments.refuse_refund, refund_id, reason, status)
-            return await self._complete(request, _refusing(reason))
+            await in_thread(self._engine, payments.refuse_refund, refund_id, refusal, status)
+            return await self._complete(request, _refusing(refusal.reason))
         return await self._complete(
             request, lambda connection: payments.record_refund(connection, refund_id)
         )

@@ -111,7 +111,7 @@ def refund_accepted(connection: Connection, order_id: int, amount_cents: int, re
     if Status.RECEIVED in rows:
         pay_id = rows[Status.RECEIVED].pay_id
         raise RetryLater(BUSY_RETRY_S, f"payment {pay_id} is not accepted yet")
-    raise Refuse(f"unpaid: order {order_id} has no accepted payment")
+    raise Refuse("unpaid", f"order {order_id} has no accepted payment")
 
 
 def _add_refund(connection: Connection, payment: Row[Any], amount_cents: int, reason: str) -> int:
@@ -136,7 +136,7 @@ def record_refund(connection: Connection, refund_id: int) -> None:
     _change(connection, row.pay_id, status=status)
 
 
-def refuse_refund(connection: Connection, refund_id: int, reason: str, status: Status) -> None:
+def refuse_refund(connection: Connection, refund_id: int, refusal: Refuse, status: Status) -> None:
     """Record that the gateway has refused a refund, and the payment's status after that.
 
     A refund that is paid or refused already stays so.
@@ -144,8 +144,8 @@ def refuse_refund(connection: Connection, refund_id: int, reason: str, status: S
     this = refund.c.refund_id == refund_id
     row = connection.execute(select(refund).where(this).with_for_update()).one()
     if not row.refusal and row.refund_time is None:
-        connection.execute(update(refund).where(this).values(refusal=reason))
-        _change(connection, row.pay_id, status=status, reason=reason)
+        connection.execute(update(refund).where(this).values(refusal=refusal.reason))
+        _change(connection, row.pay_id, status=status, reason=refusal.text)
 
 
 def close(connection: Connection, pay_id: int) -> None:
@@ -158,7 +158,7 @@ def refuse_received(rows: Iterable[Row[Any]]) -> None:
     """Raise Refuse if the money of a payment has been received, and `order.pay` is not decided."""
     for row in rows:
         if row.status == Status.RECEIVED:
-            raise Refuse(f"paid: payment {row.pay_id} of order {row.order_id} has been received")
+            raise Refuse("paid", f"payment {row.pay_id} of order {row.order_id} has been received")
 
 
 def lock(connection: Connection, pay_id: int) -> Row[Any]:

@@ -185,7 +185,7 @@ def must_change(result: CursorResult[Any], rows: int, what: str) -> None:
     until an operator resolves it.
     """
     if result.rowcount != rows:
-        raise Refuse(f"reservation_lost: {what} was changed after its Try")
+        raise Refuse("reservation_lost", f"{what} was changed after its Try")
 
 
 def _parsed(url: str) -> URL:

@@ -23,12 +23,9 @@ _WORDINGS: dict[str, Callable[[re.Match[str]], str]] = {
     r"extra: (.*) is missing; .*": lambda found: f"Enter the {found[1].lower()}",
     r"lines: (.*); allowed: one order for each": lambda found: f"{found[1]}. Deselect one of them",
     r"[^:]+: (.* is out of range); allowed: (.*)": lambda found: f"{found[1]}. Enter {found[2]}",
-    r"(?:\w+: )?(order|return) \d+ is ([A-Z_]+)(?:[;,] .*)?": lambda found: (
+    r"(order|return) \d+ is ([A-Z_]+)(?:[;,] .*)?": lambda found: (
         f"This step is not possible, because the {found[1]} has the status"
         f" “{found[2].lower().replace('_', ' ')}”"
-    ),
-    r"refund_refused: (.*)": lambda found: (
-        f"The payment gateway refused the refund (code {found[1]}). No money was refunded"
     ),
 }
 
@@ -60,13 +57,13 @@ def status(message: Any, field: str = "status") -> str:
 
 
 def reason_text(refusal: Any, goods: Mapping[int, Any] = MappingProxyType({})) -> str:
-    """Return the reason of a refusal without its code, with the names of goods."""
+    """Return the text of a refusal, with the names of goods."""
 
     def name(sku: re.Match[str]) -> str:
         sku_id = int(sku[1])
         return str(goods[sku_id].name) if sku_id in goods else sku[0]
 
-    return _SKU.sub(name, user_message(refusal.reason).removeprefix(f"{refusal.code}: "))
+    return _SKU.sub(name, user_message(refusal.text or refusal.reason))
 
 
 def delivery(order: Any) -> str:

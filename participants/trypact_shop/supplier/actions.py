@@ -30,7 +30,7 @@ class Recharge:
         """Top up the credit; refuse an unknown number."""
         number = re.sub(r"[ +-]", "", call.request.extra)
         if not _PHONE_NUMBER.fullmatch(number) or number.endswith(UNKNOWN_END):
-            raise Refuse(f"unknown_number: {call.request.extra!r} is no phone number")
+            raise Refuse("unknown_number", f"{call.request.extra!r} is no phone number")
         connection.execute(
             insert(recharge).values(
                 order_id=call.request.order_id,

@@ -422,21 +422,25 @@ class Refusal(_message.Message):
     PARTICIPANT_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """For example "inventory"; "coordinator" after a timeout."""
     code: _builtins.str
-    """A stable code such as "out_of_stock"; `reason` explains it."""
+    """A stable code such as "out_of_stock"; `text` explains it."""
     reason: _builtins.str
+    """Code and text in one line, for logs."""
+    text: _builtins.str
     def __init__(
         self,
         *,
         participant: _builtins.str = ...,
         code: _builtins.str = ...,
         reason: _builtins.str = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "participant", b"participant", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "participant", b"participant", "reason", b"reason", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

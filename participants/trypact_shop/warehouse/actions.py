@@ -156,14 +156,15 @@ class Outbound:
         states = {State(parcel.state) for parcel in parcels}
         if states != {State.PACKED}:
             now = ", ".join(sorted(state.name for state in states)) or "put back"
-            raise Refuse(f"not_packed: the parcels of order {shop_order_id} are {now}")
+            raise Refuse("not_packed", f"the parcels of order {shop_order_id} are {now}")
         # The message of a refund can arrive after this call, or after the report of the parcels.
         pieces = shipments.count_pieces(connection, parcels)
         numbers = shipments.joined(parcel.parcel_number for parcel in parcels)
         if (pieces, numbers) != (call.request.pieces, call.request.parcel_number):
             raise Refuse(
-                f"parcels_differ: order {shop_order_id} has {pieces} pieces in {numbers}; "
-                f"expected {call.request.pieces} in {call.request.parcel_number}"
+                "parcels_differ",
+                f"order {shop_order_id} has {pieces} pieces in {numbers}; "
+                f"expected {call.request.pieces} in {call.request.parcel_number}",
             )
         shipments.set_state(connection, parcels, State.SHIPPING)
 
@@ -179,7 +180,7 @@ class Outbound:
         shop_order_id = call.request.shop_order_id
         these = (shipment.c.shop_order_id == shop_order_id) & (shipment.c.state == State.SHIPPING)
         if not (parcels := shipments.lock(connection, these)):
-            raise Refuse(f"reservation_lost: no parcel of order {shop_order_id} is SHIPPING")
+            raise Refuse("reservation_lost", f"no parcel of order {shop_order_id} is SHIPPING")
         return parcels
 
 

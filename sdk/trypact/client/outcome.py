@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar, overload
 
 from trypact.enums import BranchState, Decision, EnumT, Kind, State
-from trypact.errors import CoordinatorFault, UnknownBranch
+from trypact.errors import CoordinatorFault, Refuse, UnknownBranch
 from trypact.payload import decode
 from trypact.v1 import transaction_pb2
 
@@ -65,6 +65,11 @@ class Outcome:
     def settled(self) -> bool:
         """Whether all tcc and saga branches are done. Deliveries may still be in progress."""
         return self.state is State.CONFIRMED or self.state is State.CANCELLED
+
+    @property
+    def refusal(self) -> Refuse | None:
+        """The refusal that cancelled the transaction, with its `code` and `text`; else None."""
+        return Refuse(self.reason) if self.refused_branch_id else None
 
     def branch(self, branch_id: str) -> BranchOutcome:
         """Return the state of one branch. Raises UnknownBranch."""

@@ -86,10 +86,15 @@ class PendingCompleter:
         return self.run(xid, branch_id, operation, lambda connection: result)
 
     def refuse(
-        self, xid: str, branch_id: str, operation: Operation | str, reason: str
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        reason: str,
+        text: str | None = None,
     ) -> CompletionResult:
-        """Complete an operation as refused."""
-        return self.run(xid, branch_id, operation, _refusing(reason))
+        """Complete an operation as refused; `reason` and `text` are those of `Refuse`."""
+        return self.run(xid, branch_id, operation, _refusing(Refuse(reason, text)))
 
     def run(
         self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
@@ -146,10 +151,15 @@ class AsyncPendingCompleter:
         return await self.run(xid, branch_id, operation, lambda connection: result)
 
     async def refuse(
-        self, xid: str, branch_id: str, operation: Operation | str, reason: str
+        self,
+        xid: str,
+        branch_id: str,
+        operation: Operation | str,
+        reason: str,
+        text: str | None = None,
     ) -> CompletionResult:
-        """Complete an operation as refused."""
-        return await self.run(xid, branch_id, operation, _refusing(reason))
+        """Complete an operation as refused; `reason` and `text` are those of `Refuse`."""
+        return await self.run(xid, branch_id, operation, _refusing(Refuse(reason, text)))
 
     async def run(
         self, xid: str, branch_id: str, operation: Operation | str, effect: Effect
@@ -186,9 +196,9 @@ class AsyncPendingCompleter:
         return outcome
 
 
-def _refusing(reason: str) -> Effect:
+def _refusing(refusal: Refuse) -> Effect:
     def refuse(connection: Any) -> Any:
-        raise Refuse(reason)
+        raise refusal
 
     return refuse
 

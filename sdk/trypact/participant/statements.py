@@ -63,7 +63,11 @@ Rows = int | tuple[int, int | None]
 
 
 def statement(
-    sql: Any, *, refuse: str | None = None, each: str | None = None, rows: Rows | None = None
+    sql: Any,
+    *,
+    refuse: str | tuple[str, str] | None = None,
+    each: str | None = None,
+    rows: Rows | None = None,
 ) -> "Statement":
     """Return a handler that runs one INSERT, UPDATE or DELETE, which must change exactly one row.
 
@@ -80,7 +84,7 @@ def statement(
         refuse: the reason with which the call is refused if the statement changes too few rows, or
             if a Try violates a unique or check constraint. A refused Try cancels the transaction.
             If a Confirm, Cancel or message is refused, the branch is stuck and an operator sees the
-            reason.
+            reason. Pass a code, or a code and a text: `("taken", "the seat is booked")`.
         each: a list in the request, such as "lines". The statement runs for all its elements or for
             none, and their fields are parameters too. An empty list is refused.
         rows: the number of rows that the statement must change, if it is not one; or the minimum
@@ -120,7 +124,11 @@ def statement(
 class Statement:
     """The handler that `statement` returns. A plain handler can also call it."""
 
-    def __init__(self, sql: Any, refuse: str | None, each: str | None, rows: Rows | None) -> None:
+    def __init__(
+        self, sql: Any, refuse: str | tuple[str, str] | None, each: str | None, rows: Rows | None
+    ) -> None:
+        if isinstance(refuse, tuple):
+            refuse = Refuse(*refuse).reason
         if refuse is not None and not (isinstance(refuse, str) and refuse):
             raise ValueError(f"refuse: {refuse!r}; allowed: a reason, such as 'out_of_stock'")
         self.sql = _executable(sql)

@@ -26,6 +26,8 @@ CALL_BYTES_MAX = PAYLOAD_BYTES_MAX + 32 * 1024
 CALL_BODY_MS_MAX = 30 * 1000
 RESULT_BYTES_MAX = 64 * 1024
 REASON_BYTES_MAX = 1024
+# The code of a refusal, which is a part of its reason.
+REFUSAL_CODE_CHARACTERS_MAX = 64
 ACTOR_BYTES_MAX = 128
 # These three limit the rows of the audit log that a coordinator writes in a minute.
 AUDITED_CALLS_MAX = 300

@@ -121,7 +121,7 @@ def test_refusal_of_an_order_is_one_event(harness_of: HarnessOf) -> None:
         "order_submission", request_id="a", order_id=7, buyer_user_id=1, request="", priced=""
     )
     for _ in range(2):
-        record_refusal(harness.engine, 7, Refused("inventory", "out_of_stock: sku 1"))
+        record_refusal(harness.engine, 7, Refused("inventory", "out_of_stock", "sku 1"))
     (row,) = harness.rows()["order_event"]
     assert row["topic"] == "order.failed"
     assert Message("x", row["payload"]).read()["reason"] == "inventory: out_of_stock: sku 1"

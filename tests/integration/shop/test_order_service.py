@@ -165,7 +165,8 @@ async def test_order_distinguishes_a_failure_from_a_refusal(
     async with Environment(list(participants.values())) as client:
         refused = await execute(client, Submission(1, request, priced))
 
-    assert refused == Refused("inventory", reason)
+    assert refused is not None
+    assert (refused.participant, refused.reason) == ("inventory", reason)
 
 
 def test_order_service_records_refusals_after_a_crash(

@@ -160,7 +160,7 @@ def test_refused_order_releases_all_reservations_and_returns_the_reason(
     order = buyer.submit(refused(buyer, form))
     assert order.status == order_pb2.ORDER_STATUS_CANCELLED
     assert (order.refusal.participant, order.refusal.code) == (participant, code)
-    assert order.refusal.reason.startswith(f"{code}: ")
+    assert order.refusal.reason == f"{code}: {order.refusal.text}"
     assert buyer.holds_nothing()
 
 

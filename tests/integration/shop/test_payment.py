@@ -68,7 +68,7 @@ def test_payment_is_refunded_after_a_restart_of_the_gateway(payer: Payer) -> Non
 def test_payment_of_another_amount_is_refunded(payer: Payer) -> None:
     payer.pay("amount")
     payment = payer.wait_for_payment(REFUNDED)
-    assert payment.reason.startswith("wrong_amount: ")
+    assert payment.reason.endswith(" were paid")
     assert payer.flows() == [1001, -1001]
     assert payer.status() == CREATED
     payer.pay()
@@ -134,7 +134,7 @@ def test_late_payment_of_a_cancelled_order_is_refunded(
     assert payer.cancel().order.status == CANCELLED
     browser.pay(url)
     payment = payer.wait_for_payment(REFUNDED)
-    assert payment.reason.startswith("illegal_pay: ")
+    assert payment.reason.endswith(" is CANCELLED")
     assert payer.flows() == [1000, -1000]
     assert payer.holds_nothing()
 

@@ -188,7 +188,8 @@ async def test_order_stays_paid_when_the_gateway_refuses_its_refund(shop: Shop) 
     refused = await wait_for_flow(shop.env, xid, 10)
 
     assert refused is not None
-    assert refused.reason == "refund_refused: ACQ.REFUND_AMT_NOT_EQUAL_TOTAL"
+    assert refused.code == "refund_refused"
+    assert "(code ACQ.REFUND_AMT_NOT_EQUAL_TOTAL)" in refused.text
     assert {row["status"] for row in shop.opened["order"].rows()["orders"]} == {OrderStatus.PAID}
     assert sum(row["sold"] for row in shop.opened["inventory"].rows()["stock"]) == 2
     assert shop.statuses() == [Status.ACCEPTED]
@@ -224,7 +225,7 @@ async def test_refund_that_the_gateway_refuses_is_marked(shop: Shop) -> None:
     await shop.run_jobs()
     assert sorted(shop.statuses()) == [Status.ACCEPTED, Status.REFUND_REFUSED]
     (reason,) = {row["reason"] for row in shop.opened["payment"].rows()["pay_order"]} - {""}
-    assert reason == "refund_refused: ACQ.REFUND_AMT_NOT_EQUAL_TOTAL"
+    assert "refused the refund (code ACQ.REFUND_AMT_NOT_EQUAL_TOTAL)" in reason
 
 
 async def test_refund_of_an_order_pays_back_its_accepted_payment(shop: Shop) -> None:

@@ -326,7 +326,7 @@ async def test_return_can_be_agreed_again_when_the_gateway_refuses_its_refund(
         assert shop.wallet() == (400, 1)
     with shop.orders.connect() as connection:
         (found,) = queries.returns(connection, return_pb2.ListReturnsRequest(), TEA_SELLER)
-    assert "refund_refused: ACQ." in found.changes[-1].remark
+    assert "refused the refund (code ACQ." in found.changes[-1].remark
 
 
 async def test_appeal_stays_with_the_platform_when_the_gateway_refuses_its_refund(

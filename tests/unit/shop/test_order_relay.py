@@ -69,7 +69,7 @@ async def test_relay_repeats_the_cancellation_when_its_outcome_is_unknown() -> N
     [
         (RECEIVED, None, Delivered()),
         (CLOSED, Refused("order", "illegal_receive"), Delivered()),
-        (SHIPPED, Refused("order", "failed: try again later"), Sent("failed: try again later")),
+        (SHIPPED, Refused("order", "failed", "try again later"), Sent("failed: try again later")),
     ],
 )
 async def test_relay_repeats_the_receipt_while_the_order_is_shipped(

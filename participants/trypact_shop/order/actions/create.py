@@ -71,13 +71,13 @@ class Create:
         def create(request: CreateRequest) -> None:
             if request.quantity > ORDER_PIECES_MAX:
                 raise Refuse(
-                    f"order_limit: {request.quantity} pieces;"
-                    f" one order may have {ORDER_PIECES_MAX} at most"
+                    "order_limit",
+                    f"{request.quantity} pieces; one order may have {ORDER_PIECES_MAX} at most",
                 )
             if (reason := blocked.get(request.buyer_user_id)) is not None:
-                raise Refuse(f"buyer_blocked: user {request.buyer_user_id} ({reason})")
+                raise Refuse("buyer_blocked", f"user {request.buyer_user_id} ({reason})")
             if request.order_id in taken:
-                raise Refuse(f"order_exists: there is an order {request.order_id}")
+                raise Refuse("order_exists", f"there is an order {request.order_id}")
             taken.add(request.order_id)
 
         results = decide_each(calls, create)

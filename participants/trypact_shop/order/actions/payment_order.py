@@ -41,8 +41,8 @@ class _Move(ABC):
         )
         if mark(connection, these, {"status_ex": self.during}) != 1 + order.suborder_count:
             raise Refuse(
-                f"illegal_{self.operation}: a shop order of order {order.order_id}"
-                f" is not {self.source.name}"
+                f"illegal_{self.operation}",
+                f"a shop order of order {order.order_id} is not {self.source.name}",
             )
 
     def confirm(self, call: Call[Any], connection: Connection) -> None:
@@ -71,11 +71,14 @@ class Pay(_Move):
         """Refuse a payment whose amount or price is not the order's."""
         if request.amount_cents != order.pay_amount_cents:
             raise Refuse(
-                f"wrong_amount: order {order.order_id} costs {yuan(order.pay_amount_cents)} yuan,"
-                f" {yuan(request.amount_cents)} were paid"
+                "wrong_amount",
+                f"order {order.order_id} costs {yuan(order.pay_amount_cents)} yuan,"
+                f" {yuan(request.amount_cents)} were paid",
             )
         if request.price_cents != order.price_cents:
-            raise Refuse(f"repriced: the payment is for an earlier price of order {order.order_id}")
+            raise Refuse(
+                "repriced", f"the payment is for an earlier price of order {order.order_id}"
+            )
 
     def also(self, request: PayRequest) -> dict[str, Any]:
         """Return the status and the payment's columns."""

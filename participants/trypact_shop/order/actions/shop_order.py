@@ -114,7 +114,7 @@ class Ship(_ShopMove):
             self._these(request), orders.c.level == 3
         )
         if request.pieces and request.pieces != connection.scalar(left):
-            raise Refuse(f"{ORDER_CHANGED}: pieces of order {request.shop_order_id} were refunded")
+            raise Refuse(ORDER_CHANGED, f"pieces of order {request.shop_order_id} were refunded")
 
     def record(self, request: ShipRequest, connection: Connection) -> None:
         """Insert the parcel, or the code of a booking."""
@@ -142,10 +142,12 @@ class Receive(_ShopMove):
         query = select(order_ship).where(by_order(order_ship.c.order_id, request.shop_order_id))
         shipped = connection.execute(query).first()
         if request.code != (shipped.code if shipped else ""):
-            raise Refuse(f"wrong_code: this is not the code of order {request.shop_order_id}")
+            raise Refuse("wrong_code", f"this is not the code of order {request.shop_order_id}")
         if request.code and shipped and shipped.receive_time:
             time = datetime.fromtimestamp(time_s(shipped.receive_time), UTC)
-            raise Refuse(f"already_redeemed: the code was redeemed on {time:%Y-%m-%d at %H:%M} UTC")
+            raise Refuse(
+                "already_redeemed", f"the code was redeemed on {time:%Y-%m-%d at %H:%M} UTC"
+            )
         super().try_(call, connection)
 
     def record(self, request: ReceiveRequest, connection: Connection) -> None:
@@ -164,7 +166,7 @@ class Settle(_ShopMove):
     def check(self, request: SettleRequest, order: Row[Any], shop_order: Row[Any]) -> None:
         """Refuse while a return is open, and if the amounts were calculated for another version."""
         if shop_order.reverse_status in (Reverse.OPEN, Reverse.REFUNDING):
-            raise Refuse(f"return_open: a return of order {shop_order.order_id} has not ended")
+            raise Refuse("return_open", f"a return of order {shop_order.order_id} has not ended")
         check_version(order, request.version)
 
     def times(self, request: SettleRequest) -> dict[str, Any]:
@@ -182,5 +184,5 @@ def shop_order_of(connection: Connection, order_id: int, shop_order_id: int) -> 
     )
     row = connection.execute(query).first()
     if row is None:
-        raise Refuse(f"unknown_order: order {order_id} has no shop order {shop_order_id}")
+        raise Refuse("unknown_order", f"order {order_id} has no shop order {shop_order_id}")
     return row
