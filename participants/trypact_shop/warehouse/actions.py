@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import Connection, Row
+from sqlalchemy import Connection, Row, select, tuple_
 from trypact import Call, Participant, Refuse, RetryLater, batch_handler
 from trypact.clock import now_us
 from trypact.fence import Fence
@@ -122,15 +122,27 @@ def _record(connection: Connection, parcels: Sequence[Parcel], state: State) -> 
     )
     insert_all(connection, shipment_item, items)
     if not is_put_back:
+        _lock_stock(connection, parcels)
         pieces: Counter[tuple[int, int]] = Counter()
         for parcel, line in lines:
             pieces[line.sku_id, parcel.warehouse_id] += line.quantity
-        places = ({"sku_id": sku, "warehouse_id": warehouse} for sku, warehouse in sorted(pieces))
-        insert_all(connection, local_stock, places, skip_existing=True)
         column = shipments.COLUMNS[state]
         added = {place: {column: quantity} for place, quantity in pieces.items()}
         shipments.change_stock(connection, added)
     return [parcel for parcel in known if parcel.state == State.LOCKED]
+
+
+def _lock_stock(connection: Connection, parcels: Sequence[Parcel]) -> None:
+    """Create and lock the stock of all parcels in one pass.
+
+    New and known parcels change it one after the other, so two batches could otherwise deadlock.
+    """
+    places = sorted({(line.sku_id, each.warehouse_id) for each in parcels for line in each.lines})
+    rows = ({"sku_id": sku, "warehouse_id": warehouse} for sku, warehouse in places)
+    insert_all(connection, local_stock, rows, skip_existing=True)
+    key = local_stock.c.sku_id, local_stock.c.warehouse_id
+    query = select(*key).where(tuple_(*key).in_(places)).order_by(*key)
+    connection.execute(query.with_for_update()).all()
 
 
 def put_back(call: Call[PutBackRequest], connection: Connection) -> None:

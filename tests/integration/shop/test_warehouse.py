@@ -108,6 +108,25 @@ def test_warehouse_counts_a_parcel_once_when_several_messages_of_a_batch_name_it
     assert pieces(warehouse) == {(1, 1): (0, 4, 0), (1, 2): (0, 4, 0), (2, 1): (0, 1, 0)}
 
 
+def test_warehouse_does_not_deadlock_when_known_and_new_parcels_share_their_stock(
+    warehouse: ParticipantHarness,
+) -> None:
+    def deduct(known_in: int, new_in: int) -> None:
+        for number in range(100 * known_in, 100 * known_in + 20, 2):
+            known = PARCEL | {"shipment_id": number, "warehouse_id": known_in, "lines": LINES[:1]}
+            new = known | {"shipment_id": number + 1, "warehouse_id": new_in}
+            deliver(warehouse, "lock", {"parcels": [known]})
+            with warehouse.engine.begin() as connection:
+                # Without the fence, which could repeat the call after a deadlock.
+                request = payload.decode(payload.encode({"parcels": [known, new]}), ParcelsRequest)
+                call: Any = SimpleNamespace(request=request)
+                actions.deduct([call], connection)
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(deduct, (1, 2), (2, 1)))
+    assert pieces(warehouse) == {(1, 1): (0, 44, 0), (1, 2): (0, 44, 0), (2, 1): (0, 1, 0)}
+
+
 @pytest.mark.parametrize("order", [*permutations(("lock", "lock", "deduct")), ("deduct",) * 2])
 def test_warehouse_deducts_the_pieces_of_paid_orders_once_in_any_order_of_messages(
     harness_of: Callable[[Fixture], ParticipantHarness], order: Sequence[str]
