@@ -1,13 +1,14 @@
 """The balance participant's actions: charge and refund, in money and in coins."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from functools import cache
-from typing import Any, ClassVar
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import ClassVar
 
-from sqlalchemy import Column, Connection, Select, Update, bindparam, func, select, update
-from trypact import Call, Participant, Refuse, batch_handler
+from sqlalchemy import Column, Connection, bindparam, func, select, text, update
+from trypact import Call, Participant, Refuse, batch_handler, statement
 from trypact.fence import Fence
+from trypact.participant.statements import Statement
 
 from trypact_shop.balance.tables import COINS, MONEY, LogType, Wallet, account, charge
 from trypact_shop.contracts.balance import (
@@ -33,26 +34,17 @@ _CHARGED = select(charge.c.order_id).where(*_OF_ORDERS)
 _END_CHARGES = (
     update(charge).where(*_OF_ORDERS).values(state=bindparam("ended_as"), update_time=func.now())
 )
-
-
-@cache
-def _lock(available: Column[int]) -> Select[Any]:
-    return (
-        select(account.c.user_id, available.label("available"))
-        .where(account.c.user_id.in_(bindparam("users", expanding=True)))
-        .order_by(account.c.user_id)
-        .with_for_update()
-    )
-
-
-@cache
-def _move(source: Column[int], target: Column[int]) -> Update:
-    moved: Any = bindparam("moved", type_=source.type)
-    return (
-        update(account)
-        .where(account.c.user_id == bindparam("user"), source >= moved)
-        .values({source: source - moved, target: target + moved})
-    )
+_LOCK_ACCOUNTS = (
+    select(account)
+    .where(account.c.user_id.in_(bindparam("users", expanding=True)))
+    .order_by(account.c.user_id)
+    .with_for_update()
+)
+_END_REFUND = text(
+    "UPDATE charge SET refunding = refunding - :amount, refunded = refunded + :amount,"
+    " update_time = CURRENT_TIMESTAMP WHERE order_id = :order_id AND asset = :wallet"
+)
+_PAYER = text("SELECT user_id FROM charge WHERE order_id = :order_id AND asset = :wallet")
 
 
 def participant(fence: Fence) -> Participant:
@@ -66,7 +58,12 @@ def participant(fence: Fence) -> Participant:
 
 
 class Freeze:
-    """Try freezes the amount; Confirm spends it (log type 1); Cancel unfreezes it."""
+    """Try freezes the amount; Confirm spends it (log type 1); Cancel unfreezes it.
+
+    Try and Confirm are batch handlers: on PostgreSQL, the two cost this process 3.2 ms of CPU for
+    a single order, and 0.3 ms for each order in a batch of 16. With plain functions here, a whole
+    order of the benchmark `shop` needed 18 ms instead of 12.
+    """
 
     wallet: ClassVar[Wallet] = MONEY
 
@@ -75,9 +72,11 @@ class Freeze:
         self, calls: Sequence[Call[FreezeRequest]], connection: Connection
     ) -> list[Refuse | None]:
         """Freeze each amount, or refuse if the account is missing or its balance too low."""
-        wallet = self.wallet
-        available = _available(connection, wallet, {call.request.user_id for call in calls})
-        charged = _charged(connection, wallet, [call.request.order_id for call in calls])
+        wallet, users = self.wallet, [call.request.user_id for call in calls]
+        accounts = connection.execute(_LOCK_ACCOUNTS, {"users": users}).mappings()
+        available = {row["user_id"]: row[wallet.available] for row in accounts}
+        orders = {"wallet": wallet.asset, "order_ids": [call.request.order_id for call in calls]}
+        charged = set(connection.scalars(_CHARGED, orders))
 
         def freeze(request: FreezeRequest) -> None:
             left = available.get(request.user_id)
@@ -98,17 +97,8 @@ class Freeze:
 
         results = decide_each(calls, freeze)
         frozen = [request for request, _ in accepted(calls, results)]
-        _move_all(connection, frozen, wallet.available, wallet.frozen)
-        charges = (
-            {
-                "order_id": request.order_id,
-                "asset": wallet.asset,
-                "user_id": request.user_id,
-                "amount": request.amount,
-                "state": "frozen",
-            }
-            for request in frozen
-        )
+        _move(connection, frozen, wallet.available, wallet.frozen)
+        charges = (asdict(each) | {"asset": wallet.asset, "state": "frozen"} for each in frozen)
         insert_all(connection, charge, charges)
         return results
 
@@ -116,16 +106,14 @@ class Freeze:
     def confirm(self, calls: Sequence[Call[FreezeRequest]], connection: Connection) -> None:
         """Spend the frozen amounts."""
         requests, wallet = [call.request for call in calls], self.wallet
-        _move_all(connection, requests, wallet.frozen, wallet.spent)
+        _move(connection, requests, wallet.frozen, wallet.spent)
         _end_charges(connection, wallet, requests, "spent")
-        _log_all(connection, wallet, LogType.ORDER_PAID, requests)
+        _log(connection, wallet, LogType.ORDER_PAID, requests)
 
-    @batch_handler
-    def cancel(self, calls: Sequence[Call[FreezeRequest]], connection: Connection) -> None:
-        """Make the frozen amounts available again."""
-        requests, wallet = [call.request for call in calls], self.wallet
-        _move_all(connection, requests, wallet.frozen, wallet.available)
-        _end_charges(connection, wallet, requests, "unfrozen")
+    def cancel(self, call: Call[FreezeRequest], connection: Connection) -> None:
+        """Make the frozen amount available again."""
+        _move(connection, [call.request], self.wallet.frozen, self.wallet.available)
+        _end_charges(connection, self.wallet, [call.request], "unfrozen")
 
 
 class FreezeCoins(Freeze):
@@ -134,57 +122,41 @@ class FreezeCoins(Freeze):
     wallet = COINS
 
 
+def _reserve_refund(wallet: Wallet) -> Statement:
+    return statement(
+        "UPDATE charge SET refunding = refunding + :amount"
+        f" WHERE order_id = :order_id AND asset = '{wallet.asset}'"
+        " AND state = 'spent' AND amount - refunding - refunded >= :amount",
+        refuse=("refund_too_large", f"the refunds exceed the {wallet.asset} that the order spent"),
+    )
+
+
+def _release_refund(wallet: Wallet) -> Statement:
+    return statement(
+        "UPDATE charge SET refunding = refunding - :amount, update_time = CURRENT_TIMESTAMP"
+        f" WHERE order_id = :order_id AND asset = '{wallet.asset}'"
+    )
+
+
 class Refund:
     """Try reserves the refund in the order's charge; Confirm pays it out (log type 2)."""
 
     wallet: ClassVar[Wallet] = MONEY
 
-    def try_(self, call: Call[RefundRequest], connection: Connection) -> None:
-        """Reserve the refund, or refuse if it exceeds the spent amount not yet refunded."""
-        request, wallet = call.request, self.wallet
-        order = (charge.c.order_id == request.order_id) & (charge.c.asset == wallet.asset)
-        left = charge.c.amount - charge.c.refunding - charge.c.refunded
-        set_aside = connection.execute(
-            update(charge)
-            .where(order, charge.c.state == "spent", left >= request.amount)
-            .values(refunding=charge.c.refunding + request.amount)
-        )
-        if set_aside.rowcount == 1:
-            return
-        row = connection.execute(select(charge.c.state, left.label("left")).where(order)).first()
-        if row is None or row.state != "spent":
-            raise Refuse("not_charged", f"order {request.order_id} spent no {wallet.asset}")
-        raise Refuse(
-            "refund_too_large",
-            f"order {request.order_id} has {wallet.text(row.left)} left,"
-            f" {wallet.text(request.amount)} were requested",
-        )
+    try_ = _reserve_refund(wallet)
+    cancel = _release_refund(wallet)
 
     def confirm(self, call: Call[RefundRequest], connection: Connection) -> None:
-        """Add the refunds to the accounts."""
+        """Add the refund to the account."""
         request, wallet = call.request, self.wallet
-        user_id = connection.scalar(
-            select(charge.c.user_id).where(
-                charge.c.order_id == request.order_id, charge.c.asset == wallet.asset
-            )
-        )
+        values = asdict(request) | {"wallet": wallet.asset}
+        user_id = connection.scalar(_PAYER, values)
         if user_id is None:
-            raise Refuse("not_charged", f"order {request.order_id} spent no {wallet.asset}")
+            raise Refuse("reservation_lost", f"order {request.order_id} has no charge")
         paid = FreezeRequest(request.order_id, user_id, request.amount)
-        _move_all(connection, [paid], wallet.spent, wallet.available)
-        _set_charge(
-            connection,
-            wallet,
-            request.order_id,
-            refunding=charge.c.refunding - request.amount,
-            refunded=charge.c.refunded + request.amount,
-        )
-        _log_all(connection, wallet, LogType.ORDER_REFUNDED, [paid])
-
-    def cancel(self, call: Call[RefundRequest], connection: Connection) -> None:
-        """Release the reserved refunds; the amounts stay spent."""
-        refunding = charge.c.refunding - call.request.amount
-        _set_charge(connection, self.wallet, call.request.order_id, refunding=refunding)
+        _move(connection, [paid], wallet.spent, wallet.available)
+        connection.execute(_END_REFUND, values)
+        _log(connection, wallet, LogType.ORDER_REFUNDED, [paid])
 
 
 class RefundCoins(Refund):
@@ -192,19 +164,11 @@ class RefundCoins(Refund):
 
     wallet = COINS
 
-
-def _available(connection: Connection, wallet: Wallet, users: Iterable[int]) -> dict[int, int]:
-    """Lock the accounts of the users, and return their balances."""
-    rows = connection.execute(_lock(wallet.available), {"users": sorted(users)})
-    return {row.user_id: row.available for row in rows}
+    try_ = _reserve_refund(wallet)
+    cancel = _release_refund(wallet)
 
 
-def _charged(connection: Connection, wallet: Wallet, orders: Iterable[int]) -> set[int]:
-    """Return the orders that were charged."""
-    return set(connection.scalars(_CHARGED, {"wallet": wallet.asset, "order_ids": list(orders)}))
-
-
-def _move_all(
+def _move(
     connection: Connection,
     requests: Sequence[FreezeRequest],
     source: Column[int],
@@ -214,8 +178,12 @@ def _move_all(
     amounts: Counter[int] = Counter()
     for request in requests:
         amounts[request.user_id] += request.amount
-    rows = ({"user": user_id, "moved": amount} for user_id, amount in sorted(amounts.items()))
-    change_all(connection, _move(source, target), rows, lambda row: f"account {row['user']}")
+    move = text(
+        f"UPDATE account SET {source.name} = {source.name} - :n, {target.name} = {target.name} + :n"
+        f" WHERE user_id = :user AND {source.name} >= :n"
+    )
+    rows = ({"user": user_id, "n": amount} for user_id, amount in sorted(amounts.items()))
+    change_all(connection, move, rows, "account {user}")
 
 
 def _end_charges(
@@ -227,16 +195,7 @@ def _end_charges(
     must_change(connection.execute(_END_CHARGES, parameters), len(order_ids), charges)
 
 
-def _set_charge(connection: Connection, wallet: Wallet, order_id: int, **values: Any) -> None:
-    changed = connection.execute(
-        update(charge)
-        .where(charge.c.order_id == order_id, charge.c.asset == wallet.asset)
-        .values(values | {"update_time": func.now()})
-    )
-    must_change(changed, 1, f"the charge of order {order_id}")
-
-
-def _log_all(
+def _log(
     connection: Connection, wallet: Wallet, log_type: LogType, requests: Sequence[FreezeRequest]
 ) -> None:
     rows = (

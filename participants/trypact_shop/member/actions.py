@@ -12,7 +12,7 @@ from trypact_shop.contracts import topics
 from trypact_shop.contracts.member import EXTEND, SHORTEN, AddPointsRequest, TakePointsRequest
 from trypact_shop.member.membership import Extend, Shorten
 from trypact_shop.member.tables import member, points_log
-from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, decide_each, execute_all
+from trypact_shop.runtime.batch_handlers import BATCH_DELAY_S, accepted, change_all, decide_each
 from trypact_shop.runtime.bulk_insert import insert_all
 
 NAME = "member"
@@ -102,15 +102,12 @@ def _credit(connection: Connection, added: list[AddPointsRequest]) -> None:
         growth[request.user_id] += request.growth
     users = sorted(points)
     known = set(connection.scalars(_LOCK, {"users": users}))
-    execute_all(
-        connection,
-        _CREDIT,
-        (
-            {"user": user, "more_points": points[user], "more_growth": growth[user]}
-            for user in users
-            if user in known
-        ),
+    credited = (
+        {"user": user, "more_points": points[user], "more_growth": growth[user]}
+        for user in users
+        if user in known
     )
+    change_all(connection, _CREDIT, credited, "member {user}")
     # Of two concurrent first deliveries the second violates the key and is retried.
     insert_all(
         connection,

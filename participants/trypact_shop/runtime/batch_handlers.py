@@ -8,7 +8,7 @@ orders for the last piece get the same answers in one batch as in two transactio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection, CursorResult, Executable
+from sqlalchemy import Connection, Executable
 from trypact import Call, Refuse
 
 from trypact_shop.runtime.database import must_change
@@ -44,26 +44,15 @@ def accepted(
     ]
 
 
-def execute_all(
-    connection: Connection, statement: Executable, rows: Iterable[dict[str, Any]]
-) -> CursorResult[Any] | None:
-    """Run a statement for each of the rows, in one round trip; nothing for none."""
-    parameters = list(rows)
-    return connection.execute(statement, parameters) if parameters else None
-
-
 def change_all(
-    connection: Connection,
-    statement: Executable,
-    rows: Iterable[dict[str, Any]],
-    what: Callable[[dict[str, Any]], str],
+    connection: Connection, statement: Executable, rows: Iterable[dict[str, Any]], what: str
 ) -> None:
     """Run an update that must change one row for each set of parameters.
 
-    `what` describes such a row. Raises Refuse if a row is missing: the batch is rolled back, and
-    each of its calls runs individually.
+    `what` describes such a row, as in "account {user}". Raises Refuse if a row is missing: the
+    batch is rolled back, and each of its calls runs individually.
     """
     parameters = list(rows)
     if parameters:
         changed = connection.execute(statement, parameters)
-        must_change(changed, len(parameters), ", ".join(map(what, parameters)))
+        must_change(changed, len(parameters), ", ".join(map(what.format_map, parameters)))

@@ -19,6 +19,8 @@ from trypact.fence.protocols import (
     CallResult,
     Handler,
     InspectableFence,
+    StatementCall,
+    StatementFence,
 )
 from trypact.fence.rules import InspectQuery
 
@@ -38,6 +40,8 @@ class Failpoint:
 
     Raises Invalid.
     """
+
+    groups_statements = False
 
     def __init__(self, fence: Fence, armed: str) -> None:
         action, _, rest = armed.partition(":")
@@ -60,6 +64,15 @@ class Failpoint:
 
     def run_many(self, calls: Sequence[BatchCall], handler: BatchHandler, /) -> list[CallResult]:
         """Have the calls of a batch run individually, so that exactly one call is affected."""
+        return [RUN_INDIVIDUALLY] * len(calls)
+
+    @property
+    def dialect(self) -> str:
+        """The database of the wrapped fence, which runs the statement handlers."""
+        return cast("StatementFence", self._fence).dialect
+
+    def run_statements(self, calls: Sequence[StatementCall], /) -> list[CallResult]:
+        """Have statements run individually too."""
         return [RUN_INDIVIDUALLY] * len(calls)
 
     def inspect(self, query: InspectQuery, /) -> Any:

@@ -50,19 +50,20 @@ def test_refused_order_in_a_batch_reserves_nothing(harness_of: HarnessOf) -> Non
 
 def test_batch_runs_individually_when_a_row_was_changed_by_hand(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.INVENTORY)
-    orders = {"a": _reserve(1, (1, 2)), "b": _reserve(2, (2, 2))}
+    paid = {"paid": True}
+    orders = {"a": _reserve(1, (1, 2)) | paid, "b": _reserve(2, (2, 2)) | paid}
     harness.call_batch("try", "reserve", orders)
     with harness.engine.begin() as connection:
         connection.exec_driver_sql(
             "UPDATE stock SET reserved = 0, total = available WHERE sku_id = 2"
         )
 
-    assert harness.call_batch("cancel", "reserve", orders) == {
+    assert harness.call_batch("confirm", "reserve", orders) == {
         "a": RUN_INDIVIDUALLY,
         "b": RUN_INDIVIDUALLY,
     }
-    assert harness.call("cancel", "reserve", orders["a"], "a") == Ok()
-    assert "sku 2 in warehouse 1" in harness.refusal_of("cancel", "reserve", orders["b"], "b")
+    assert harness.call("confirm", "reserve", orders["a"], "a") == Ok()
+    assert "sku 2 in warehouse 1" in harness.refusal_of("confirm", "reserve", orders["b"], "b")
 
 
 def test_batch_adds_points_of_each_order_once(harness_of: HarnessOf) -> None:
@@ -112,16 +113,6 @@ MIXES = [
             else _reserve(chance.randint(1, 30), (chance.choice((1, 2)), chance.randint(1, 3)))
         ),
     ),
-    Mix(
-        "use",
-        harnesses.COUPON,
-        lambda chance: {
-            "order_id": chance.randint(1, 30),
-            "user_id": chance.choice((1, 1, 1, 2)),
-            "coupon_id": chance.choice((11, 12, 13)),
-            "price_cents": 800,
-        },
-    ),
     *(
         Mix(
             verb,
@@ -166,7 +157,7 @@ def _asked(harness: ParticipantHarness, mix: Mix, seed: int, together: bool) -> 
     requests = {f"x{number:02}": mix.request(chance) for number in range(12)}
 
     def ask(operation: str, chosen: Requests) -> dict[str, Any]:
-        if together:
+        if together and operation != "cancel":
             return harness.call_batch(operation, mix.verb, chosen)
         return {xid: harness.call(operation, mix.verb, chosen[xid], xid) for xid in chosen}
 

@@ -326,7 +326,7 @@ def test_coupon_is_returned_only_by_the_order_that_used_it(harness_of: HarnessOf
     assert harness.refusal_of("try", "give_back", {"order_id": 7, "coupon_id": 11}, "a")
     harness.confirm("use", _use(), "b")
     reason = harness.refusal_of("try", "give_back", {"order_id": 8, "coupon_id": 11}, "c")
-    assert reason == "coupon_not_used: order 8 did not use coupon 11"
+    assert reason == "coupon_not_used: the order did not use this coupon"
 
 
 # ---------------------------------------------------------------- balance
@@ -389,12 +389,12 @@ def test_balance_rejects_invalid_amounts(harness_of: HarnessOf, amount: int) -> 
 def test_refunds_never_exceed_the_amount_spent_when_concurrent(harness_of: HarnessOf) -> None:
     harness = harness_of(harnesses.BALANCE)
     assert harness.refusal_of("try", "refund", {"order_id": 7, "amount": 1}).startswith(
-        "not_charged"
+        "refund_too_large"
     )
     harness.confirm("freeze", _freeze(100), "a")
     harness.result_of("try", "refund", {"order_id": 7, "amount": 60}, "b")
     reason = harness.refusal_of("try", "refund", {"order_id": 7, "amount": 41}, "c")
-    assert reason == ("refund_too_large: order 7 has 0.40 yuan left, 0.41 yuan were requested")
+    assert reason == "refund_too_large: the refunds exceed the money that the order spent"
     harness.confirm("refund", {"order_id": 7, "amount": 40}, "d")
     harness.result_of("confirm", "refund", {"order_id": 7, "amount": 60}, "b")
     assert _money(harness) == (1000, 0, 0)

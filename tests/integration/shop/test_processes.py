@@ -18,7 +18,9 @@ from trypact_shop.runtime.database import open_database
 from trypact_shop.runtime.failpoint import Failpoint
 from trypact_shop.runtime.serve import serve
 
+from tests.support.shop.harnesses import COUPON
 from tests.support.shop.keys import credentials
+from tests.support.shop.participant_harness import ParticipantHarness
 from tests.support.waiting import SECONDS_MAX
 
 Run = Callable[..., tuple[int, str]]
@@ -110,6 +112,18 @@ def test_failpoint_affects_only_its_operation(tmp_path: Path) -> None:
     armed = Failpoint(fence, "inventory.reserve:confirm")
     call = FenceRequest("x", "b", "inventory.reserve", Kind.TCC, Operation.TRY)
     assert armed.run(call, lambda *_: b"1") == fence.run(call, lambda *_: b"2")
+
+
+def test_failpoint_passes_statements_on(tmp_path: Path) -> None:
+    harness = ParticipantHarness(
+        f"sqlite:///{tmp_path / 'x.db'}",
+        COUPON.tables,
+        lambda fence: COUPON.participant(Failpoint(fence, "coupon.use:cancel")),
+    )
+    COUPON.fill(harness)
+    harness.confirm("use", {"order_id": 7, "user_id": 1, "coupon_id": 11, "price_cents": 800}, "x")
+    assert [row["is_used"] for row in harness.rows()["coupon"]] == [1, 0]
+    harness.close()
 
 
 @pytest.mark.processes
