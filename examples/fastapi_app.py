@@ -47,7 +47,7 @@ RESERVE = Action("warehouse.reserve", request=Order)
 class Reserve:
     def try_(self, call: Call[Order], connection: Connection) -> None:
         if call.request.quantity > 9:
-            raise trypact.Refuse("out_of_stock: there are 9")
+            raise trypact.Refuse("out_of_stock", "there are 9")
 
     def confirm(self, call: Call[Order], connection: Connection) -> None: ...
 

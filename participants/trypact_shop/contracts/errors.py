@@ -10,13 +10,24 @@
     ├── Forbidden           the caller, or the user's role or shop, does not allow the request
     └── NotAnswering        a required service does not answer: retry the same request
 
-Each has one gRPC status and one stable reason, in a google.rpc.ErrorInfo.
+Each has one gRPC status and one stable reason, in a google.rpc.ErrorInfo. Its wording for the web
+pages is in a google.rpc.LocalizedMessage.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import grpc
 from trypact.protocol.text import shorten
+
+# The wording shares the 8 KiB of gRPC's metadata with the message and the other details.
+_FOR_USER_BYTES_MAX = 512
+# The fields that have another name on the web pages.
+_LABELS = {"express_company": "carrier", "mobile": "phone number"}
+
+
+def label(field: str) -> str:
+    """Return the name of a request's field for users."""
+    return _LABELS.get(field) or field.removesuffix("_cents").replace("_", " ").replace(".", " ")
 
 
 class ShopError(Exception):
@@ -25,6 +36,19 @@ class ShopError(Exception):
     status: ClassVar[grpc.StatusCode] = grpc.StatusCode.INTERNAL
     reason: ClassVar[str] = "INTERNAL"
 
+    def __init__(self, message: str, *, for_user: str = "") -> None:
+        super().__init__(message)
+        self.for_user = shorten(for_user or message, _FOR_USER_BYTES_MAX)
+
+    @classmethod
+    def in_status(cls, subject: str, number: int, status: str, allowed: str) -> Self:
+        """Return the error for a step that the status of an order or a return does not allow."""
+        has = f"the {subject} has the status “{status.lower().replace('_', ' ')}”"
+        return cls(
+            f"{subject} {number} is {status}; allowed: {allowed}",
+            for_user=f"This step is not possible, because {has}",
+        )
+
 
 class Invalid(ShopError, ValueError):
     """A field of a request is not valid."""
@@ -32,12 +56,13 @@ class Invalid(ShopError, ValueError):
     status = grpc.StatusCode.INVALID_ARGUMENT
     reason = "INVALID_ARGUMENT"
 
-    def __init__(self, field: str, why: str, allowed: str) -> None:
+    def __init__(self, field: str, why: str, allowed: str, *, for_user: str = "") -> None:
         self.field = field
         # It can quote the value, and has to fit into gRPC's metadata.
         self.why = shorten(why)
         self.allowed = allowed
-        super().__init__(f"{field}: {self.why}; allowed: {allowed}")
+        problem = f"{self.why}; allowed: {allowed}"
+        super().__init__(f"{field}: {problem}", for_user=for_user or f"{label(field)}: {problem}")
 
 
 class NotFound(ShopError):

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from trypact_shop.contracts.amounts import yuan
-from trypact_shop.contracts.errors import Invalid
+from trypact_shop.contracts.errors import Invalid, label
 
 # Limits of requests to the shop; business rules (such as how many pieces one
 # order may have) are settings of the participant that owns them.
@@ -29,7 +29,12 @@ def whole(field: str, value: object, least: int, most: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
         raise Invalid(field, f"{value!r} is not a whole number", allowed)
     if not least <= value <= most:
-        raise Invalid(field, f"{value} is out of range", allowed)
+        raise _out_of_range(field, str(value), allowed)
+
+
+def _out_of_range(field: str, value: str, allowed: str) -> Invalid:
+    why = f"{value} is out of range"
+    return Invalid(field, why, allowed, for_user=f"{why}. Enter {allowed}")
 
 
 def identity(field: str, value: object) -> None:
@@ -41,7 +46,7 @@ def cents(field: str, value: int, least: int = 1, most: int = CENTS_MAX) -> None
     """Raise Invalid unless the value is an amount of money in cents. The reason is in yuan."""
     if not least <= value <= most:
         allowed = f"{yuan(least)} to {yuan(most)} yuan"
-        raise Invalid(field, f"{yuan(value)} yuan is out of range", allowed)
+        raise _out_of_range(field, f"{yuan(value)} yuan", allowed)
 
 
 def order_total(goods_cents: int, shipping_cents: int) -> None:
@@ -60,7 +65,8 @@ def text(field: str, value: object, least: int = 1, most: int = TEXT_CHARACTERS_
     if not isinstance(value, str):
         raise Invalid(field, f"{value!r} is not a text", allowed)
     if not least <= len(value) <= most:
-        raise Invalid(field, f"{len(value)} characters", allowed)
+        for_user = "" if value else f"Enter the {label(field)}"
+        raise Invalid(field, f"{len(value)} characters", allowed, for_user=for_user)
     if "\0" in value:
         raise Invalid(field, "contains a NUL character", allowed)
 

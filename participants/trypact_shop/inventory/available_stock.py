@@ -6,7 +6,7 @@ from sqlalchemy import Connection, bindparam, select
 from trypact import Refuse
 
 from trypact_shop.contracts.inventory import Held, Line
-from trypact_shop.inventory.tables import stock
+from trypact_shop.inventory.tables import goods, stock
 
 _AVAILABLE = (
     select(stock.c.sku_id, stock.c.warehouse_id, stock.c.available)
@@ -14,6 +14,7 @@ _AVAILABLE = (
     .order_by(stock.c.sku_id, stock.c.warehouse_id)
     .with_for_update()
 )
+_NAME = select(goods.c.goods_name).where(goods.c.sku_id == bindparam("sku_id"))
 
 
 class AvailableStock:
@@ -23,6 +24,7 @@ class AvailableStock:
     """
 
     def __init__(self, connection: Connection, sku_ids: Iterable[int]) -> None:
+        self._connection = connection
         # sku -> warehouse -> pieces, both in the order in which they are locked.
         self._pieces: dict[int, dict[int, int]] = {}
         for row in connection.execute(_AVAILABLE, {"sku_ids": sorted(sku_ids)}):
@@ -42,9 +44,9 @@ class AvailableStock:
             raise Refuse("unknown_goods", f"sku {line.sku_id} is not stocked")
         available = sum(pieces.values())
         if available < line.quantity:
+            name = self._connection.scalar(_NAME, {"sku_id": line.sku_id})
             raise Refuse(
-                "out_of_stock",
-                f"sku {line.sku_id} has {available} left, {line.quantity} were requested",
+                "out_of_stock", f"{name} has {available} left, {line.quantity} were requested"
             )
         whole = [warehouse for warehouse in pieces if pieces[warehouse] >= line.quantity]
         found, missing = [], line.quantity

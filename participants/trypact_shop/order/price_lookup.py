@@ -85,11 +85,9 @@ class GrpcPrices:
         first, *others = (found.by_sku[line.sku_id] for line in lines)
         for other in others:
             if other.order_type != first.order_type:
-                raise Invalid(
-                    "lines",
-                    f"{first.goods_name} cannot be ordered together with {other.goods_name}",
-                    "one order for each",
-                )
+                why = f"{first.goods_name} cannot be ordered together with {other.goods_name}"
+                for_user = f"{why}. Deselect one of them"
+                raise Invalid("lines", why, "one order for each", for_user=for_user)
         return Offer(items, shipping_fees(items, found.shops), first.order_type)
 
     async def _get_goods(self, orders: Sequence[frozenset[int]]) -> Sequence[_Goods | ShopError]:

@@ -387,8 +387,8 @@ def delete_order(connection: Connection, request: order_pb2.DeleteOrderRequest) 
         raise NotFound(f"there is no order {request.order_id}")
     if order.status not in _ENDED or order.visible == Visible.DELETED_FOR_EVER:
         status = "deleted for ever" if order.visible else Status(order.status).name
-        raise PreconditionFailed(
-            f"order {request.order_id} is {status}; allowed: CANCELLED, CLOSED or COMPLETED"
+        raise PreconditionFailed.in_status(
+            "order", request.order_id, status, "CANCELLED, CLOSED or COMPLETED"
         )
     connection.execute(update(orders).where(this).values(visible=target))
 

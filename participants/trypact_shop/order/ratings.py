@@ -32,7 +32,7 @@ def rate(connection: Connection, order_id: int, stars: int, text: str) -> None:
     status = rate_status(item)
     if status is RateStatus.NOT_RECEIVED:
         now = Status(item.status).name
-        raise PreconditionFailed(f"order {order_id} is {now}; allowed: RECEIVED or COMPLETED")
+        raise PreconditionFailed.in_status("order", order_id, now, "RECEIVED or COMPLETED")
     this = rating.c.order_id == order_id
     if stars and status is RateStatus.RATABLE:
         values = {"order_id": order_id, "sku_id": item.sku_id, "stars": stars, "text": text}

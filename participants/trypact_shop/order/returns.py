@@ -158,7 +158,7 @@ def _lock_returnable(connection: Connection, shop_order_id: int) -> Row[Any]:
     order = connection.execute(query).one()
     if order.status not in _RETURNABLE:
         status = Status(order.status).name
-        raise PreconditionFailed(f"order {shop_order_id} is {status}; allowed: SHIPPED or RECEIVED")
+        raise PreconditionFailed.in_status("order", shop_order_id, status, "SHIPPED or RECEIVED")
     if order.reverse_status in (Reverse.OPEN, Reverse.REFUNDING):
         raise PreconditionFailed(f"order {shop_order_id} has an open return")
     return order
@@ -206,10 +206,7 @@ def change(
     target = _NEXT.get((state, step))
     if target is None:
         allowed = ", ".join(each.name for start, each in _NEXT if start == state) or "none"
-        raise PreconditionFailed(
-            f"return {return_id} is {state.name}, so {step.name} is not possible;"
-            f" allowed: {allowed}"
-        )
+        raise PreconditionFailed.in_status("return", return_id, state.name, allowed)
     checks.text("remark", remark, least=0)
     values: dict[str, Any] = {}
     if step == Step.SEND_BACK:
@@ -242,7 +239,7 @@ def _check_caller(row: Row[Any], step: Step) -> None:
         raise Forbidden(f"{step.name} is a step of the buyer; allowed: AGREE, RECEIVE or REJECT")
     if caller.role is not decides:
         state = ReturnState(row.state).name
-        raise Forbidden(f"return {row.return_id} is {state}; allowed: an answer of the {decides}")
+        raise Forbidden.in_status("return", row.return_id, state, f"an answer of the {decides}")
 
 
 def _after_agreement(row: Row[Any]) -> ReturnState:

@@ -324,7 +324,8 @@ class OrderService(order_pb2_grpc.OrderServiceServicer):
 def _check_extra(request: OrderRequest, priced: PricedOrder) -> None:
     """Raise Invalid if the order type needs a text that is missing."""
     if priced.business and priced.business.extra_name and not request.extra:
-        raise Invalid("extra", f"{priced.business.extra_name} is missing", "a text")
+        name = priced.business.extra_name
+        raise Invalid("extra", f"{name} is missing", "a text", for_user=f"Enter the {name.lower()}")
 
 
 def _order_request(request: order_pb2.SubmitOrderRequest) -> OrderRequest:

@@ -64,5 +64,5 @@ class Cashier:
             raise NotAnswering(f"order does not answer: {error.details()}") from None
         if order.status != order_pb2.ORDER_STATUS_CREATED:
             status = order_pb2.OrderStatus.Name(order.status).removeprefix("ORDER_STATUS_")
-            raise PreconditionFailed(f"order {order_id} is {status}; allowed: CREATED")
+            raise PreconditionFailed.in_status("order", order_id, status, "CREATED")
         return Bill(order_id, order.buyer_user_id, order.pay_amount_cents, order.price_cents)

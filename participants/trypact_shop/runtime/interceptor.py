@@ -110,5 +110,7 @@ async def _abort(context: Any, error: ShopError) -> None:
             field=error.field, description=f"{error.why}; allowed: {error.allowed}"
         )
         status.details.add().Pack(error_details_pb2.BadRequest(field_violations=[violation]))
+    for_user = error_details_pb2.LocalizedMessage(locale="en", message=error.for_user)
+    status.details.add().Pack(for_user)
     details = ("grpc-status-details-bin", status.SerializeToString())
     await context.abort(error.status, str(error), (details,))

@@ -156,4 +156,4 @@ def _cents(visit: Visit, name: str) -> int:
     try:
         return cents(name, visit.text(name))
     except Invalid as error:
-        raise Rejected(str(error)) from None
+        raise Rejected(error.for_user) from None

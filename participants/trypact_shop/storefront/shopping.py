@@ -154,8 +154,7 @@ class Shopping:
         # The buyer cannot correct an order that has failed, and its page links to the transaction.
         if not order.HasField("refusal") or order.refusal.code == "failed":
             return visit.redirect(f"/orders/{order.order_id}")
-        goods = await self._services.goods()
-        reason = f"The order was refused: {reason_text(order.refusal, goods)}"
+        reason = f"The order was refused: {reason_text(order.refusal)}"
         if order.refusal.participant == "inventory":
             return visit.redirect("/cart", reason)
         raise Rejected(reason)

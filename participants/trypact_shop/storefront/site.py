@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 import grpc
+from google.rpc import error_details_pb2, status_pb2
 from grpc.aio import AioRpcError
 from starlette.datastructures import FormData
 from starlette.requests import Request
@@ -22,7 +23,7 @@ from starlette.templating import Jinja2Templates
 from trypact_shop.runtime.callers import UNRESTRICTED, Role, acting_for
 from trypact_shop.storefront import work
 from trypact_shop.storefront.control import Control
-from trypact_shop.storefront.filters import FILTERS, user_message
+from trypact_shop.storefront.filters import FILTERS
 from trypact_shop.storefront.limits import FIELD_BYTES_MAX, FIELDS_MAX
 from trypact_shop.storefront.services import Rejected, Services
 from trypact_shop.storefront.sign_ins import SignIns, User
@@ -212,7 +213,7 @@ class Site:
     async def show_rpc_error(self, request: Request, error: Exception) -> Response:
         """Return a page that explains the error of a service."""
         assert isinstance(error, AioRpcError)  # noqa: S101 (the handler's type)
-        details = error.details() or error.code().name
+        details = _for_user(error)
         return await self.show_error(request, _STATUSES.get(error.code(), 500), details)
 
     def sign_in(self, request: Request, user: User) -> None:
@@ -252,7 +253,16 @@ def problem_of(error: AioRpcError) -> str:
     """Return why a service rejected the input of a user. Raises all other errors."""
     if error.code() not in _CORRECTABLE:
         raise error
-    return user_message(error.details() or error.code().name)
+    return _for_user(error)
+
+
+def _for_user(error: AioRpcError) -> str:
+    """Return the wording for users that a service has sent with its error, or else the message."""
+    trailer: Any = error.trailing_metadata() or {}
+    wording = error_details_pb2.LocalizedMessage()
+    for detail in status_pb2.Status.FromString(trailer.get("grpc-status-details-bin", b"")).details:
+        detail.Unpack(wording)
+    return wording.message or error.details() or error.code().name
 
 
 def local_path(path: str) -> str:

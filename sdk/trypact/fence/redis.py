@@ -86,7 +86,7 @@ class RedisFence(LocalFence):
             redis.watch(key)
             left = int(redis.get(key) or 0)
             if left < call.request.count:
-                raise Refuse(f"OUT_OF_STOCK: {left} left")
+                raise Refuse("OUT_OF_STOCK", f"{left} left")
             redis.multi()
             redis.decrby(key, call.request.count)
 

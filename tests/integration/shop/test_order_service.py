@@ -25,7 +25,6 @@ from trypact_shop.order.service import OrderService
 from trypact_shop.order.submit import (
     OrderRequest,
     PricedOrder,
-    Refused,
     Submission,
     execute,
 )

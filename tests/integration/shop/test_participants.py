@@ -57,7 +57,7 @@ def test_inventory_refuses_the_whole_order_when_one_line_is_short(harness_of: Ha
     request = _reserve(8)
     request["lines"].insert(0, {"sku_id": 2, "quantity": 1})
     reason = harness.refusal_of("try", "reserve", request)
-    assert reason == "out_of_stock: sku 1 has 7 left, 8 were requested"
+    assert reason == "out_of_stock: tea has 7 left, 8 were requested"
     assert harness.rows() == before
 
 

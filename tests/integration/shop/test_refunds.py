@@ -153,10 +153,10 @@ async def test_return_is_refunded_after_the_goods_arrive(shop: RefundShop) -> No
     # The order is not settled before the return has ended.
     await shop.wait_days(4)
     assert (await shop.get()).shops[0].status == RECEIVED
-    with pytest.raises(PreconditionFailed, match="AGREE is not possible; allowed: RECEIVE, REJECT"):
+    with pytest.raises(PreconditionFailed, match="; allowed: RECEIVE, REJECT"):
         await shop.answer(return_id, Step.AGREE)
     assert await shop.answer(return_id, Step.RECEIVE) == ReturnState.IN_REVIEW
-    with pytest.raises(PreconditionFailed, match="is IN_REVIEW, so RECEIVE is not possible"):
+    with pytest.raises(PreconditionFailed, match="is IN_REVIEW; allowed"):
         await shop.answer(return_id, Step.RECEIVE)
     assert (shop.stock()[0], (await shop.get()).refunded_cents) == ((4, 3, 0), 0)
     assert await shop.answer(return_id, Step.AGREE) == ReturnState.REFUNDED
@@ -222,9 +222,7 @@ async def test_return_continues_without_answers(shop: RefundShop) -> None:
 async def test_platform_decides_after_an_appeal(shop: RefundShop) -> None:
     await shop.changes.ship(TEA_SHOP, PARCEL)
     return_id = await shop.apply(keeps_goods=True)
-    with pytest.raises(
-        PreconditionFailed, match="is APPLIED, so APPEAL is not possible; allowed: AGREE"
-    ):
+    with pytest.raises(PreconditionFailed, match="is APPLIED; allowed: AGREE"):
         await shop.answer(return_id, Step.APPEAL)
     assert (
         await shop.answer(return_id, Step.REJECT, remark="it is green tea") == ReturnState.REJECTED

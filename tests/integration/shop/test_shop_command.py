@@ -158,7 +158,7 @@ def test_shop_command_explains_a_refused_order(buyer: Buyer, run: Run) -> None:
     assert "refused by inventory: out_of_stock" in out
     what, why, todo = err.splitlines()
     assert what.startswith("error: order ")
-    assert "inventory refused: out_of_stock: sku" in why
+    assert "inventory refused: out_of_stock: tea" in why
     assert todo.startswith("  fix: Order fewer pieces; `trypact shop call inventory.GetStock`")
 
 
@@ -203,7 +203,7 @@ def test_shop_command_reports_a_refunded_payment(buyer: Buyer, run: Run) -> None
     order_id = out.split()[1]
     code, out, err = run("pay", order_id, "--callback", "amount")
     assert (code, "  created  " in out) == (1, True)
-    assert f"cause: the payment was refused: wrong_amount: order {order_id}" in err
+    assert f"cause: the payment was refused: order {order_id}" in err
     assert "  paid  " in run("pay", order_id, "--callback", "lost", "--gateway", "wechat")[1]
     query = payment_pb2.ListPaymentsRequest(order_id=int(order_id))
     payments = buyer.cluster.payment.ListPayments(query, timeout=TIMEOUT).payments

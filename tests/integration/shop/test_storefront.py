@@ -503,7 +503,7 @@ def test_storefront_office_ships_paid_orders(
     assert f"· shop order {number}" not in seller.page
     # Another tab still has the form.
     seller.post("/office/ship", shop_order_id=number, express_company="SF", parcel_number="SF3")
-    assert "status “shipped”" in seller.problem()
+    assert " is SHIPPED." in seller.problem()
     request = order_pb2.GetOrderRequest(order_id=order.order_id)
     (shop,) = cluster.order.GetOrder(request, timeout=TIMEOUT).order.shops
     assert shop.status == order_pb2.ORDER_STATUS_SHIPPED
