@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tests.repo_rules.private_names import private_names_are_listed
 from tests.support.repository import Source
 
 Rule = Callable[[Source], Iterator[str]]
@@ -134,6 +135,7 @@ PYTHON_RULES: tuple[Rule, ...] = (
     tests_do_not_sleep,
     tests_are_not_imported,
     core_is_pure,
+    private_names_are_listed,
 )
 # Ruff checks lines and comments in Python files only.
 TEXT_RULES: tuple[Rule, ...] = (lines_are_short, no_todo_comments)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.repo_rules import rules
 from tests.repo_rules.commits import long_subjects
+from tests.repo_rules.private_names import private_names_are_listed
 from tests.support.git import git
 from tests.support.repository import Source
 
@@ -44,9 +45,21 @@ VIOLATIONS = [
     (rules.core_is_pure, IN_CORE, "import random", "as an argument"),
     (rules.core_is_pure, IN_CORE, "from datetime import datetime", "as an argument"),
     (rules.core_is_pure, IN_CORE, "open('x')", "I/O"),
+    (private_names_are_listed, PRODUCT, "pool._idle", "_idle"),
+    (private_names_are_listed, PRODUCT, "getattr(pool, '_idle', ())", "_idle"),
+    (private_names_are_listed, PRODUCT, "from redis._idle import a", "_idle"),
+    (private_names_are_listed, PRODUCT, "import redis._idle", "_idle"),
+    (
+        private_names_are_listed,
+        PRODUCT,
+        "import redis\nclass A(redis.B):\n def f(self): self._idle",
+        "_idle",
+    ),
+    (private_names_are_listed, PRODUCT, "a.do_idle = f  # type: ignore[method-assign]", "_idle"),
 ]
 
 VALID = [
+    (private_names_are_listed, PRODUCT, "from trypact._a import b\nself._row._replace()"),
     (
         rules.test_names_state_subject_and_behaviour,
         IN_TESTS,

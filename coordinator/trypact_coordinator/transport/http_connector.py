@@ -33,7 +33,8 @@ class LimitedConnector(aiohttp.TCPConnector):
         A ClientSession would add cookies, proxies, redirects and timeouts, which calls must not
         have. Even without them, it took 8 % of the coordinator's CPU in the transfer benchmark.
         """
-        request = aiohttp.ClientRequest("POST", url, headers=headers, data=body, loop=self._loop)
+        loop = asyncio.get_running_loop()
+        request = aiohttp.ClientRequest("POST", url, headers=headers, data=body, loop=loop)
         connection = await self.connect(request, [], _NO_TIMEOUT)
         # Closing the response closes its connection, and also stops the sending of the body.
         opened: Connection | aiohttp.ClientResponse = connection

@@ -26,6 +26,7 @@ from trypact._database.time_limits import (
     TimeLimits,
     limited_mysql_session,
 )
+from trypact._private_names import private_attribute
 from trypact.errors import FenceUnavailable, TrypactError
 
 # Engines with other execution options share the dialect and the pool.
@@ -179,6 +180,7 @@ def _connect(dialect: Dialect, arguments: Any, options: Any) -> Any:
     connection = connect(
         *arguments, **{**options, "connect_timeout": seconds, "read_timeout": seconds}
     )
+    private_attribute(connection, "_read_timeout", f"statements time out after {seconds:g} s")
     connection._read_timeout = options.get("read_timeout")  # noqa: SLF001
     return connection
 

@@ -28,6 +28,7 @@ from trypact._database.time_limits import (
     TimeLimits,
     note_failure,
 )
+from trypact._private_names import private_attribute
 from trypact.errors import FenceUnavailable
 
 logger = logging.getLogger("trypact.database")
@@ -46,6 +47,7 @@ _PINGS: dict[str, Callable[[Any], Any]] = {
     "_check_connection": lambda arguments: arguments.get("conn"),
     "is_usable": lambda arguments: getattr(arguments.get("self"), "connection", None),
 }
+PING_UNWATCHED = "the test of a silent connection has no deadline"
 _OVERDUE = (
     "a local transaction has passed its deadline of {:g} s, because a connection is silent or the "
     "handler is slow; a larger call_timeout gives a handler more time"
@@ -217,6 +219,8 @@ class FailoverMonitor:
         # SQLAlchemy wraps the connections of async drivers.
         driver = getattr(connection, "driver_connection", connection)
         if (session := self._sessions.get(driver)) is None:
+            if self.pool is not None:
+                private_attribute(self.pool, "_check_connection", PING_UNWATCHED)
             descriptor = _descriptor_of(driver)
             session = Session(descriptor)
             with suppress(OSError, ValueError), _duplicate(descriptor) as duplicate:

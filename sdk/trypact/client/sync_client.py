@@ -9,6 +9,7 @@ from typing import Any, Self, TypeVar, cast
 
 import grpc
 
+from trypact._private_names import private_attribute
 from trypact.client import _requests
 from trypact.client._propagation import Metadata, require_incoming
 from trypact.client._routes import Route
@@ -283,8 +284,9 @@ def _require_gevent_support() -> None:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("socket"):
         return
-    # gRPC has no public flag for this. If a version renames the private flag, the check passes.
-    if not getattr(sys.modules.get("grpc._cython.cygrpc"), "g_gevent_activated", True):
+    # gRPC has no public flag for this.
+    core = sys.modules.get("grpc._cython.cygrpc", grpc)
+    if private_attribute(core, "g_gevent_activated", "init_gevent() is not checked") is False:
         raise InvalidRequest(
             "gevent has patched this process, so a call would block all greenlets; call "
             "grpc.experimental.gevent.init_gevent() after gevent.monkey.patch_all()"

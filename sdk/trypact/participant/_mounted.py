@@ -283,6 +283,7 @@ def django_view(mounted: MountedParticipant) -> Callable[..., Any]:
 
     _reject_gevent()
     own_loop = _LoopThread(f"{mounted.participant.name}-loop")
+    logging.getLogger("django.request").addFilter(_is_not_about_an_answer)
 
     def submit(request: Any, loop: AbstractEventLoop) -> Future[Response]:
         try:
@@ -293,19 +294,17 @@ def django_view(mounted: MountedParticipant) -> Callable[..., Any]:
             rejected.set_result(mounted.reject(request.headers, error))
             return rejected
 
-    def convert(response: Response) -> Any:
-        converted = HttpResponse(response.body, status=response.status, headers=response.headers)
-        # Django would mail each retry to the ADMINS. The participant logs its errors itself.
-        converted._has_been_logged = True  # noqa: SLF001
-        return converted
+    def convert(request: Any, response: Response) -> Any:
+        request.trypact_status = response.status
+        return HttpResponse(response.body, status=response.status, headers=response.headers)
 
     def sync_view(request: Any, **_: Any) -> Any:
-        return convert(submit(request, own_loop.get()).result())
+        return convert(request, submit(request, own_loop.get()).result())
 
     async def async_view(request: Any, **_: Any) -> Any:
         # Under WSGI each request has a new loop, but an async engine works on one loop only.
         loop = asyncio.get_running_loop() if isinstance(request, ASGIRequest) else own_loop.get()
-        return convert(await asyncio.wrap_future(submit(request, loop)))
+        return convert(request, await asyncio.wrap_future(submit(request, loop)))
 
     view: Callable[..., Any] = async_view if mounted.participant.is_async else sync_view
     view = login_not_required(csrf_exempt(view))
@@ -313,6 +312,15 @@ def django_view(mounted: MountedParticipant) -> Callable[..., Any]:
     for alias in connections:
         view = transaction.non_atomic_requests(using=alias)(view)
     return view
+
+
+def _is_not_about_an_answer(record: logging.LogRecord) -> bool:
+    """Filter Django's log, which would mail each retry to the ADMINS.
+
+    The participant logs its errors itself. An error of a middleware passes the filter.
+    """
+    status = getattr(getattr(record, "request", None), "trypact_status", None)
+    return bool(status is None or record.exc_info or status != getattr(record, "status_code", None))
 
 
 class _LoopThread:

@@ -164,6 +164,20 @@ def test_mounted_participant_gives_each_answer_of_the_protocol(front: Front) -> 
         assert connection.getresponse().headers["retry-after"] == "2"
 
 
+@pytest.mark.parametrize("handlers", HANDLERS)
+@pytest.mark.parametrize("server", ["django-wsgi", "django-asgi"])
+def test_django_logs_other_responses_but_not_the_retry_of_a_participant(
+    servers: dict[str, tuple[ServerProcess, Path]], server: str, handlers: str
+) -> None:
+    front, missing = front_of(servers, server, handlers), f"/missing-{handlers}"
+
+    assert front.call(new_xid(), payload='"retry"')[0] == 503
+    with closing(front._replace(path=missing).send(b"", {}, "GET")):
+        front.process.wait_for(f"Not Found: {missing}")
+
+    assert f"Service Unavailable: {front.path}" not in front.process.output
+
+
 def test_mounted_participant_repeats_the_expiry_of_a_reservation(front: Front) -> None:
     xid, before_s = new_xid(), now_us() / 1e6
 

@@ -143,6 +143,12 @@ def run_django(interface: str) -> None:
     settings.configure(
         SECRET_KEY="test",
         ALLOWED_HOSTS=["127.0.0.1"],
+        LOGGING={
+            "version": 1,
+            "disable_existing_loggers": False,
+            "handlers": {"stderr": {"class": "logging.StreamHandler"}},
+            "loggers": {"django.request": {"handlers": ["stderr"]}},
+        },
         ROOT_URLCONF=__name__,
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
         SESSION_ENGINE="django.contrib.sessions.backends.signed_cookies",

@@ -23,7 +23,7 @@ from trypact._database.errors import (
     is_read_only,
     not_a_connection,
 )
-from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Watch
+from trypact._database.failover import CONNECT_TIMEOUT_S, PING_UNWATCHED, FailoverMonitor, Watch
 from trypact._database.handlers.guard import (
     SqlDatabase,
     SqlTransaction,
@@ -38,6 +38,7 @@ from trypact._database.time_limits import (
     TimeLimits,
     limited_mysql_session,
 )
+from trypact._private_names import private_attribute
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 
@@ -122,6 +123,7 @@ class DjangoDatabase(SqlDatabase):
         while True:
             connection = self._idle_connection()
             driver = connection.connection
+            private_attribute(connection, "is_usable", PING_UNWATCHED)
             monitor.pool = getattr(connection, "pool", None)
             try:
                 with connection.wrap_database_errors:

@@ -11,15 +11,18 @@ from inspect import iscoroutinefunction
 from typing import Any
 
 from redis import exceptions
-from redis.asyncio import Redis, RedisCluster
+from redis.asyncio import Redis, RedisCluster, SSLConnection
 from redis.asyncio.cluster import ClusterNode, PipelineCommand
 
 from trypact._database.redis import PRIMARY_ERRORS, require_cluster_support
+from trypact._private_names import private_attribute
 
 Command = Sequence[Any]
 
 # For a client without a `socket_timeout`.
 _REPLY_TIMEOUT_S = 5.0
+_STAY_OPEN = "idle connections to a former primary stay open"
+_OLD_CERTIFICATES = "connections do not read renewed TLS files"
 
 
 class Router:
@@ -53,7 +56,8 @@ class Router:
 
     async def forget_primary(self, key: str) -> None:
         """Make the next command look up the primary of a key again."""
-        await _disconnect(getattr(self._redis.connection_pool, "_available_connections", ()))
+        pool = self._redis.connection_pool
+        await _disconnect(private_attribute(pool, "_available_connections", _STAY_OPEN))
 
     async def _reply(self, key: str, reply: Awaitable[Any]) -> Any:
         """Await a reply of redis-py, and forget the primary if it may have changed.
@@ -106,7 +110,7 @@ class _ClusterRouter(Router):
     async def forget_primary(self, key: str) -> None:
         self._stale.add(self.slot(key))
         for node in self._redis.nodes_manager.slots_cache.get(self.slot(key), ())[:1]:
-            await _disconnect(getattr(node, "_free", ()))
+            await _disconnect(private_attribute(node, "_free", _STAY_OPEN))
 
     async def _send(self, key: str, commands: Sequence[Command]) -> list[Any]:
         node = await self._node(key)
@@ -153,11 +157,13 @@ def router_of(redis: Redis | RedisCluster) -> Router:
     return _ClusterRouter(redis) if isinstance(redis, RedisCluster) else Router(redis)
 
 
-async def _disconnect(idle: Iterable[Any]) -> None:
+async def _disconnect(idle: Iterable[Any] | None) -> None:
     """Close idle connections, so that their next use resolves the name and reads TLS files."""
     # The pool's own `disconnect` waits for a server that hangs, and each connection keeps the
     # certificates that it has loaded.
-    for connection in list(idle):
-        if certificates := getattr(connection, "ssl_context", None):
+    for connection in list(idle or ()):
+        if isinstance(connection, SSLConnection) and (
+            certificates := private_attribute(connection, "ssl_context", _OLD_CERTIFICATES)
+        ):
             certificates.context = None
         await connection.disconnect(nowait=True)

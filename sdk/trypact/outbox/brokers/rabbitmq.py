@@ -15,6 +15,7 @@ from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ChannelInvalidStateError,
 from aiormq.abc import DeliveredMessage
 
 from trypact._database.outage_log import OutageLog
+from trypact._private_names import private_attribute
 from trypact._validation import require_number, require_url
 from trypact.errors import InvalidRequest, TrypactError
 from trypact.outbox.message import TRANSACTION_TOPIC, Message, created_at_header, received_message
@@ -88,7 +89,9 @@ def _limit_silence(connection: Any) -> None:
     if connection.transport is not None:
         driver = connection.transport.connection
         seconds = 2 * driver.heartbeat_timeout + 1
-        if driver.heartbeat_timeout:
+        if driver.heartbeat_timeout and private_attribute(
+            driver, "_Connection__heartbeat_grace_timeout", "a silent server is detected later"
+        ):
             driver._Connection__heartbeat_grace_timeout = seconds  # noqa: SLF001
 
 

@@ -177,8 +177,8 @@ class _Client:
     """The calls of one publisher or consumer, which the server identifies by a client id."""
 
     def __init__(self, connection: RocketMqConnection) -> None:
-        self._channel = connection._channel  # noqa: SLF001
-        self._configuration = connection._configuration  # noqa: SLF001
+        self._channel = connection._channel  # noqa: SLF001 (own class)
+        self._configuration = connection._configuration  # noqa: SLF001 (own class)
         self._id = apache.ClientId().client_id
 
     def resource(self, name: str) -> Any:
