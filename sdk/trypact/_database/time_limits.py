@@ -22,6 +22,16 @@ _LENIENCE_S = 300.0
 _UNLIMITED_MS = 2**31 - 1
 
 IDLE_SETTING = "idle_in_transaction_session_timeout"
+# With these TCP keepalives, PostgreSQL detects a lost machine after 15 s. They cannot end a slow
+# handler, because the kernel answers them.
+_KEEPALIVES = " || ".join(
+    f"set_config('{name}', CAST(least(CAST(current_setting('{name}') AS int), {n}) AS text), true)"
+    for name, n in (
+        ("tcp_keepalives_idle", 5),
+        ("tcp_keepalives_interval", 2),
+        ("tcp_keepalives_count", 5),
+    )
+)
 _MYSQL_LIMIT = """SET @trypact_idle = @@wait_timeout, @trypact_lock = @@innodb_lock_wait_timeout,
     wait_timeout = CAST(LEAST(@@wait_timeout, {idle_s}) AS UNSIGNED),
     innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {lock_s}) AS UNSIGNED)"""
@@ -42,7 +52,7 @@ class TimeLimits(NamedTuple):
     @property
     def for_postgresql(self) -> str:
         """The statement that applies `idle_ms` to the open transaction."""
-        return f"SELECT {at_most(IDLE_SETTING, self.idle_ms)}"
+        return f"SELECT {limit_silence(self.idle_ms)}"
 
 
 def time_limits(call_timeout_ms: int = 0, *, runs_user_code: bool = False) -> TimeLimits:
@@ -68,6 +78,15 @@ def at_most(setting: str, milliseconds: int | str) -> str:
     current = f"date_part('epoch', CAST(current_setting('{setting}') AS interval)) * 1000"
     lower = f"least(nullif(CAST({current} AS bigint), 0), CAST({milliseconds} AS bigint))"
     return f"set_config('{setting}', CAST(coalesce({lower}, 0) AS text), true)"
+
+
+def limit_silence(idle_ms: int | str) -> str:
+    """Return an expression with which PostgreSQL ends the open transaction of a silent client.
+
+    `idle_ms` may be a parameter, whose value NULL changes nothing.
+    """
+    limits = f"{at_most(IDLE_SETTING, idle_ms)} || {_KEEPALIVES}"
+    return f"CASE WHEN CAST({idle_ms} AS bigint) IS NULL THEN '' ELSE {limits} END"
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from trypact._database.handlers.guard import MYSQL
 from trypact._database.locking import by_primary_key
-from trypact._database.time_limits import IDLE_SETTING, at_most
+from trypact._database.time_limits import at_most, limit_silence
 from trypact.fence import rules
 from trypact.fence.rules import FenceRow, Status
 
@@ -43,8 +43,7 @@ _MYSQL_TABLE = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bi
 _BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
 # A condition that PostgreSQL evaluates before the rest of its statement.
 _SET_TIMEOUTS = text(
-    f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {at_most(IDLE_SETTING, ':idle_ms')})"
-    " IS NOT NULL"
+    f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {limit_silence(':idle_ms')}) IS NOT NULL"
 )
 # The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows. No
 # transaction has its xid, and scans begin after it.

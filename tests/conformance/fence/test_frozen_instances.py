@@ -141,3 +141,18 @@ def test_fence_never_loosens_the_idle_timeout_of_the_user(
 
     assert answer == Ok(applied)
     shop.close()
+
+
+def test_fence_shortens_the_keepalives_for_its_own_transaction_only(
+    postgres_engine: Callable[..., Engine],
+) -> None:
+    options = "-c tcp_keepalives_idle=600 -c tcp_keepalives_interval=9 -c tcp_keepalives_count=3"
+    shop = Shop(SqlAlchemyStock(postgres_engine(connect_args={"options": options})))
+    show = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings WHERE name ~ '^tcp_keep'"
+
+    answer = shop.run("try", lambda one: one.exec_driver_sql(show).scalar().encode())
+
+    assert answer == Ok(b"3 5 2")
+    with shop.engine.begin() as own:
+        assert own.exec_driver_sql(show).scalar() == "3 600 9"
+    shop.close()

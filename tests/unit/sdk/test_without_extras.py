@@ -42,7 +42,7 @@ def test_missing_library_error_of_a_name_names_its_extra(
 
 @pytest.mark.parametrize(
     ("library", "module", "extra"),
-    [("opentelemetry", "otel", "otel"), ("msgspec", "testing", "testing")],
+    [("opentelemetry", "contrib.otel", "otel"), ("msgspec", "testing", "testing")],
 )
 def test_missing_library_error_of_a_module_names_its_extra(
     library: str, module: str, extra: str

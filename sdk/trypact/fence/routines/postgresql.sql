@@ -285,6 +285,10 @@ DECLARE
 BEGIN
   PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
     _trypact_lower_timeout('lock_timeout', timeout_ms);
+  -- Detects a lost machine after 15 s. For a slow handler, the kernel answers the keepalives.
+  PERFORM set_config(name, least(current_setting(name)::int, most)::text, true) FROM (VALUES
+    ('tcp_keepalives_idle', 5), ('tcp_keepalives_interval', 2), ('tcp_keepalives_count', 5)
+  ) keepalives (name, most);
 END $$;
 
 -- Returns an answer after which no handler runs, and gives the client 5 s for its COMMIT.
