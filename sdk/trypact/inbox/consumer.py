@@ -17,9 +17,7 @@ from trypact._database.errors import cancel_as_outage, driver_message, is_outage
 from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
-from trypact._database.time_limits import (
-    time_limits,
-)
+from trypact._database.time_limits import time_limits
 from trypact._database.transactions import LocalDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
@@ -251,6 +249,7 @@ class Consumer:
         """Return whether a delivery is done; None if the database is unavailable."""
         message, state, is_key_stored = delivery.message, State.PROCESSING, False
         failure: BaseException | None = None
+        deadline = math.inf
         if not source and message.topic not in self._topics:
             self._topics.append(message.topic)
         try:
@@ -259,10 +258,12 @@ class Consumer:
                 begin = partial(self._begin, message, source, may_be_duplicate)
                 state, is_key_stored = await self._database.run(begin)
             if state is State.PROCESSING:
+                deadline = time.monotonic() + self._limits.deadline_ms / 1_000
                 failure = await self._process(message)
                 state = State.DONE
         except Exception as error:
-            if is_outage(error):
+            # A handler that is too slow loses its connection, but must not delay other keys.
+            if is_outage(error) and time.monotonic() < deadline:
                 self._outage_log.warn("inbox database error", driver_message(error))
                 return None
             failure = error
