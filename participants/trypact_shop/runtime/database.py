@@ -116,8 +116,9 @@ def _mysql_engine(url: URL) -> Engine:
     engine = create_engine(
         url,
         isolation_level="READ COMMITTED",
-        # DATETIME has no time zone, so NOW() must be in UTC.
-        connect_args={"init_command": "SET time_zone = '+00:00'"},
+        # DATETIME has no time zone, so NOW() must be in UTC. The default lock wait of 50 s
+        # would outlast the request.
+        connect_args={"init_command": "SET time_zone = '+00:00', innodb_lock_wait_timeout = 4"},
         pool_size=8,
         max_overflow=8,
         pool_pre_ping=True,
