@@ -661,7 +661,7 @@ class Refuse(HandlerAnswer):
         *,
         failed: bool = False,
     ) -> None:
-        self.reason = shorten(str(reason) if text is None else encode_reason(reason, text))
+        self.reason = shorten(str(reason) if text is None else encode_reason(reason, str(text)))
         self.code, self.text = decode_reason(self.reason)
         self.failed = failed
         super().__init__(self.reason)
