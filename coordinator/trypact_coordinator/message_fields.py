@@ -98,11 +98,6 @@ def answer_name(number: int) -> str:
     return enum_name(admin_pb2.AnswerKind, number, "ANSWER_KIND_")
 
 
-def failure_name(number: int) -> str:
-    """Return the name of the cause of a failed call."""
-    return enum_name(transaction_pb2.Failure, number, "FAILURE_")
-
-
 def audit_row_name(row: Any) -> str:
     """Return the position of a row or a problem of the audit log, such as `3.17`."""
     return f"{row.chain}.{row.number}"
