@@ -22,10 +22,7 @@ from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Probe
 from trypact._database.locking import send
 from trypact._database.poolers import adapt_checkout, prepare_engine
 from trypact._database.sqlite_file import SqliteFile, file_of
-from trypact._database.time_limits import (
-    TimeLimits,
-    limited_mysql_session,
-)
+from trypact._database.time_limits import TimeLimits, limited_mysql_session
 from trypact._private_names import private_attribute
 from trypact.errors import FenceUnavailable, TrypactError
 

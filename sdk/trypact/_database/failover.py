@@ -9,6 +9,7 @@ round trip, and would apply to the user's statements too.
 """
 
 import logging
+import math
 import os
 import socket
 import sys
@@ -24,10 +25,7 @@ from weakref import WeakKeyDictionary
 
 from trypact._database.errors import driver_message, is_lock_wait
 from trypact._database.outage_log import OutageLog
-from trypact._database.time_limits import (
-    TimeLimits,
-    note_failure,
-)
+from trypact._database.time_limits import TimeLimits, note_failure
 from trypact._private_names import private_attribute
 from trypact.errors import FenceUnavailable
 
@@ -152,6 +150,8 @@ class Watch:
     greenlet: Any
     # None while the connection belongs to its pool.
     session: Session | None = None
+    # When the transaction got its connection.
+    taken_at: float = math.inf
 
     def pinged_connection(self) -> Any:
         """Return the connection that a pool is testing for this transaction, or None.
@@ -234,7 +234,7 @@ class FailoverMonitor:
     def take(self, watch: Watch, connection: Any) -> Session:
         """Assign an idle DB-API connection to a local transaction. Raises the driver's errors."""
         watch.session = self._session_of(connection)
-        session = self.identify(connection)
+        session, watch.taken_at = self.identify(connection), time.monotonic()
         if session.identity and not session.is_obsolete:
             self._latest = session.identity
         return session
@@ -272,7 +272,7 @@ class FailoverMonitor:
             if time.monotonic() >= watch.deadline:
                 raise FenceUnavailable(_OVERDUE.format(seconds)) from error
             if not is_lock_wait(error):
-                note_failure(limits, (time.monotonic() - now) * 1_000)
+                note_failure(limits, (time.monotonic() - watch.taken_at) * 1_000)
             raise
         finally:
             with self._lock:

@@ -22,9 +22,7 @@ from trypact._database.queries import Queries as Queries
 from trypact._database.queries import Query as Query
 from trypact._database.queries import Result as Result
 from trypact._database.queries import result_of
-from trypact._database.time_limits import (
-    time_limits,
-)
+from trypact._database.time_limits import time_limits
 from trypact.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -9,9 +9,7 @@ from sqlalchemy import Engine, MetaData, Table
 from trypact._database.errors import driver_message, is_lock_wait
 from trypact._database.handlers.guard import SqlDatabase
 from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
-from trypact._database.time_limits import (
-    time_limits,
-)
+from trypact._database.time_limits import time_limits
 from trypact.clock import now_us
 from trypact.fence import rules
 from trypact.fence.batch import run_batch

@@ -34,10 +34,7 @@ from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.schema import create_table
 from trypact._database.sqlite_file import SqliteFile
 from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, first_thread
-from trypact._database.time_limits import (
-    TimeLimits,
-    limited_mysql_session,
-)
+from trypact._database.time_limits import TimeLimits, limited_mysql_session
 from trypact._private_names import private_attribute
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError

@@ -20,9 +20,7 @@ from trypact._database.compiled import Parameters, Schemas, compiled, table_name
 from trypact._database.errors import ErrorClass, driver_message, error_code
 from trypact._database.handlers.sql_text import find_transaction_end
 from trypact._database.queries import Result, result_of
-from trypact._database.time_limits import (
-    TimeLimits,
-)
+from trypact._database.time_limits import TimeLimits
 from trypact.call import (
     ENDED_TRANSACTION,
     HID_DATABASE_ERROR,

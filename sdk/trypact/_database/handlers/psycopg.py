@@ -27,9 +27,7 @@ from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
 from trypact._database.schema import complete_table
-from trypact._database.time_limits import (
-    TimeLimits,
-)
+from trypact._database.time_limits import TimeLimits
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
 

@@ -29,9 +29,7 @@ from trypact._database.handlers.session_events import defer_commit_events
 from trypact._database.locking import begin_read_committed, is_in_transaction, send
 from trypact._database.schema import create_table
 from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, begin_immediate, first_thread
-from trypact._database.time_limits import (
-    TimeLimits,
-)
+from trypact._database.time_limits import TimeLimits
 from trypact._database.transactions import is_autocommit, schemas_of
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
