@@ -58,7 +58,7 @@ def participant(fence: Fence) -> Participant:
 
 
 class Freeze:
-    """Try freezes the amount; Confirm spends it (log type 1); Cancel unfreezes it.
+    """Try freezes the amount; Confirm spends it; Cancel unfreezes it.
 
     Try and Confirm are batch handlers: on PostgreSQL, the two cost this process 3.2 ms of CPU for
     a single order, and 0.3 ms for each order in a batch of 16. With plain functions here, a whole
@@ -139,7 +139,7 @@ def _release_refund(wallet: Wallet) -> Statement:
 
 
 class Refund:
-    """Try reserves the refund in the order's charge; Confirm pays it out (log type 2)."""
+    """Try reserves the refund in the order's charge; Confirm pays it out."""
 
     wallet: ClassVar[Wallet] = MONEY
 
