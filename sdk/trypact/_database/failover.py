@@ -262,10 +262,11 @@ class FailoverMonitor:
         now, seconds = time.monotonic(), limits.deadline_ms / 1_000
         watch = Watch(probe, table, now, now + seconds, threading.get_ident(), greenlet)
         with self._lock:
-            self._running.add(watch)
-            # A thread does not survive a fork.
+            # A thread does not survive a fork, and the inherited transactions are the parent's.
             if self._watcher is None or not self._watcher.is_alive():
+                self._running.clear()
                 self._watcher = _start_thread(self._watch)
+            self._running.add(watch)
         try:
             yield watch
         except Exception as error:
@@ -276,7 +277,7 @@ class FailoverMonitor:
             raise
         finally:
             with self._lock:
-                self._running.remove(watch)
+                self._running.discard(watch)
 
     def _watch(self) -> None:
         """Enforce deadlines and start probes until no local transaction runs."""

@@ -47,19 +47,23 @@ class TimeLimits(NamedTuple):
     deadline_ms: int = _UNLIMITED_MS
     # Between two statements.
     idle_ms: int = _UNLIMITED_MS
+    # For each lock on PostgreSQL. Without it, the waiting sessions of a frozen process would take
+    # over a lock in turn, and each keep it for `idle_ms`.
+    lock_ms: int = _UNLIMITED_MS
     mysql_lock_wait_s: int = _UNLIMITED_MS // 1_000
 
     @property
     def for_postgresql(self) -> str:
-        """The statement that applies `idle_ms` to the open transaction."""
-        return f"SELECT {limit_silence(self.idle_ms)}"
+        """The statement that applies the server's limits to the open transaction."""
+        return f"SELECT {limit_silence(self.idle_ms)}, {at_most('lock_timeout', self.lock_ms)}"
 
 
 def time_limits(call_timeout_ms: int = 0, *, runs_user_code: bool = False) -> TimeLimits:
     """Return the limits of a local transaction that begins now."""
     deadline_ms = min(max(_CALL_TIMEOUTS * call_timeout_ms, DEADLINE_MIN_MS), _UNLIMITED_MS)
     may_pause = runs_user_code or time.monotonic() < _lenient_until
-    return TimeLimits(deadline_ms, deadline_ms if may_pause else IDLE_MS)
+    lock_ms = min(call_timeout_ms or deadline_ms // _CALL_TIMEOUTS, _UNLIMITED_MS)
+    return TimeLimits(deadline_ms, deadline_ms if may_pause else IDLE_MS, lock_ms)
 
 
 def note_failure(limits: TimeLimits, elapsed_ms: float) -> None:

@@ -8,7 +8,7 @@ from sqlalchemy import Table
 
 from trypact._database.errors import ErrorClass, error_code
 from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction
-from trypact._database.time_limits import TimeLimits, at_most, time_limits
+from trypact._database.time_limits import TimeLimits, time_limits
 from trypact.call import FenceRequest
 from trypact.errors import ParticipantError
 from trypact.fence.bulk_statements import BulkStatements, bulk_statements, row_of
@@ -59,16 +59,17 @@ class FenceTable:
     def begin(self, timeout_ms: int = 0, *, runs_user_code: bool = True) -> Iterator["SqlRows"]:
         limits = time_limits(timeout_ms, runs_user_code=runs_user_code)
         with self.database.begin(limits._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)) as opened:
-            yield SqlRows(opened, self.sql, self.bulk, timeout_ms or None, limits.idle_ms)
+            yield SqlRows(opened, self.sql, self.bulk, limits.lock_ms, limits.idle_ms)
 
     @contextmanager
     def begin_batch(self, timeout_ms: int) -> Iterator["SqlRows"]:
         deadline_ms = time_limits(timeout_ms).deadline_ms
-        limits = TimeLimits(deadline_ms, BATCH_IDLE_TIMEOUT_MS, _MYSQL_LOCK_WAIT_S)
+        limits = TimeLimits(
+            deadline_ms, BATCH_IDLE_TIMEOUT_MS, BATCH_LOCK_TIMEOUT_MS, _MYSQL_LOCK_WAIT_S
+        )
         with self.database.begin(limits) as transaction:
             if self._dialect == "postgresql":
-                lock_timeout = at_most("lock_timeout", BATCH_LOCK_TIMEOUT_MS)
-                transaction.defer(f"{limits.for_postgresql}, {lock_timeout}")
+                transaction.defer(limits.for_postgresql)
             yield SqlRows(transaction, self.sql, self.bulk)
 
     def join(self, handle: Any) -> "SqlRows":

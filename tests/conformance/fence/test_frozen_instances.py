@@ -6,6 +6,7 @@ Here the transaction's own thread stops, by waiting for its locks through anothe
 import asyncio
 import math
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,6 +26,7 @@ from trypact.outbox import Message, Outbox
 from tests.conformance.fence.inventory import Inventory, call
 from tests.conformance.fence.stock import Shop, open_store
 from tests.support.databases import SqlAlchemyStock, execute, update
+from tests.support.waiting import SECONDS_MAX
 
 FENCES = (
     *("postgresql", "asyncpg", "psycopg, async", "psycopg pool", "django postgresql"),
@@ -158,3 +160,37 @@ def test_fence_shortens_the_keepalives_for_its_own_transaction_only(
     with shop.engine.begin() as own:
         assert own.exec_driver_sql(show).scalar() == "3 600 9"
     shop.close()
+
+
+@pytest.mark.parametrize("name", ["postgresql"])
+def test_completer_and_consumer_limit_their_waits_for_locks(shop: Shop) -> None:
+    inbox, limits = Inbox("shop"), []
+    with shop.engine.begin() as connection:
+        inbox.create_tables(connection)
+
+    def handler(*arguments: Any) -> bytes:
+        limits.append(arguments[-1].exec_driver_sql("SHOW lock_timeout").scalar())
+        return b""
+
+    shop.run("try", lambda handle: PENDING)
+    shop.fence.run_and_complete("x", "b", "try", handler)
+    delivery = SimpleNamespace(
+        message=Message("order.paid"), redelivered=False, ack=lambda: asyncio.sleep(0)
+    )
+    asyncio.run(Consumer(shop.engine, inbox, handler, call_timeout=40).handle(delivery))
+
+    assert limits == ["15s", "40s"]
+
+
+def test_pipeline_leaves_the_idle_timer_running(postgres_address: str) -> None:
+    limit = f"SET LOCAL {time_limits.IDLE_SETTING} = 50"
+    # The client sends a Flush only if it has to wait for results.
+    statements = ("BEGIN", limit, "SELECT pg_advisory_xact_lock(2), pg_sleep(0.1)")
+    with (
+        closing(psycopg.connect(postgres_address, autocommit=True)) as frozen,
+        psycopg.connect(postgres_address, autocommit=True) as other,
+    ):
+        with suppress(psycopg.errors.IdleInTransactionSessionTimeout, psycopg.OperationalError):
+            run_pipeline(frozen, [(each, None) for each in statements])
+
+        other.execute(f"SET lock_timeout = '{SECONDS_MAX}s'; SELECT pg_advisory_xact_lock(2)")

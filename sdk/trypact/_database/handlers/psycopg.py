@@ -280,6 +280,9 @@ class _SingleWrite(deque[Callable[[], None]]):
         self._held: deque[Callable[[], None]] = deque()
         self._is_holding = False
         pipeline.command_queue = self
+        # A Flush after the Sync would stop the server's timer again.
+        fetch = pipeline._fetch_gen  # noqa: SLF001
+        pipeline._fetch_gen = lambda flush: fetch(flush=flush and bool(self._held))  # noqa: SLF001
 
     def __enter__(self) -> None:
         self._is_holding = True
