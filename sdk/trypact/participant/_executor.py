@@ -22,6 +22,7 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections import deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, Protocol
 
 from trypact.call import Answer, IncomingCall
@@ -52,6 +53,7 @@ class Overloaded(RetryLater):
 
 # Receives the answer to a call, or its error. Called on the event loop's thread.
 ResultCallback = Callable[[Answer | BaseException], None]
+ContextFactory = Callable[[], AbstractContextManager[Any]]
 
 
 # The part of its timeout that a call can wait. The rest is for the handler and the answer.
@@ -129,6 +131,7 @@ class HandlerExecutor:
         name: the participant's name, for threads and the log.
         loop: the event loop; all methods run on its thread, except for the handlers.
         threads: runs blocking handlers; by default, a pool with the participant's workers.
+        context: returns the context manager that surrounds a call or a batch.
     """
 
     def __init__(
@@ -137,7 +140,9 @@ class HandlerExecutor:
         name: str,
         loop: AbstractEventLoop,
         threads: Executor | None = None,
+        context: ContextFactory = nullcontext,
     ) -> None:
+        self._context = context
         self._handler = handler
         self._loop = loop
         self._name = name
@@ -295,7 +300,8 @@ class HandlerExecutor:
         while queued is not None:
             result: Answer | BaseException
             try:
-                result = self._handler.answer(queued.call)
+                with self._context():
+                    result = self._handler.answer(queued.call)
             except BaseException as error:  # without a result the coordinator would wait
                 result = error
             self._finished.append((queued, result))
@@ -319,7 +325,8 @@ class HandlerExecutor:
     def _run_batch(self, batch: _Batch, timer: TimerHandle) -> None:
         results: Sequence[CallResult] | BaseException
         try:
-            results = self._handler.answer_many([queued.call for queued in batch.queued])
+            with self._context():
+                results = self._handler.answer_many([queued.call for queued in batch.queued])
         except BaseException as error:
             results = error
         self._loop.call_soon_threadsafe(self._on_batch_done, batch, timer, results)
@@ -335,7 +342,8 @@ class HandlerExecutor:
     async def _run_one_async(self, queued: _QueuedCall) -> None:
         result: Answer | BaseException
         try:
-            result = await self._handler.answer_async(queued.call)
+            with self._context():
+                result = await self._handler.answer_async(queued.call)
         except BaseException as error:  # without a result the coordinator would wait
             result = error
         self._on_results([(queued, result)])
@@ -343,7 +351,8 @@ class HandlerExecutor:
     async def _run_batch_async(self, batch: _Batch, timer: TimerHandle) -> None:
         results: Sequence[CallResult] | BaseException
         try:
-            results = await self._handler.answer_many_async([one.call for one in batch.queued])
+            with self._context():
+                results = await self._handler.answer_many_async([one.call for one in batch.queued])
         except BaseException as error:
             results = error
         self._on_batch_done(batch, timer, results)

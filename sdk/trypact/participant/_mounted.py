@@ -1,4 +1,4 @@
-"""Serves a participant inside a web application: as an ASGI application, or as a view of Django.
+"""Serves a participant inside a web application: with ASGI, with WSGI, or as a view of Django.
 
 A web server gives a route no event for its start or its end, and may fork after the import. So the
 first call on each event loop starts an executor, which ends with that loop. A WSGI server has no
@@ -15,9 +15,12 @@ import sys
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import Context
+from http import HTTPStatus
 from typing import Any, Protocol
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from trypact._database.outage_log import OutageLog
 from trypact.call import Answer, IncomingCall, Ok, decode_result, require_json
@@ -28,7 +31,7 @@ from trypact.fence.protocols import CleanableFence
 from trypact.participant._answers import to_wire
 from trypact.participant._call_stream import CALLS_MAX
 from trypact.participant._coordinator_clock import CoordinatorClock
-from trypact.participant._executor import CallHandler, HandlerExecutor, Overloaded
+from trypact.participant._executor import CallHandler, ContextFactory, HandlerExecutor, Overloaded
 from trypact.participant._fence_cleanup import FenceCleanupTask
 from trypact.participant._handlers import HandlerNotFound
 from trypact.participant._http_calls import (
@@ -42,7 +45,7 @@ from trypact.participant._http_calls import (
     response_of_inspection,
 )
 from trypact.participant._inspection import FenceInspector
-from trypact.protocol.limits import CALL_BODY_MS_MAX
+from trypact.protocol.limits import CALL_BODY_MS_MAX, CALL_BYTES_MAX
 from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, TOLERANCE_S, key_of
 
 logger = logging.getLogger("trypact.participant")
@@ -65,11 +68,16 @@ class Mountable(CallHandler, Protocol):
 
 
 class MountedParticipant:
-    """Answers HTTP requests, from any thread. For the arguments, see `Participant.asgi`."""
+    """Answers HTTP requests, from any thread. For the arguments, see `Participant.wsgi`."""
 
     def __init__(
-        self, participant: Mountable, secret: str | Sequence[str] | None, coordinator: str | None
+        self,
+        participant: Mountable,
+        secret: str | Sequence[str] | None,
+        coordinator: str | None,
+        context: ContextFactory = nullcontext,
     ) -> None:
+        self._context = context
         self.participant = participant
         self._keys = _keys(participant, secret)
         retention = _retention_of(participant)
@@ -111,6 +119,22 @@ class MountedParticipant:
         loop.call_soon_threadsafe(self._start, loop, call, response, context=Context())
         return response
 
+    def read_and_submit(
+        self,
+        loop: AbstractEventLoop,
+        method: str,
+        headers: Mapping[str, str],
+        read_body: Callable[[], bytes],
+    ) -> Future[Response]:
+        """Return the response to any request, whose body is read in the calling thread."""
+        try:
+            check_head(method, headers)
+            return self.submit(loop, headers, read_body())
+        except NotACall as error:
+            rejected: Future[Response] = Future()
+            rejected.set_result(self.reject(headers, error))
+            return rejected
+
     def reject(self, headers: Mapping[str, str], error: NotACall) -> Response:
         """Log why a request is not a call, and return its response."""
         # Pings of the coordinator have no signature.
@@ -148,8 +172,10 @@ class MountedParticipant:
 
     def _serve_on(self, loop: AbstractEventLoop) -> None:
         if loop not in self._executors:
-            executor = HandlerExecutor(self.participant, self.participant.name, loop)
-            self._inspectors[loop] = FenceInspector(self.participant)
+            name = self.participant.name
+            executor = HandlerExecutor(self.participant, name, loop, context=self._context)
+            thread = _ThreadWithContext(f"{name}-inspect", self._context)
+            self._inspectors[loop] = FenceInspector(self.participant, thread)
             self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
 
     async def _close_with_loop(self, executor: HandlerExecutor) -> None:
@@ -270,6 +296,38 @@ async def _read_body(receive: Receive) -> bytes:
     raise NotACall(400, "the sender has disconnected before the end of the body")
 
 
+# ---------------------------------------------------------------- WSGI
+
+
+def wsgi_application(mounted: MountedParticipant) -> WSGIApplication:
+    """Return the result of `Participant.wsgi`."""
+    own_loop = _LoopThread(f"{mounted.participant.name}-loop")
+
+    def application(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
+        headers = {
+            name.removeprefix("HTTP_").replace("_", "-").lower(): value
+            for name, value in environ.items()
+            if name.startswith(("HTTP_", "CONTENT_"))
+        }
+        status, body, fields = mounted.read_and_submit(
+            own_loop.get(), environ["REQUEST_METHOD"], headers, lambda: _read_input(environ)
+        ).result()
+        length = ("content-length", str(len(body)))
+        start_response(f"{status} {HTTPStatus(status).phrase}", [*fields.items(), length])
+        return [body]
+
+    return application
+
+
+def _read_input(environ: WSGIEnvironment) -> bytes:
+    """Return the body of a request, up to one byte more than a call may have."""
+    # A chunked body has no length. A read beyond it blocks, unless the server ends the stream.
+    if environ.get("wsgi.input_terminated"):
+        return bytes(environ["wsgi.input"].read(CALL_BYTES_MAX + 1))
+    length = environ.get("CONTENT_LENGTH", "")
+    return bytes(environ["wsgi.input"].read(int(length))) if length.isdecimal() else b""
+
+
 # ---------------------------------------------------------------- Django
 
 
@@ -281,18 +339,11 @@ def django_view(mounted: MountedParticipant) -> Callable[..., Any]:
     from django.http import HttpResponse
     from django.views.decorators.csrf import csrf_exempt
 
-    _reject_gevent()
     own_loop = _LoopThread(f"{mounted.participant.name}-loop")
     logging.getLogger("django.request").addFilter(_is_not_about_an_answer)
 
     def submit(request: Any, loop: AbstractEventLoop) -> Future[Response]:
-        try:
-            check_head(request.method, request.headers)
-            return mounted.submit(loop, request.headers, request.body)
-        except NotACall as error:
-            rejected: Future[Response] = Future()
-            rejected.set_result(mounted.reject(request.headers, error))
-            return rejected
+        return mounted.read_and_submit(loop, request.method, request.headers, lambda: request.body)
 
     def convert(request: Any, response: Response) -> Any:
         request.trypact_status = response.status
@@ -323,10 +374,31 @@ def _is_not_about_an_answer(record: logging.LogRecord) -> bool:
     return bool(status is None or record.exc_info or status != getattr(record, "status_code", None))
 
 
+# ---------------------------------------------------------------- threads
+
+
+class _ThreadWithContext(ThreadPoolExecutor):
+    """Runs each function in a new context, in which the fence finds the application's session."""
+
+    def __init__(self, name: str, context: ContextFactory) -> None:
+        super().__init__(1, name)
+        self._context = context
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Queue a function."""
+
+        def run() -> Any:
+            with self._context():
+                return function(*args, **kwargs)
+
+        return super().submit(run)
+
+
 class _LoopThread:
     """An event loop on a thread, which starts at its first use in each process."""
 
     def __init__(self, name: str) -> None:
+        _reject_gevent()
         self._name = name
         self._lock = threading.Lock()
         self._running: tuple[AbstractEventLoop, threading.Thread] | None = None
@@ -352,6 +424,6 @@ def _reject_gevent() -> None:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
         raise InvalidRequest(
-            "django_view: gevent has patched this process, but the view needs threads; allowed: "
+            "gevent has patched this process, but a participant's route needs threads; allowed: "
             "other workers, such as gunicorn's sync or gthread, or `run` in a separate process"
         )

@@ -1,4 +1,4 @@
-"""Participants inside FastAPI and Django, in processes of their own, called over HTTP."""
+"""Participants inside FastAPI, Flask and Django, in processes of their own, called over HTTP."""
 
 import json
 import socket
@@ -27,7 +27,7 @@ from tests.support.language_services import run_tool
 from tests.support.repository import ROOT
 from tests.support.waiting import SECONDS_MAX
 
-SERVERS = ("fastapi", "django-wsgi", "django-asgi")
+SERVERS = ("fastapi", "flask", "django-wsgi", "django-asgi")
 HANDLERS = ("sync", "async")
 
 
@@ -93,7 +93,7 @@ def servers(
 
 def front_of(servers: dict[str, tuple[ServerProcess, Path]], server: str, handlers: str) -> Front:
     process, folder = servers[server]
-    port = int(process.wait_for(r"running on http://\S+:(\d+)")[1])
+    port = int(process.wait_for(r"[Rr]unning on http://\S+:(\d+)")[1])
     return Front(server, process, port, f"/{handlers}", folder / f"{handlers}.db")
 
 
@@ -222,7 +222,7 @@ def test_mounted_participant_rejects_requests_that_are_not_calls(front: Front) -
         (401, body, signed(body, "whsec_b3RoZXI=")),
         (401, body, signed(body, age_s=400)),
         (401, body, signed(body_of(xid, "cancel"))),
-        # Django's servers read the body. Uvicorn would reset the connection for the unread bytes.
+        # The other servers read the body. Uvicorn would reset the connection for the unread bytes.
         (413, b" " * (CALL_BYTES_MAX + 1) * (front.server != "fastapi"), JSON | too_long),
         *((400, each, signed(each)) for each in malformed),
     ]
@@ -264,7 +264,7 @@ def test_asgi_application_ends_an_endless_body(servers: Any) -> None:
 # The test of the example covers FastAPI with handlers that are not async.
 @pytest.mark.parametrize(
     "front",
-    [("fastapi", "async"), ("django-wsgi", "sync"), ("django-asgi", "sync")],
+    [("fastapi", "async"), ("flask", "sync"), ("django-wsgi", "sync"), ("django-asgi", "sync")],
     ids=" ".join,
     indirect=True,
 )

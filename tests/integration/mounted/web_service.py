@@ -1,8 +1,8 @@
 """A web application with a participant at /sync and one with async handlers at /async.
 
-The argument selects the framework: `fastapi`, `django-wsgi` or `django-asgi`. Each participant has
-a SQLite file in the working directory. A handler writes a row, and then does what the payload
-names. Middleware sets a context variable, which no handler must see.
+The argument selects the framework: `fastapi`, `flask`, `django-wsgi` or `django-asgi`. Each
+participant has a SQLite file in the working directory. A handler writes a row, and then does what
+the payload names. Middleware sets a context variable, which no handler must see.
 """
 
 import asyncio
@@ -118,6 +118,33 @@ def run_fastapi() -> None:
     serve(app)
 
 
+def flask_application() -> Any:
+    import flask
+    from sqlalchemy import event
+    from werkzeug.middleware.dispatcher import DispatcherMiddleware
+
+    app, engine = flask.Flask(__name__), sqlite_engine("sync.db")
+    # As with Flask-SQLAlchemy, each query of the fence needs the application context.
+    event.listen(engine, "checkout", lambda *_: flask.current_app.name)
+
+    def execute(connection: Any, sql: str) -> None:
+        assert "sql" not in flask.g, "two calls share an application context"
+        flask.g.sql = sql
+        connection.execute(text(sql))
+
+    @app.get("/release")
+    def release() -> Any:
+        released.release()
+        return flask.jsonify(None)
+
+    routes = {
+        "/sync": sync_participant(SqlAlchemyFence(engine), execute).wsgi(context=app.app_context),
+        "/async": async_participant().wsgi(context=app.app_context),
+    }
+    app.wsgi_app = DispatcherMiddleware(app.wsgi_app, routes)  # type: ignore[method-assign]
+    return app
+
+
 def sign_in(get_response: Any) -> Any:
     def middleware(request: Any) -> Any:
         user.set("ada")
@@ -192,4 +219,9 @@ def run_django(interface: str) -> None:
 
 if __name__ == "__main__":
     framework, _, interface = sys.argv[1].partition("-")
-    run_fastapi() if framework == "fastapi" else run_django(interface)
+    if framework == "fastapi":
+        run_fastapi()
+    elif framework == "flask":
+        flask_application().run(port=0)
+    else:
+        run_django(interface)
