@@ -541,6 +541,11 @@ components:
           enum: [confirm, cancel, null]
           description: For a Deliver.
         initiator: {type: string}
+        rehearsal:
+          type: boolean
+          description: >-
+            Sent only by `trypact conformance`, never by a coordinator. If a handler runs, the fence
+            then rolls back instead of storing the outcome, and the response is 500.
         metadata: {$ref: "#/components/schemas/Texts"}
         payload: {$ref: "#/components/schemas/Value"}
     Inspect:

@@ -107,6 +107,8 @@ class IncomingCall(NamedTuple):
     initiator: str = ""
     # Whether the result must be JSON, because the call has arrived over HTTP.
     needs_json: bool = False
+    # Whether the fence must fail after the handler, for a test of atomicity.
+    rehearsal: bool = False
 
 
 class PendingType(Enum):

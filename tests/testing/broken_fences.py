@@ -383,20 +383,8 @@ class LosesDeliveredRowsInCrash(LosesRowsInCrash):
 class CommitsEachStatement(CorrectFence):
     """Commits each statement of its handlers, like a connection in autocommit mode."""
 
-    failing_case = "crash-during-try"
+    failing_case = "atomicity"
     rolls_back = False
-
-
-class CommitsEachStatementOfCancel(CommitsEachStatement):
-    failing_case = "crash-during-cancel"
-
-
-class CommitsEachStatementOfConfirm(CommitsEachStatement):
-    failing_case = "crash-during-confirm"
-
-
-class CommitsEachStatementOfDelivery(CommitsEachStatement):
-    failing_case = "crash-during-delivery"
 
 
 class InspectsNothing(CorrectFence):

@@ -1,14 +1,10 @@
 """The conformance suite: a correct fence passes, and each broken one fails its case."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trypact
-from sqlalchemy import Connection
-from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 from trypact.enums import Kind
-from trypact.fence import AsyncSqlAlchemyFence, Effect, ExternalFence, SqlAlchemyFence
 from trypact.testing import NotConformant, conformance
 from trypact.testing.conformance_suite import (
     ActionUnderTest,
@@ -71,7 +67,7 @@ async def test_correct_fence_passes_every_conformance_case(action: str) -> None:
         probe=lambda: dict(+fence.ledger),
     )
 
-    assert str(report).startswith(f"{action}: {len(report.results) - 2} passed, 2 skipped\n")
+    assert str(report).endswith(f"\n{action}: {len(report.results) - 2} passed, 2 skipped")
     assert report.skipped == (
         "skipped, requires a participant that serves Inspect: inspect-branches, inspect-changes",
     )
@@ -107,109 +103,8 @@ async def test_sqlalchemy_fence_passes_conformance_with_crashes(
     )
 
     passed = {result.name for result in report.results if result.status is CaseStatus.PASSED}
-    assert ("crash-during-delivery" if verb == "notify" else "crash-during-cancel") in passed
+    assert ("crash-after-delivery" if verb == "notify" else "crash-between-calls") in passed
     assert warehouse.conserved()
-
-
-class Receipts:
-    """External effects, outside of the fence's database."""
-
-    def __init__(self) -> None:
-        self.sent: list[str] = []
-
-
-async def _failure(warehouse: Warehouse, verb: str, receipts: Receipts) -> NotConformant:
-    with pytest.raises(NotConformant) as raised:
-        await conformance(
-            lambda: warehouse.participant,
-            f"warehouse.{verb}",
-            probe=lambda: (warehouse.shelf, len(receipts.sent)),
-        )
-    return raised.value
-
-
-async def test_conformance_fails_a_try_with_an_effect_outside_its_transaction(
-    warehouse: Warehouse,
-) -> None:
-    class Written:
-        def try_(self, call: trypact.Call[Any], connection: Connection) -> None:
-            receipts.sent.append(call.xid)
-
-        def confirm(self, call: trypact.Call[Any], connection: Connection) -> None: ...
-
-        def cancel(self, call: trypact.Call[Any], connection: Connection) -> None:
-            # Not called after a crash: the fence has no row of the Try.
-            receipts.sent[:] = [xid for xid in receipts.sent if xid != call.xid]
-
-    receipts = Receipts()
-    warehouse.participant.tcc("write")(Written)
-
-    failure = await _failure(warehouse, "write", receipts)
-
-    assert failure.report.failed == ("crash-during-try",)
-
-
-@pytest.mark.parametrize("kind", ["tcc", "message"])
-async def test_conformance_fails_an_effect_repeated_by_each_attempt(
-    warehouse: Warehouse, kind: str
-) -> None:
-    class Sent:
-        def try_(self, call: trypact.Call[Any], connection: Connection) -> None: ...
-
-        def confirm(self, call: trypact.Call[Any], connection: Connection) -> None:
-            receipts.sent.append(call.xid)
-
-        def cancel(self, call: trypact.Call[Any], connection: Connection) -> None: ...
-
-    receipts = Receipts()
-    if kind == "tcc":
-        warehouse.participant.tcc("send")(Sent)
-    else:
-        warehouse.participant.message("send")(Sent().confirm)
-
-    failure = await _failure(warehouse, "send", receipts)
-
-    assert failure.report.failed == (
-        "crash-during-confirm" if kind == "tcc" else "crash-during-delivery",
-    )
-    assert "4 attempts changed the business state: some effects are outside" in str(failure)
-
-
-async def test_conformance_passes_an_idempotent_external_effect(
-    warehouse: Warehouse,
-) -> None:
-    sent: set[str] = set()
-
-    def send(call: trypact.Call[Any], effect: Effect) -> None:
-        sent.add(effect.key)
-
-    def make() -> trypact.Participant:
-        post = trypact.Participant("post", fence=ExternalFence(SqlAlchemyFence(warehouse.engine)))
-        post.message("send")(send)
-        return post
-
-    assert (await conformance(make, probe=lambda: len(sent))).passed
-
-
-async def test_conformance_crashes_async_handlers_before_their_commit(tmp_path: Path) -> None:
-    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/purse.db")
-    fence = AsyncSqlAlchemyFence(engine)
-    await fence.create_tables()
-    sent: list[str] = []
-
-    async def send(call: trypact.Call[Any], connection: AsyncConnection) -> None:
-        sent.append(call.xid)
-
-    def make() -> trypact.Participant:
-        purse = trypact.Participant("purse", fence=fence)
-        purse.message("send")(send)
-        return purse
-
-    with pytest.raises(NotConformant) as raised:
-        await conformance(make, probe=lambda: len(sent))
-    await engine.dispose()
-
-    assert raised.value.report.failed == ("crash-during-delivery",)
 
 
 async def test_conformance_defaults_to_the_only_action() -> None:
@@ -236,7 +131,7 @@ async def test_conformance_trace_merges_repeated_answers(
     with pytest.raises(NotConformant) as raised:
         await conformance(warehouse.participant, "warehouse.later")
 
-    trace = raised.value.report.results[0].trace
+    trace = raised.value.report.results[1].trace
     assert len(trace) == 2
     assert trace[0] == "Deliver #1 to #3 of branch b returned RETRY in 10 ms"
 
@@ -258,7 +153,9 @@ async def test_conformance_report_names_what_skipped_cases_require(warehouse: Wa
     text = str(report)
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in text
     assert "skipped, requires a way to restart the participant: crash-between-calls" in text
-    assert text.splitlines()[0] == "warehouse.reserve: 18 passed, 6 skipped"
+    assert text.splitlines()[-1] == (
+        "warehouse.reserve: 18 passed, 4 skipped; atomicity was not checked (requires a probe)"
+    )
 
 
 async def test_conformance_logs_a_repeated_traceback_once(
@@ -272,7 +169,7 @@ async def test_conformance_logs_a_repeated_traceback_once(
     with pytest.raises(NotConformant) as raised:
         await conformance(warehouse.participant, "warehouse.break", request_timeout=2.0)
 
-    _, failed, *_, last = str(raised.value).splitlines()
+    failed, *_, last, _ = str(raised.value).splitlines()
     assert failed.startswith("failed  duplicate-delivery")
     assert last.startswith("skipped, duplicate-delivery failed: concurrent-deliveries, inspect")
     assert len(caplog.records) > 1
@@ -320,23 +217,8 @@ async def test_conformance_fails_crash_cases_when_the_restart_fails(
         report = await run_cases(target, subject)
         await target.close()
 
-    assert report.failed == ("crash-during-delivery", "crash-after-delivery")
-    assert "The participant is unreachable after its restart" in report.results[-2].message
-
-
-async def test_conformance_skips_crash_cases_when_every_kill_is_late(warehouse: Warehouse) -> None:
-    async def too_late() -> None:
-        """Do nothing."""
-
-    async with warehouse.participant.serve() as server:
-        target = RemoteTarget(server.endpoint)
-        subject = ActionUnderTest("warehouse.notify", Kind.MESSAGE, lambda _: b"", restart=too_late)
-        report = await run_cases(target, subject)
-        await target.close()
-
-    (late,) = (result for result in report.results if result.status is CaseStatus.SKIPPED)
-    assert late.name == "crash-during-delivery"
-    assert "every call was answered before the kill" in late.message
+    assert report.failed == ("crash-after-delivery",)
+    assert "The participant is unreachable after its restart" in report.results[-1].message
 
 
 async def test_conformance_raises_unreachable_when_the_port_is_closed(tmp_path: Path) -> None:

@@ -1,27 +1,14 @@
 """The command `trypact conformance`, against participants in other processes."""
 
-import asyncio
 import contextlib
 import json
 import os
-import re
 import signal
 import sys
-import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from trypact.enums import Kind
-from trypact.testing.conformance_suite import ActionUnderTest, RemoteTarget
-from trypact.testing.conformance_suite.case_run import CaseRun, Failed
-from trypact.testing.conformance_suite.cases import (
-    crash_between_calls,
-    crash_during_cancel,
-    crash_during_confirm,
-    crash_during_try,
-    try_and_confirm,
-)
 
 from tests.servers.process import ServerProcess, start_coordinator
 from tests.support.cli import Result, run_process
@@ -66,39 +53,6 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     kiosk.run(sys.argv[1], grace=0.1)
 """
-# Its effects are outside of the fence's local transaction, and its handlers wait after them.
-LEAKY = """
-import os, sys, threading
-import trypact
-from trypact.fence import SqlAlchemyFence, sqlite_engine
-
-fence = SqlAlchemyFence(sqlite_engine("leaky.db"))
-fence.create_tables()
-leaky = trypact.Participant("leaky", fence=fence)
-
-
-def done(call, connection):
-    open("done", "a").write("x")
-    threading.Event().wait(0.3)
-
-
-def undone(call, connection):
-    os.truncate("done", os.path.getsize("done") - 1)
-    threading.Event().wait(0.3)
-
-
-@leaky.tcc("hold")
-class Hold:
-    try_ = confirm = staticmethod(done)
-    cancel = staticmethod(undone)
-
-
-if __name__ == "__main__":
-    import logging
-
-    logging.basicConfig(level=logging.INFO)
-    leaky.run(sys.argv[1])
-"""
 RESTART = """
 import os, signal, subprocess, sys
 pid, address = open("pid").read(), sys.argv[1]
@@ -138,9 +92,11 @@ async def test_conformance_command_exits_0_when_every_case_passes(address: str) 
     assert ran.code == 0, ran.err
     header, *rows = ran.out.splitlines()
     assert header.split() == ["STATUS", "CASE", "DESCRIPTION"]
-    assert rows[0].split()[:2] == ["passed", "try-and-cancel"]
+    assert rows[1].split()[:2] == ["passed", "try-and-cancel"]
     assert "skipped, requires a payload that the action refuses: repeated-refusal" in rows
-    assert rows[-1] == "warehouse.reserve: 18 passed, 6 skipped"
+    assert rows[-1] == (
+        "warehouse.reserve: 18 passed, 4 skipped; atomicity was not checked (requires a probe)"
+    )
 
 
 async def test_conformance_command_shows_failed_calls_and_exits_1(address: str) -> None:
@@ -158,11 +114,11 @@ async def test_conformance_command_prints_json(address: str) -> None:
 
     assert ran.code == 0, ran.err
     assert [(row["case"], row["status"]) for row in json.loads(ran.out)] == [
+        ("atomicity", "skipped"),
         ("duplicate-delivery", "passed"),
         ("concurrent-deliveries", "passed"),
         ("inspect-branches", "passed"),
         ("inspect-changes", "passed"),
-        ("crash-during-delivery", "skipped"),
         ("crash-after-delivery", "skipped"),
     ]
 
@@ -240,50 +196,7 @@ async def test_conformance_command_runs_crash_cases_with_a_restart_command(
         kill((tmp_path / "pid").read_text())
 
     assert ran.code == 0, ran.out + ran.err
-    # The handlers are fast, so a case is skipped if every kill came after the reply.
-    assert re.search(r"kiosk\.sell: (21|22|23|24) passed", ran.out), ran.out
-
-
-@pytest.mark.parametrize(
-    ("case", "why"),
-    [
-        (crash_during_try, "Effects of the interrupted Try remain"),
-        (crash_during_confirm, "some effects are outside"),
-        (crash_during_cancel, "did not undo the Try once"),
-    ],
-)
-async def test_conformance_finds_effects_outside_the_transaction_by_kill(
-    tmp_path: Path, case: Callable[[CaseRun], Awaitable[None]], why: str
-) -> None:
-    (tmp_path / "leaky.py").write_text(LEAKY)
-    command = [sys.executable, "leaky.py", f"unix:{tmp_path}/leaky.sock"]
-    leaky = ServerProcess(command, folder=tmp_path)
-    target = RemoteTarget(leaky.wait_for(r"is served at (\S+)")[1])
-
-    async def restart() -> None:
-        nonlocal leaky
-        # Simulates a command that takes 0.5 s before the kill.
-        await asyncio.to_thread(threading.Event().wait, 0.5)
-        leaky.kill()
-        leaky = ServerProcess(command, folder=tmp_path)
-
-    async def done() -> int:
-        path = tmp_path / "done"
-        return len(path.read_text()) if path.exists() else 0
-
-    subject = ActionUnderTest("leaky.hold", Kind.TCC, lambda _: b"", probe=done, restart=restart)
-    case_run = CaseRun(target, subject)
-    try:
-        # These measure the durations of calls and kills.
-        await try_and_confirm(case_run)
-        await crash_between_calls(case_run)
-        with pytest.raises(Failed, match=why):
-            await case(case_run)
-    finally:
-        await target.close()
-        leaky.kill()
-
-    assert "the participant was killed and restarted" in case_run.trace
+    assert ran.out.endswith("kiosk.sell: 22 passed\n"), ran.out
 
 
 async def test_conformance_command_names_remedy_for_a_registered_participant(

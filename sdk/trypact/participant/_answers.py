@@ -9,7 +9,7 @@ from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused, decode
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import Overloaded
-from trypact.participant._handlers import HandlerNotFound
+from trypact.participant._handlers import HandlerNotFound, Rehearsed
 from trypact.participant._transient import is_transient
 from trypact.protocol.text import shorten
 from trypact.v1 import transaction_pb2
@@ -73,6 +73,9 @@ def _error(error: BaseException, incoming: IncomingCall) -> transaction_pb2.Answ
     match error:
         case HandlerNotFound():
             return error_answer(transaction_pb2.FAILURE_NO_HANDLER, str(error))
+        case Rehearsed():
+            rehearsed = f"{subject}: the call is a rehearsal, and fails on purpose"
+            return error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, rehearsed)
         case TryTooLate():
             return error_answer(transaction_pb2.FAILURE_TRY_TOO_LATE, f"{subject}: {error}")
         case FenceUnavailable():

@@ -430,9 +430,9 @@ def _remove_late(calls: deque[_QueuedCall], now: float) -> list[_QueuedCall]:
     return late
 
 
-def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation]:
+def _operation_of(queued: _QueuedCall) -> tuple[str, Kind, Operation, bool]:
     call = queued.call.fenced
-    return call.action, call.kind, call.operation
+    return call.action, call.kind, call.operation, queued.call.rehearsal
 
 
 def _notify(queued: _QueuedCall, result: Answer | BaseException) -> None:

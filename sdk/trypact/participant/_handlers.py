@@ -15,9 +15,9 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeGuard, TypeVar
 
 from trypact._database.loaded_types import is_loaded_type
 from trypact._numbers import after_try
@@ -67,6 +67,10 @@ LOCK_WAIT_LOG_INTERVAL_S = 60.0
 
 class HandlerNotFound(LookupError):
     """The participant has no handler for a call. The message lists its handlers."""
+
+
+class Rehearsed(Exception):
+    """Replaces the outcome of a rehearsal's handler, so that the fence rolls back."""
 
 
 def batch_handler(handler: MarkedT) -> MarkedT:
@@ -239,7 +243,8 @@ class BoundHandler:
 
     def bind(self, call: IncomingCall) -> BatchCall:
         """Return a call with its handler, for `Fence.run` and `BatchFence.run_many`."""
-        return BatchCall(self._observed(call), partial(self._run_one, call), call)
+        run = self._rehearse if call.rehearsal else self._run_one
+        return BatchCall(self._observed(call), partial(run, call), call)
 
     def run_batch(self, calls: Sequence[BatchCall], connection: Any) -> Sequence[HandlerResult]:
         """Run the batch handler for calls that `bind` has returned."""
@@ -247,7 +252,8 @@ class BoundHandler:
 
     def bind_async(self, call: IncomingCall) -> tuple[FenceRequest, AsyncHandler]:
         """Return the arguments of `AsyncFence.run` for a call."""
-        return self._observed(call), partial(self._run_one_async, call)
+        run = self._rehearse_async if call.rehearsal else self._run_one_async
+        return self._observed(call), partial(run, call)
 
     def bind_statement(
         self, incoming: IncomingCall, statement: "Statement", dialect: str
@@ -267,6 +273,18 @@ class BoundHandler:
         return call.fenced._replace(
             on_lock_wait=self._running.report_lock_wait, is_statement=self.statement is not None
         )
+
+    def _rehearse(self, incoming: IncomingCall, connection: Any, try_result: bytes) -> NoReturn:
+        with suppress(Refuse):
+            self._run_one(incoming, connection, try_result)
+        raise Rehearsed
+
+    async def _rehearse_async(
+        self, incoming: IncomingCall, connection: Any, try_result: bytes
+    ) -> NoReturn:
+        with suppress(Refuse):
+            await self._run_one_async(incoming, connection, try_result)
+        raise Rehearsed
 
     async def _run_one_async(
         self, incoming: IncomingCall, connection: Any, try_result: bytes

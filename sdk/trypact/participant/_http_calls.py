@@ -163,6 +163,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         metadata=field("metadata", dict, {}),
         initiator=field("initiator", str, ""),
         needs_json=True,
+        rehearsal=field("rehearsal", bool, default=False),
     )
 
 

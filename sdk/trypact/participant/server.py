@@ -485,4 +485,5 @@ def _from_wire(
         metadata=dict(metadata) if (metadata := call.metadata) else {},
         coordinator_ahead_us=clock.ahead_us,
         initiator=call.initiator,
+        rehearsal=call.rehearsal,
     )

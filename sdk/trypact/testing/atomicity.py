@@ -1,6 +1,5 @@
 """Checks that transactions were atomic, by the answers that participants returned."""
 
-import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeAlias
 
@@ -17,6 +16,7 @@ from trypact_coordinator.core.transaction import (
 )
 
 from trypact.testing.environment import Environment
+from trypact.testing.probes import read
 
 # A check of the business state; it fails by raising AssertionError or returning False.
 Check: TypeAlias = Callable[[], "bool | Awaitable[bool | None] | None"]
@@ -64,8 +64,7 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
     for check in checks:
         name = getattr(check, "__name__", repr(check))
         try:
-            result = check()
-            passed = await result if inspect.isawaitable(result) else result
+            passed = await read(check)
         except AssertionError as error:
             raise NotAtomic(f"check {name} failed: {error}\n\n{env.timeline()}") from error
         if passed is False:

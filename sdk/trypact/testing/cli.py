@@ -67,7 +67,7 @@ def _payload(text: str) -> str:
 @click.option(
     "--probe",
     metavar="COMMAND",
-    help="Prints the business state in any format; needed to find duplicate effects.",
+    help="Prints the business state in any format; needed to check atomicity and effects.",
 )
 @click.option(
     "--restart",
@@ -93,7 +93,7 @@ def conformance(
     request_timeout: int,
     output: Format,
 ) -> None:
-    """Test a running participant with duplicate, reordered, concurrent and late calls.
+    """Test a running participant with failing, duplicate, reordered, concurrent and late calls.
 
     The test tries about sixty branches and confirms some of them, so use a test database. The calls
     to a URL are signed with the secret in TRYPACT_SIGNING_SECRET.

@@ -11,7 +11,6 @@ from trypact.participant._executor import HandlerExecutor
 from trypact.participant._inspection import FenceInspector
 from trypact.participant.participant import Participant
 from trypact.participant.server import ParticipantServicer
-from trypact.testing.crash_before_commit import CrashBeforeCommit
 from trypact.testing.virtual_loop import InlineExecutor, VirtualLoop
 from trypact.v1 import participant_pb2, transaction_pb2
 
@@ -36,32 +35,19 @@ class InProcessParticipant:
         loop = asyncio.get_running_loop()
         # A virtual loop cannot wait for threads.
         threads = InlineExecutor() if isinstance(loop, VirtualLoop) else None
-        crashing = CrashBeforeCommit(participant)
         self._executors = [
             HandlerExecutor(participant, participant.name, loop, threads) for _ in range(instances)
         ]
-        self._crashing_executor = HandlerExecutor(crashing, participant.name, loop, threads)
         self._servicers = itertools.cycle(map(ParticipantServicer, self._executors))
-        self._crashing_servicer = ParticipantServicer(self._crashing_executor)
         self.inspector = FenceInspector(participant, threads)
         self._calls = 0
         self._idle = asyncio.Event()
         self._idle.set()
 
     def handle_call(
-        self,
-        body: participant_pb2.BranchCall,
-        operation: Operation,
-        decision: int,
-        reply: Reply,
-        *,
-        crash: bool = False,
+        self, body: participant_pb2.BranchCall, operation: Operation, decision: int, reply: Reply
     ) -> None:
-        """Handle one call; `reply` is called on the thread of the event loop.
-
-        With `crash`, the handler runs and its local transaction is rolled back; the reply is an
-        error.
-        """
+        """Handle one call; `reply` is called on the thread of the event loop."""
 
         def on_reply(answer: transaction_pb2.Answer) -> None:
             self._calls -= 1
@@ -71,8 +57,7 @@ class InProcessParticipant:
 
         self._calls += 1
         self._idle.clear()
-        servicer = self._crashing_servicer if crash else next(self._servicers)
-        servicer.handle_call(body, operation, decision, on_reply)
+        next(self._servicers).handle_call(body, operation, decision, on_reply)
 
     async def close(self) -> None:
         """Wait for running handlers. A thread that does not return is abandoned."""
@@ -82,7 +67,6 @@ class InProcessParticipant:
         if self._idle.is_set() or self.participant.is_async:
             for executor in self._executors:
                 await executor.close()
-            await self._crashing_executor.close()
             await self.inspector.close()
         else:
             logger.warning(

@@ -70,15 +70,13 @@ class SimulatedEndpoint:
     async def deliver(self, call: Call, *, crash: bool = False) -> Answer:
         """Deliver a call without faults; see `faults.Deliver`."""
         ahead_us = self._now_us() - clock.now_us()
-        body = participant_pb2.BranchCall()
+        body = participant_pb2.BranchCall(rehearsal=crash)
         not_after = call.not_after and max(1, call.not_after - ahead_us)
         wire.write_call(body, replace(call, not_after=not_after))
         operation = Operation(call.operation.name.lower())
 
         def start(on_reply: Callable[[transaction_pb2.Answer], None]) -> None:
-            self._participant.handle_call(
-                body, operation, call.decision.value, on_reply, crash=crash
-            )
+            self._participant.handle_call(body, operation, call.decision.value, on_reply)
 
         answer = wire.decode(await self._bridge.run_in_real_time(describe_call(call), start))
         if isinstance(answer, Ok) and answer.expires_at_us:

@@ -1,10 +1,10 @@
-"""A crash in a handler, as the conformance suite simulates it, has no effect in any database."""
+"""A handler that is interrupted, as when its participant stops, has no effect in any database."""
 
+from asyncio import CancelledError
 from typing import Any, NoReturn
 
 import pytest
 from trypact.call import Ok
-from trypact.testing.crash_before_commit import Killed
 
 from tests.conformance.fence.stock import DATABASES, INDIVIDUALLY, Shop
 
@@ -21,9 +21,9 @@ def test_crash_before_commit_leaves_no_fence_row(shop: Shop, operation: str) -> 
 
     def crash(handle: Any) -> NoReturn:
         getattr(shop, f"move_{operation}")(handle)
-        raise Killed
+        raise CancelledError
 
-    with pytest.raises(Killed):
+    with pytest.raises(CancelledError):
         shop.run(operation, crash)
 
     assert (shop.status, shop.stock) == (before, stock)

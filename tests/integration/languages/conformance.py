@@ -1,8 +1,7 @@
 """Runs the conformance suite on an example, with crashes at an exact moment.
 
-`trypact conformance --restart` times its kills by the duration of earlier calls, so on a busy
-machine they can all miss. Here a trigger on the fence's table holds the call in `trypact_ok`, after
-the handler and before the commit, until the crash has happened.
+The suite kills a participant only between calls. For a further case, a trigger on the fence's table
+holds a call in `trypact_ok`, after the handler and before the commit, until the crash has happened.
 """
 
 import asyncio
@@ -12,12 +11,12 @@ from dataclasses import dataclass
 from trypact.enums import Kind, Operation
 from trypact.protocol.signatures import key_of
 from trypact.testing.conformance_suite import ActionUnderTest, CaseStatus, run_cases
-from trypact.testing.conformance_suite.cases import CASES, KILL_FRACTIONS
+from trypact.testing.conformance_suite.case_run import Branch, CaseRun
+from trypact.testing.conformance_suite.cases import CASES, RETRY_MUST, Case
 from trypact.testing.conformance_suite.http_target import HttpTarget
 from trypact.testing.conformance_suite.signature_cases import SIGNATURE_CASES
-from trypact.testing.conformance_suite.target import Restart
 from trypact.v1 import participant_pb2, transaction_pb2
-from trypact_coordinator.core.events import Answer, Refused, Unknown
+from trypact_coordinator.core.events import Refused, Unknown
 
 from tests.support.language_services import Service, connect, execute
 from tests.support.waiting import SECONDS_MAX
@@ -57,40 +56,43 @@ _GATES = {
 }
 
 
-class _GatedTarget(HttpTarget):
+class _Crashes:
     def __init__(self, service: Service) -> None:
-        super().__init__(f"{service.url}/trypact", key_of(service.secret))
         self._service = service
         self._gate = _GATES[service.database_url.partition(":")[0]]
         execute(service.database_url, self._gate.install)
 
-    async def call_and_crash(
-        self,
-        operation: Operation,
-        body: participant_pb2.BranchCall,
-        restart: Restart,
-        fraction: float,
-    ) -> Answer:
-        """Kill the process in the last of a case's calls, and the database session in the others.
+    async def crash_before_commit(self, case: CaseRun) -> None:
+        """A call has no effect if its database session or its process is killed."""
+        cancelled, confirmed = case.branch(), case.branch()
+        await case.expect_ok(Operation.TRY, confirmed, RETRY_MUST)
+        for operation, branch in (
+            (Operation.TRY, cancelled),
+            (Operation.CANCEL, cancelled),
+            (Operation.CONFIRM, confirmed),
+        ):
+            before = await case.business_state()
+            for of_process in (False, True):
+                await self._crash(case, operation, branch, of_process=of_process)
+            await case.restart()
+            await case.expect_state(before, "An interrupted call had an effect.")
+            await case.expect_ok(operation, branch, RETRY_MUST)
 
-        All calls stop at the same moment, so further kills of the process would only take time.
-        """
-        is_last = fraction == KILL_FRACTIONS[-1]
+    async def _crash(
+        self, case: CaseRun, operation: Operation, branch: Branch, *, of_process: bool
+    ) -> None:
         with connect(self._service.database_url) as run:
             run(self._gate.close)
-            call = asyncio.create_task(self.call(operation, body))
+            call = asyncio.create_task(case.call(operation, branch))
             async with asyncio.timeout(SECONDS_MAX):
                 while not (waiting := run(self._gate.waiting_sessions)):
                     assert not call.done() or isinstance(call.result(), Unknown), call.result()
                     await asyncio.wait([call], timeout=0.02)
-            if is_last:
+            if of_process:
                 self._service.kill()
             else:
                 run(self._gate.end_session.format(waiting[0][0]))
-            answer = await call
-        if is_last:
-            await restart()
-        return answer
+            assert isinstance(await call, Unknown)
 
 
 async def check_conformance(
@@ -126,9 +128,10 @@ async def check_conformance(
         restart=restart,
         request_timeout=SECONDS_MAX,
     )
-    target = _GatedTarget(service)
+    crashes = Case(_Crashes(service).crash_before_commit, frozenset({Kind.TCC}))
+    target = HttpTarget(f"{service.url}/trypact", key_of(service.secret))
     try:
-        report = await run_cases(target, subject, (*CASES, *SIGNATURE_CASES))
+        report = await run_cases(target, subject, (*CASES, *SIGNATURE_CASES, crashes))
         before = service.get(probe)
         for number, wrong in enumerate([-5, 0, 0.4, 1e21, 10**30, "five", "NaN", True, None]):
             call = participant_pb2.BranchCall(
@@ -143,4 +146,4 @@ async def check_conformance(
     finally:
         await target.close()
     assert [one for one in report.results if one.status is not CaseStatus.PASSED] == []
-    assert "crash-during-confirm" in {one.name for one in report.results}
+    assert "crash-before-commit" in {one.name for one in report.results}

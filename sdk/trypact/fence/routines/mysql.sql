@@ -124,6 +124,7 @@ BEGIN
   DECLARE encoded MEDIUMBLOB;
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_fail_rehearsal(body);
   CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
   CALL _trypact_return(answer);
 END $$
@@ -137,6 +138,7 @@ BEGIN
   DECLARE encoded MEDIUMBLOB;
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_fail_rehearsal(body);
   CALL _trypact_update(xid, branch_id, pending, NULL, '');
   CALL _trypact_return('{"pending": true}');
 END $$
@@ -291,6 +293,7 @@ BEGIN
   DECLARE inserted BOOLEAN DEFAULT TRUE;
   DECLARE encoded MEDIUMBLOB;
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_fail_rehearsal(body);
   CALL _trypact_shorten(reason);
   -- Only the refusal of a Try is final. The coordinator repeats the other operations.
   IF operation = 'try' THEN
@@ -307,6 +310,19 @@ BEGIN
     CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
   END IF;
   CALL _trypact_return(answer);
+END $$
+
+-- Fails a call with "rehearsal": true after its handler, so that `trypact conformance` can check
+-- that the rollback undoes the handler's writes. A coordinator never sends this field.
+DROP PROCEDURE IF EXISTS _trypact_fail_rehearsal $$
+CREATE PROCEDURE _trypact_fail_rehearsal(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE head LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
+  IF JSON_CONTAINS(head, 'true', '$.rehearsal') THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
 END $$
 
 DROP PROCEDURE IF EXISTS _trypact_pending_status $$
@@ -487,8 +503,18 @@ END $$
 
 -- ---------------------------------------------------------------- calls, answers and results
 
--- Parses only the fields before the metadata and the payload, because the server rejects some valid
+-- Keeps only the fields before the metadata and the payload, because the server rejects some valid
 -- JSON, such as deep nesting. A key with its quotes and colon cannot occur within a string.
+DROP PROCEDURE IF EXISTS _trypact_fields $$
+CREATE PROCEDURE _trypact_fields(body LONGTEXT CHARSET utf8mb4, OUT head LONGTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  SET head = SUBSTRING_INDEX(SUBSTRING_INDEX(body, '"metadata":', 1), '"payload":', 1);
+  IF LENGTH(head) < LENGTH(body) THEN
+    SET head = CONCAT(head, '"payload": null}');
+  END IF;
+END $$
+
 DROP PROCEDURE IF EXISTS _trypact_read_call $$
 CREATE PROCEDURE _trypact_read_call(
   body LONGTEXT CHARSET utf8mb4, OUT xid TEXT CHARSET utf8mb4, OUT branch_id TEXT CHARSET utf8mb4,
@@ -496,11 +522,8 @@ CREATE PROCEDURE _trypact_read_call(
   OUT operation TEXT CHARSET utf8mb4, OUT pending TEXT CHARSET utf8mb4, OUT not_after BIGINT
 ) SQL SECURITY INVOKER
 BEGIN
-  DECLARE head LONGTEXT CHARSET utf8mb4
-    DEFAULT SUBSTRING_INDEX(SUBSTRING_INDEX(body, '"metadata":', 1), '"payload":', 1);
-  IF LENGTH(head) < LENGTH(body) THEN
-    SET head = CONCAT(head, '"payload": null}');
-  END IF;
+  DECLARE head LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
   SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
     action = JSON_VALUE(head, '$.action'), operation = JSON_VALUE(head, '$.operation');
   SET kind = COALESCE(JSON_VALUE(head, '$.kind'), IF(operation = 'deliver', 'message', 'tcc'));

@@ -103,6 +103,7 @@ DECLARE
   answer text;
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
+  PERFORM _trypact_fail_rehearsal(body);
   answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
   -- Last, because a rollback to a savepoint does not open the cursor again.
   EXECUTE 'CLOSE trypact_handler';
@@ -115,6 +116,7 @@ DECLARE
   c record := _trypact_read_call(body);
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
+  PERFORM _trypact_fail_rehearsal(body);
   PERFORM _trypact_update(c.xid, c.branch_id, _trypact_pending_status(c.operation), NULL, '');
   EXECUTE 'CLOSE trypact_handler';
   RETURN '{"pending": true}';
@@ -246,6 +248,7 @@ BEGIN
     RAISE 'trypact: the handler''s writes are not rolled back; roll back before the refusal';
   END IF;
   PERFORM _trypact_limit_transaction(body);
+  PERFORM _trypact_fail_rehearsal(body);
   reason := _trypact_shorten(reason);
   -- Only the refusal of a Try is final. The coordinator repeats the other operations.
   IF c.operation = 'try' THEN
@@ -265,6 +268,15 @@ BEGIN
     RETURN upper(operation COLLATE "C") || '_PENDING';
   END IF;
   RAISE 'trypact: the operation is %; allowed: try, confirm, cancel or deliver', operation;
+END $$;
+
+-- Fails a call with "rehearsal": true after its handler, so that `trypact conformance` can check
+-- that the rollback undoes the handler's writes. A coordinator never sends this field.
+CREATE OR REPLACE FUNCTION _trypact_fail_rehearsal(body text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF _trypact_fields(body) -> 'rehearsal' = 'true' THEN
+    RAISE 'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
 END $$;
 
 CREATE OR REPLACE FUNCTION _trypact_reject_commit() RETURNS void LANGUAGE plpgsql AS $$

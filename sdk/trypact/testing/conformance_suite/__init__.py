@@ -2,13 +2,13 @@
 
     report = await conformance(inventory, "inventory.reserve", {"sku": "tea", "pieces": 1})
 
-The cases cover duplicate, reordered, concurrent and late calls, and crashes. The command
+The cases cover atomicity, crashes, and duplicate, reordered, concurrent and late calls. The command
 `trypact conformance ADDRESS ACTION` runs them against a participant in any language.
 """
 
-import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from trypact.enums import Kind
@@ -26,6 +26,7 @@ from trypact.testing.conformance_suite.cases import CASES, Case
 from trypact.testing.conformance_suite.log_filter import tracebacks_once
 from trypact.testing.conformance_suite.report import CaseResult, CaseStatus, NotConformant, Report
 from trypact.testing.conformance_suite.target import LocalTarget, RemoteTarget, Target, Unreachable
+from trypact.testing.probes import read
 
 __all__ = [
     "ActionUnderTest",
@@ -41,9 +42,8 @@ __all__ = [
     "run_cases",
 ]
 
-# If this many first cases fail, the others are skipped.
-_PREREQUISITES = 1
-_KILLED_TOO_LATE = "every call was answered before the kill (add a delay at the end of the handler)"
+# If one of these cases fails, the later cases are skipped.
+_PREREQUISITES = ("try-and-cancel", "duplicate-delivery")
 
 
 async def conformance(
@@ -65,8 +65,9 @@ async def conformance(
             returns such a payload. The function receives a number that is different for each
             branch.
         refused_payload: a payload that the action refuses, or a function that returns it.
-        probe: reads the business state as any comparable value; sync or async. Without it, a
-            duplicate effect is found only if it changes an answer.
+        probe: reads the business state as any comparable value; sync or async. A plain function
+            runs on a thread, so it may use a synchronous ORM. Without a probe, atomicity is not
+            checked, and a duplicate effect is found only if it changes an answer.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
     Raises NotConformant, whose message is the report, and InvalidRequest for an unknown action.
@@ -90,7 +91,7 @@ async def conformance(
         Kind.TCC,
         _payloads(payload),
         refused_payload=None if refused_payload is None else _payloads(refused_payload),
-        probe=None if probe is None else _async_probe(probe),
+        probe=None if probe is None else partial(read, probe),
         restart=None if isinstance(participant, Participant) else target.restart,
         request_timeout=request_timeout,
     )
@@ -120,27 +121,29 @@ async def run_cases(
     for case in cases:
         if subject.kind not in case.kinds:
             continue
-        failed = [each for each in results[:_PREREQUISITES] if each.status is CaseStatus.FAILED]
+        failed = [
+            each
+            for each in results
+            if each.name in _PREREQUISITES and each.status is CaseStatus.FAILED
+        ]
         if failed:
             results.append(_skipped(case, subject, f"{failed[0].name} failed"))
         elif not case.is_available(subject):
             results.append(_skipped(case, subject, f"requires {case.requires}"))
         else:
-            results.append(await _run(case, target, subject, is_first=not results))
+            results.append(await _run(case, target, subject))
     return Report(subject.action, tuple(results))
 
 
-async def _run(
-    case: Case, target: Target, subject: ActionUnderTest, *, is_first: bool
-) -> CaseResult:
+async def _run(case: Case, target: Target, subject: ActionUnderTest) -> CaseResult:
     run = CaseRun(target, subject)
     try:
         await case.run(run)
     except Skipped as reason:
         return _skipped(case, subject, str(reason))
     except Failed as failure:
-        # The very first call was not served, so no case can run.
-        if isinstance(failure, NotServed) and is_first and len(run.trace) == 1:
+        # A plain Try or delivery was not served, so no case can run.
+        if isinstance(failure, NotServed) and case.name in _PREREQUISITES and len(run.trace) == 1:
             raise
         return CaseResult(
             case.name,
@@ -150,8 +153,6 @@ async def _run(
             str(failure),
             tuple(map(str, run.trace)),
         )
-    if run.crashes and run.late_crashes == run.crashes:
-        return _skipped(case, subject, _KILLED_TOO_LATE)
     return CaseResult(case.name, subject.kind, case.description, CaseStatus.PASSED)
 
 
@@ -170,11 +171,3 @@ def _payloads(payload: Any) -> Callable[[int], bytes]:
         return lambda number: encode(payload(number))
     data = encode(payload)
     return lambda number: data
-
-
-def _async_probe(probe: Callable[[], Any]) -> Callable[[], Awaitable[Any]]:
-    async def read() -> Any:
-        state = probe()
-        return await state if inspect.isawaitable(state) else state
-
-    return read

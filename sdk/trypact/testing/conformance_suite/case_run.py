@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
-from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.core.transaction import Failure, FenceStatus
 from trypact_coordinator.ports import FencePage, FenceQuery
 
 from trypact import clock
@@ -16,6 +16,7 @@ from trypact.ids import new_xid
 from trypact.protocol.signatures import SECRET_VARIABLE
 from trypact.testing.conformance_suite.target import Restart, Target, Unreachable
 from trypact.testing.history import EQUAL_FAILURES_MAX, describe_answer
+from trypact.testing.probes import OUTSIDE_THE_FENCE
 from trypact.v1 import participant_pb2
 
 # Deadline of each Try; long, because expired ones are a case of their own.
@@ -25,6 +26,7 @@ RETRY_DELAY_S = 0.05
 RETRY_DELAY_S_MAX = 1.0
 # Attempts of a call that must not succeed.
 REFUSAL_ATTEMPTS = 3
+_NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,8 @@ class Skipped(Exception):
 class TraceLine(NamedTuple):
     """Consecutive attempts of a call with the same answer."""
 
-    operation: Operation
+    # For example "Try" or "Rehearsal of Try".
+    name: str
     branch_id: str
     answer: str
     first: int
@@ -69,8 +72,7 @@ class TraceLine(NamedTuple):
 
     def __str__(self) -> str:
         attempts = f"#{self.first}" + (f" to #{self.last}" if self.last > self.first else "")
-        call = f"{self.operation.value.capitalize()} {attempts} of branch {self.branch_id}"
-        return f"{call} returned {self.answer}"
+        return f"{self.name} {attempts} of branch {self.branch_id} returned {self.answer}"
 
 
 class Branch(NamedTuple):
@@ -88,8 +90,8 @@ class CaseRun:
         self.subject = subject
         self.trace: list[TraceLine | str] = []
         self.target = target
-        # Crashes during calls, and how many of them came after the reply.
-        self.crashes = self.late_crashes = 0
+        # Whether a rehearsal has found a fence for effects that no rollback can undo.
+        self.has_external_effects = False
 
     def branch(self, branch_id: str = "b") -> Branch:
         """Return a branch of a new transaction."""
@@ -112,23 +114,15 @@ class CaseRun:
         *,
         attempt: int = 1,
         not_after_us: int | None = None,
+        rehearsal: bool = False,
     ) -> Answer:
         """Send one call and return its answer."""
         body = self._body(operation, branch, attempt, not_after_us)
+        body.rehearsal = rehearsal
         answer = await self.target.call(operation, body)
-        self._record(
-            TraceLine(operation, branch.branch_id, describe_answer(answer), attempt, attempt)
-        )
+        name = ("Rehearsal of " if rehearsal else "") + operation.value.capitalize()
+        self._record(TraceLine(name, branch.branch_id, describe_answer(answer), attempt, attempt))
         return answer
-
-    async def call_and_crash(self, operation: Operation, branch: Branch, fraction: float) -> None:
-        """Send one call, and kill and restart the participant while it runs."""
-        body = self._body(operation, branch, 1, None)
-        answer = await self.target.call_and_crash(operation, body, self._restart(), fraction)
-        self.crashes += 1
-        self.late_crashes += not isinstance(answer, Unknown)
-        self._record(TraceLine(operation, branch.branch_id, describe_answer(answer), 1, 1))
-        await self._wait_restarted()
 
     def _body(
         self, operation: Operation, branch: Branch, attempt: int, not_after_us: int | None
@@ -154,13 +148,21 @@ class CaseRun:
         else:
             self.trace.append(line)
 
-    async def call_until_final(self, operation: Operation, branch: Branch) -> Ok | Refused:
-        """Repeat a call until it succeeds or is refused, like the coordinator."""
+    async def call_until_final(
+        self, operation: Operation, branch: Branch, *, rehearse: bool = False
+    ) -> Ok | Refused:
+        """Repeat a call until it succeeds or is refused, like the coordinator.
+
+        With `rehearse`, a rehearsal precedes each attempt. Its error may have another cause, so
+        only the success of the following attempt shows that it has reached the end of the handler.
+        """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self.subject.request_timeout
         answers: list[Answer] = []
         while True:
             attempt = len(answers) + 1
+            if rehearse and Pending() not in answers:
+                await self.rehearse(operation, branch, attempt)
             answer = await self.call(operation, branch, attempt=attempt)
             answers.append(answer)
             repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX
@@ -192,6 +194,31 @@ class CaseRun:
                 )
             await asyncio.sleep(delay)
 
+    async def rehearse(self, operation: Operation, branch: Branch, attempt: int = 1) -> None:
+        """Make the fence fail after the handler, and require an unchanged business state."""
+        before = await self.business_state()
+        # Twice, because a participant's first call often fails before its handler.
+        for is_first in (True, False):
+            answer = await self.call(operation, branch, attempt=attempt, rehearsal=True)
+            if isinstance(answer, Ok | Pending):
+                raise Failed(
+                    "The participant ignores the field `rehearsal` of the call, so its atomicity "
+                    "is unknown. Upgrade its Python SDK, or install the current routines of "
+                    "`trypact fence sql`. A fence of your own must roll back after the handler "
+                    "of such a call, and answer with an error."
+                )
+            if is_first and await self._has_intent(operation, branch):
+                self.has_external_effects, before = True, await self.business_state()
+            message = _NOT_IDEMPOTENT if self.has_external_effects else OUTSIDE_THE_FENCE
+            await self.expect_state(before, message)
+
+    async def _has_intent(self, operation: Operation, branch: Branch) -> bool:
+        """Whether the fence has committed a row before the handler, as `ExternalFence` does."""
+        keys = ((branch.xid, branch.branch_id),)
+        page = await self.target.inspect(FenceQuery(self.subject.action.partition(".")[0], keys))
+        pending = FenceStatus[f"{operation.name}_PENDING"]
+        return isinstance(page, FencePage) and any(row.status is pending for row in page.rows)
+
     async def inspect(self, *branches: Branch, since_us: int = 0, cursor: str = "") -> FencePage:
         """Return the rows of branches, or else a page of the changed rows. Raises Skipped."""
         keys = tuple((branch.xid, branch.branch_id) for branch in branches)
@@ -210,9 +237,11 @@ class CaseRun:
 
     # ------------------------------------------------------------ checks
 
-    async def expect_ok(self, operation: Operation, branch: Branch, reason: str) -> bytes:
+    async def expect_ok(
+        self, operation: Operation, branch: Branch, reason: str, *, rehearse: bool = False
+    ) -> bytes:
         """Require that a call succeeds, and return its result. `reason` is the rule's."""
-        answer = await self.call_until_final(operation, branch)
+        answer = await self.call_until_final(operation, branch, rehearse=rehearse)
         if isinstance(answer, Refused):
             raise Failed(f"{operation.value.capitalize()} was refused. {reason}")
         return answer.result
@@ -250,15 +279,9 @@ class CaseRun:
 
     async def restart(self) -> None:
         """Kill and restart the participant, and wait until it accepts calls."""
-        await self.target.run_restart(self._restart())
-        await self._wait_restarted()
-
-    def _restart(self) -> Restart:
         if self.subject.restart is None:
             raise Failed("There is no way to restart the participant.")
-        return self.subject.restart
-
-    async def _wait_restarted(self) -> None:
+        await self.subject.restart()
         try:
             await self.target.wait_ready(self.subject.request_timeout)
         except Unreachable as error:

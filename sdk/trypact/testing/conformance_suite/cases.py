@@ -7,7 +7,6 @@ function's name is the name of the case, and the first line of its docstring its
 # ruff: noqa: D401 - the docstrings are descriptions for the report
 
 import asyncio
-import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
@@ -16,7 +15,14 @@ from trypact_coordinator.core.transaction import FenceStatus
 
 from trypact import clock
 from trypact.enums import Kind, Operation
-from trypact.testing.conformance_suite.case_run import ActionUnderTest, Branch, CaseRun, Failed
+from trypact.testing.conformance_suite.case_run import (
+    ActionUnderTest,
+    Branch,
+    CaseRun,
+    Failed,
+    Skipped,
+)
+from trypact.testing.probes import NEVER_CHANGED
 
 TRY, CONFIRM, CANCEL, DELIVER = (
     Operation.TRY,
@@ -26,13 +32,7 @@ TRY, CONFIRM, CANCEL, DELIVER = (
 )
 # Repetitions of each concurrent case: a race does not show every time.
 ROUNDS = 10
-# When to kill the participant, as fractions of the usual duration of a call. Most are near the end,
-# where the handler has probably run and its transaction is not committed yet.
-KILL_FRACTIONS = (0.5, 0.8, 0.95)
 _EXPIRED_FOR_US = 60_000_000
-# An operation that is retried until it succeeds may change the business state twice; see
-# `_repeat_with_crashes`.
-_CHANGES_MAX = 2
 # Bounds for the instants of Inspect: against this machine's clock, and between two instances.
 _RECENT_US, _CLOCK_DIFFERENCE_US = 600_000_000, 1_000_000
 _PAGES_MAX = 10_000
@@ -71,6 +71,33 @@ class Case(NamedTuple):
     def description(self) -> str:
         """The rule that the case checks."""
         return (self.run.__doc__ or "").partition("\n")[0].rstrip(".")
+
+
+# ---------------------------------------------------------------- atomicity
+
+
+async def atomicity(case: CaseRun) -> None:
+    """The handlers' effects are committed and rolled back with the fence row."""
+    first, second, before = case.branch(), case.branch(), await case.business_state()
+    steps = [(DELIVER, first, DELIVER_MUST)]
+    if case.subject.kind in _WITH_TRY:
+        steps = [(TRY, first, TRY_MUST), (CANCEL, first, CANCEL_MUST)]
+    if case.subject.kind is Kind.TCC:
+        steps += [(TRY, second, TRY_MUST), (CONFIRM, second, CONFIRM_MUST)]
+    states = []
+    for step in steps:
+        await case.expect_ok(*step, rehearse=True)
+        states.append(await case.business_state())
+    if all(state == before for state in states):
+        case.trace.append(f"the business state was always {before!r}")
+        raise Failed(NEVER_CHANGED)
+    if case.has_external_effects:
+        if case.subject.kind in _WITH_TRY:
+            interrupted = case.branch()
+            await case.rehearse(TRY, interrupted)
+            await case.expect_ok(CANCEL, interrupted, CANCEL_MUST)
+            await case.expect_state(states[-1], "Cancel did not undo an interrupted Try.")
+        raise Skipped("external effects cannot be rolled back, but retries did not repeat them")
 
 
 # ---------------------------------------------------------------- the usual order
@@ -305,66 +332,6 @@ async def crash_between_calls(case: CaseRun) -> None:
     await case.expect_state(before, "Effects of the Try remain after the crash.")
 
 
-async def crash_during_try(case: CaseRun) -> None:
-    """A Try interrupted by a crash can be cancelled and leaves no effect."""
-    for fraction in KILL_FRACTIONS:
-        branch, before = case.branch(), await case.business_state()
-        await case.call_and_crash(TRY, branch, fraction)
-        await case.expect_ok(CANCEL, branch, CANCEL_MUST)
-        await case.expect_not_ok(TRY, branch, LATE_TRY_MUST_NOT)
-        await case.expect_state(
-            before,
-            "Effects of the interrupted Try remain: they are outside of its local transaction.",
-        )
-        case.trace.clear()
-
-
-async def crash_during_cancel(case: CaseRun) -> None:
-    """A Cancel interrupted by a crash and repeated undoes the Try once."""
-    for fraction in KILL_FRACTIONS:
-        before = await case.business_state()
-        branch = await _tried(case)
-        await case.call_and_crash(CANCEL, branch, fraction)
-        await case.expect_ok(CANCEL, branch, CANCEL_MUST)
-        await case.expect_state(
-            before, "The interrupted and the repeated Cancel together did not undo the Try once."
-        )
-        case.trace.clear()
-
-
-async def crash_during_confirm(case: CaseRun) -> None:
-    """A Confirm interrupted by crashes and repeated has its effect once."""
-    await _repeat_with_crashes(case, CONFIRM, await _tried(case), CONFIRM_MUST)
-
-
-async def crash_during_delivery(case: CaseRun) -> None:
-    """A delivery interrupted by crashes and repeated has its effect once."""
-    await _repeat_with_crashes(case, DELIVER, case.branch(), DELIVER_MUST)
-
-
-async def _repeat_with_crashes(
-    case: CaseRun, operation: Operation, branch: Branch, reason: str
-) -> None:
-    """Crash in several attempts of an operation, and require that its effects do not add up.
-
-    Two changes of the business state are correct: effects in the local transaction appear with the
-    attempt that commits, and idempotent external ones with the first attempt that reaches them.
-    """
-    states = [await case.business_state()]
-    for fraction in KILL_FRACTIONS:
-        await case.call_and_crash(operation, branch, fraction)
-        states.append(await case.business_state())
-    await case.expect_ok(operation, branch, reason)
-    states.append(await case.business_state())
-    changes = sum(one != other for one, other in itertools.pairwise(states))
-    if changes > _CHANGES_MAX:
-        case.trace.append(f"business state before and after each attempt: {states!r}")
-        raise Failed(
-            f"{changes} attempts changed the business state: some effects are outside of the local "
-            "transaction and are not idempotent."
-        )
-
-
 async def crash_after_confirm(case: CaseRun) -> None:
     """The result of a Confirm survives a crash."""
     branch = await _tried(case)
@@ -488,6 +455,7 @@ def _can_restart(subject: ActionUnderTest) -> bool:
 
 
 CASES: tuple[Case, ...] = (
+    Case(atomicity, frozenset(Kind), "a probe", lambda subject: subject.probe is not None),
     Case(try_and_cancel, _WITH_TRY),
     Case(try_and_confirm, _TCC),
     Case(duplicate_try, _WITH_TRY),
@@ -515,10 +483,6 @@ CASES: tuple[Case, ...] = (
     Case(inspect_branches, frozenset(Kind)),
     Case(inspect_changes, frozenset(Kind)),
     Case(crash_between_calls, _WITH_TRY, _RESTART, _can_restart),
-    Case(crash_during_try, _WITH_TRY, _RESTART, _can_restart),
-    Case(crash_during_confirm, _TCC, _RESTART, _can_restart),
-    Case(crash_during_cancel, _WITH_TRY, _RESTART, _can_restart),
     Case(crash_after_confirm, _TCC, _RESTART, _can_restart),
-    Case(crash_during_delivery, _DELIVERIES, _RESTART, _can_restart),
     Case(crash_after_delivery, _DELIVERIES, _RESTART, _can_restart),
 )

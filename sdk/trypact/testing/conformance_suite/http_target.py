@@ -16,7 +16,7 @@ from yarl import URL
 from trypact.clock import now_us
 from trypact.enums import Operation
 from trypact.protocol.limits import INSPECT_ANSWER_BYTES_MAX
-from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, ProcessTarget, Unreachable
+from trypact.testing.conformance_suite.target import CALL_TIMEOUT_S, Unreachable
 from trypact.v1 import participant_pb2
 
 _CONNECT_INTERVAL_S = 0.05
@@ -29,11 +29,10 @@ def _sign(call: Call, body: bytes, key: bytes, now_s: float) -> dict[str, str]:
     return http_wire.headers_of(call, body, [key], now_s)
 
 
-class HttpTarget(ProcessTarget):
+class HttpTarget:
     """A participant in any language at a URL, called with requests that `key` signs."""
 
     def __init__(self, url: str, key: bytes) -> None:
-        super().__init__()
         self._url = URL(url)
         self._key = key
         self._sign: Signer = _sign
@@ -55,7 +54,8 @@ class HttpTarget(ProcessTarget):
         finally:
             self._sign = _sign
 
-    async def _send(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+    async def call(self, operation: Operation, body: participant_pb2.BranchCall) -> Answer:
+        """Send one call. Never raises: errors become Unknown."""
         spec = BranchSpec(body.branch_id, transaction.Kind(body.kind), body.action, body.payload)
         call = Call(
             body.xid,
@@ -67,6 +67,9 @@ class HttpTarget(ProcessTarget):
             not_after=body.not_after_us,
         )
         data = http_wire.body_of(call)
+        if body.rehearsal:
+            # The coordinator's encoder lacks this field, so that no transaction can set it.
+            data = b'{"rehearsal":true,' + data.removeprefix(b"{")
         headers = self._sign(call, data, self._key, now_us() / 1e6)
         response = await self._post(data, headers, http_wire.ANSWER_BYTES_MAX)
         if isinstance(response, Unknown):
@@ -102,12 +105,6 @@ class HttpTarget(ProcessTarget):
             response.headers.get(name, "") for name in ("content-type", "retry-after")
         )
         return http_wire.Response(response.status, content_type, retry_after, content)
-
-    async def _disconnected(self) -> None:
-        with contextlib.suppress(OSError):
-            reader, writer = await asyncio.open_connection(self._url.host, self._url.port)
-            with contextlib.closing(writer):
-                await reader.read()
 
     async def wait_ready(self, seconds: float) -> None:
         """Wait until the port accepts connections. Raises Unreachable."""

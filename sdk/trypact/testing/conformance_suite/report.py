@@ -24,7 +24,7 @@ class CaseResult:
     """The result of one case.
 
     >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1})
-    >>> print(report.results[0].description)
+    >>> print(report.results[1].description)
     Try succeeds, and Cancel undoes its effects
     """
 
@@ -43,8 +43,8 @@ class Report:
     """The results of all cases for one action. Its text is a table.
 
     >>> report = await conformance(inventory, "inventory.reserve", {"pieces": 1})
-    >>> print(report)
-    inventory.reserve: ... passed, ... skipped...
+    >>> print(report.summary)
+    inventory.reserve: ... passed, ... skipped; atomicity was not checked (requires a probe)
     """
 
     action: str
@@ -62,13 +62,13 @@ class Report:
 
     def __str__(self) -> str:
         width = max((len(each.name) for each in self.results), default=0)
-        lines = [self.summary]
+        lines = []
         for each in self.results:
             if each.status is not CaseStatus.SKIPPED:
                 lines.append(f"{each.status}  {each.name:<{width}}  {each.description}")
             if each.status is CaseStatus.FAILED:
                 lines += [f"    {line}" for line in (*each.trace, f"=> {each.message}")]
-        return "\n".join((*lines, *self.skipped))
+        return "\n".join((*lines, *self.skipped, self.summary))
 
     @property
     def skipped(self) -> tuple[str, ...]:
@@ -81,10 +81,14 @@ class Report:
 
     @property
     def summary(self) -> str:
-        """The number of cases with each status, in one line."""
+        """The number of cases with each status, and whether atomicity is unchecked, in one line."""
         statuses = [each.status for each in self.results]
         counts = [f"{statuses.count(each)} {each}" for each in CaseStatus if each in statuses]
-        return f"{self.action}: {', '.join(counts)}"
+        summary = f"{self.action}: {', '.join(counts)}"
+        for each in self.results:
+            if each.name == "atomicity" and each.status is CaseStatus.SKIPPED:
+                return f"{summary}; atomicity was not checked ({each.message})"
+        return summary
 
 
 class NotConformant(AssertionError):
