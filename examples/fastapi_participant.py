@@ -24,7 +24,6 @@ from sqlalchemy import Connection, text
 from trypact import Call
 from trypact.fence import SqlAlchemyFence, postgresql_engine, sqlite_engine
 
-COORDINATOR = os.environ.get("TRYPACT_SERVER", "127.0.0.1:7000")
 DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite:///fees.db")
 
 engine = (sqlite_engine if DATABASE_URL.startswith("sqlite") else postgresql_engine)(DATABASE_URL)
@@ -71,8 +70,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
-# Verifies calls with TRYPACT_SIGNING_SECRET. Only fence cleanup uses the coordinator's address.
-app.add_route("/trypact", fees.asgi(coordinator=COORDINATOR))
+# Verifies calls with TRYPACT_SIGNING_SECRET.
+app.add_route("/trypact", fees.asgi())
 
 
 @app.get("/fees")

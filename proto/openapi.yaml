@@ -567,6 +567,20 @@ components:
         changed_since_us: {$ref: "#/components/schemas/Microseconds"}
         cursor: {type: string}
         timeout_ms: {type: integer}
+        cleanup:
+          type: object
+          description: Deletes the given rows, or without any selects a page of the expired rows.
+          required: [retention_ms, before_us, rows]
+          properties:
+            retention_ms: {type: integer, format: int64}
+            before_us: {$ref: "#/components/schemas/Microseconds"}
+            rows:
+              type: array
+              maxItems: 200
+              items:
+                type: array
+                description: The xid, branch id, kind, status and action of a row.
+                items: {type: string}
         payload: {type: "null"}
     FencePage:
       type: object
@@ -592,6 +606,7 @@ components:
         now_us: {$ref: "#/components/schemas/Microseconds"}
         cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
         next_cursor: {type: string, maxLength: 256}
+        expired_until_us: {$ref: "#/components/schemas/Microseconds"}
     Microseconds:
       type: integer
       format: int64

@@ -25,6 +25,7 @@ from tests.servers.postgres import PostgresServer
 from tests.servers.rabbitmq import RabbitMqServer
 from tests.servers.redis import RedisCluster, RedisSentinel, RedisServer
 from tests.servers.rocketmq import RocketMqServer
+from tests.upgrade.last_release import ReleaseUnavailable, extract_release
 
 pytest_plugins = ["tests.reports", "tests.tiers"]
 
@@ -185,3 +186,15 @@ def kafka_server() -> Iterator[KafkaServer]:
 def rocketmq_server() -> RocketMqServer:
     """The RocketMQ cluster that a variable names."""
     return RocketMqServer()
+
+
+@pytest.fixture(scope="session")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the files of the last release."""
+    folder = tmp_path_factory.mktemp("release")
+    try:
+        extract_release(folder)
+    except ReleaseUnavailable as error:
+        # tests/tiers.py prints the reason after the run.
+        pytest.skip(f"not compared with the last release: {error}")  # noqa: TID251
+    return folder

@@ -338,6 +338,27 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     more_orphaned: int = 0
 
 
+class CleanupProgress(msgspec.Struct, frozen=True, gc=False):
+    """The state of fence cleanup for a participant with a URL."""
+
+    participant: str
+    # When the page at `cursor` is cleaned.
+    due_at: int
+    # The end of the last complete run, or else the time of the registration.
+    completed_at: int
+    cursor: str = ""
+    warned_at: int = 0
+    # The first orphaned transactions and the number of the others: of the last complete run, and
+    # of the current run.
+    orphaned: tuple[tuple[str, ...], int] = ((), 0)
+    found: tuple[tuple[str, ...], int] = ((), 0)
+
+    @property
+    def key(self) -> str:
+        """The key in an ObjectStore."""
+        return self.participant
+
+
 class InstanceChanges(msgspec.Struct, frozen=True, gc=False):
     """The rows of the registry that may have changed since the last exchange."""
 
@@ -421,7 +442,7 @@ class TrafficInterval(msgspec.Struct, frozen=True, gc=False):
     added_at: dict[int, int] = {}
 
 
-StoredObject = Instance | Token | Alert | Installation | TrafficInterval
+StoredObject = Instance | Token | Alert | Installation | TrafficInterval | CleanupProgress
 ObjectT = TypeVar("ObjectT", bound=StoredObject)
 
 
@@ -724,6 +745,16 @@ class LateAnswer(msgspec.Struct, frozen=True, gc=False):
 AnswerCallback = Callable[[Call, Answer | LateAnswer], None]
 
 
+class Cleanup(msgspec.Struct, frozen=True, gc=False):
+    """Makes a query to a URL list the expired rows, or delete some of them."""
+
+    # For a fence without a retention of its own.
+    retention_ms: int
+    # At most INSPECTED_BRANCHES_MAX rows, which are deleted unless they changed after `before`.
+    rows: "tuple[FenceRow, ...]" = ()
+    before: int = 0
+
+
 class FenceQuery(msgspec.Struct, frozen=True, gc=False):
     """Selects rows of a participant's fence: those of `branches`, or else the changed ones."""
 
@@ -734,6 +765,7 @@ class FenceQuery(msgspec.Struct, frozen=True, gc=False):
     changed_since: int = 0
     # The `next_cursor` of the previous page.
     cursor: str = ""
+    cleanup: Cleanup | None = None
 
 
 class FenceRow(msgspec.Struct, frozen=True, gc=False):
@@ -758,6 +790,8 @@ class FencePage(msgspec.Struct, frozen=True, gc=False):
     cleaned_until: int = 0
     # "" on the last page.
     next_cursor: str = ""
+    # For cleanup: the retention has ended for rows that last changed until then.
+    expired_until: int = 0
 
 
 class Transport(Protocol):

@@ -291,6 +291,12 @@ class Settings:
     audit_retention_ms: int = _setting(
         _duration, _RUNTIME.audit_retention_ms, "How long the journal keeps the audit log."
     )
+    fence_retention_ms: int = _setting(
+        _duration,
+        _RUNTIME.fence_retention_ms,
+        "Minimum age of the fence rows that are deleted through the SQL routines, which keep "
+        "them for at least 5m. A Python participant has a `fence_retention` of its own.",
+    )
     heartbeat_interval_ms: int = _setting(
         _duration,
         _RUNTIME.heartbeat_interval_ms,
@@ -354,6 +360,7 @@ class Settings:
             retention_ms=self.retention_ms,
             outcome_retention_ms=self.outcome_retention_ms,
             audit_retention_ms=self.audit_retention_ms,
+            fence_retention_ms=self.fence_retention_ms,
             participant_concurrency=self.participant_concurrency,
             participant_reserved=self.participant_concurrency // 4,
             heartbeat_interval_ms=self.heartbeat_interval_ms,

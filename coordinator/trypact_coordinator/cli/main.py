@@ -36,7 +36,7 @@ _COMMANDS = {
 # The help lines of the SDK's plugins. `--help` imports no plugin, because its extra may be missing.
 _SDK_HELP = {
     "conformance": "Test a running participant with duplicate, reordered and late calls.",
-    "fence": "Print the SQL of a fence; delete its old rows.",
+    "fence": "Print the SQL of a fence.",
     "inbox": "List the messages of an inbox; retry or skip them.",
     "outbox": "List the messages of an outbox; resend or skip them.",
 }

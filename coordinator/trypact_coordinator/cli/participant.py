@@ -232,8 +232,8 @@ def orphans(name: str, server: str, timeout: int) -> None:
     """List the transactions whose reservations no Confirm or Cancel will end.
 
     These transactions are settled, or the journal lacks them, for example because a backup of the
-    journal or of the participant's database was restored. Instances search for them hourly, among
-    reservations that are older than the participant's `fence_retention`. At most 100 are listed,
+    journal or of the participant's database was restored. Fence cleanup searches for them hourly,
+    among reservations that are older than the fence's retention. At most 100 are listed,
     and the others are counted.
     """
     with connected(server, timeout) as client:
@@ -253,10 +253,7 @@ def orphans(name: str, server: str, timeout: int) -> None:
     if found[0].more_orphaned:
         why = f"Not shown: {found[0].more_orphaned} more."
         click.echo(f"{why} `trypact reconcile --participant {name}` compares all.", err=True)
-    if any(not one.HasField("renewed_at") for one in found[0].instances):
-        why = f"{name} has a URL, which reports no orphaned reservations."
-        click.echo(f"{why} Search for them with `trypact fence clean`.", err=True)
-    elif not found[0].orphaned_xids:
+    if not found[0].orphaned_xids:
         click.echo(f"{name} has reported no orphaned reservations.", err=True)
 
 

@@ -9,6 +9,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.journal.named_queries import NamedQueries
 from trypact_coordinator.ports import (
     Alert,
+    CleanupProgress,
     Installation,
     Instance,
     ObjectT,
@@ -24,6 +25,7 @@ _KINDS: dict[type, str] = {
     Alert: "alert",
     Installation: "installation",
     TrafficInterval: "traffic",
+    CleanupProgress: "cleanup",
 }
 _LAST_CHARACTER = "\U0010ffff"
 

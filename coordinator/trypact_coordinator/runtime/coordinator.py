@@ -29,6 +29,7 @@ from trypact_coordinator.runtime.dispatch.dispatcher import Dispatcher
 from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnReconnect
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.load import Load
+from trypact_coordinator.runtime.participants.fence_cleaner import FenceCleaner
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.registry_exchange import (
     EXCHANGE_PAUSE_S,
@@ -115,6 +116,9 @@ class Coordinator:
         self.history = HistoryCheck(settings, self._driver.suspend_deadlines, journal)
         self.membership = self._create_membership()
         self.pruner = Pruner(journal, self.audit, clock, settings, self.membership.position)
+        self.fence_cleaner = FenceCleaner(
+            journal, transport, self.registry, clock, settings, self.membership.position
+        )
         self._sweeper = self._create_sweeper(settings)
         self.reconciler = self._create_reconciler()
         self.readiness = self._create_readiness()
@@ -294,6 +298,7 @@ class Coordinator:
         # No transaction depends on the sample. A fatal error would stop every coordinator in turn,
         # because the next one then compares the same rows.
         every(sample_s, reconciler.sample, delay_s=sample_s)
+        every(settings.clean_fences_every_ms / 1000, self.fence_cleaner.clean)
         if term.lost_epoch:
             doubt_s = settings.inspect_in_doubt_every_ms / 1000
             every(doubt_s, reconciler.repairer.recover_decisions, vital=True, wake=reconciler.wake)

@@ -28,6 +28,10 @@ _STATUSES: dict[str, FenceStatus] = {
     status.name: status for status in FenceStatus if status is not FenceStatus.MISSING
 }
 _DELIVERY_STATUSES = (FenceStatus.DELIVER_PENDING, FenceStatus.DELIVERED)
+_NO_CLEANUP = (
+    "the fence is too old for cleanup through its route; install the fence's SQL of this version, "
+    "or upgrade the Python SDK of a mounted participant"
+)
 
 
 class _JsonRow(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -44,6 +48,7 @@ class _JsonPage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     now_us: int
     cleaned_until_us: int
     next_cursor: str
+    expired_until_us: int | None = None
 
 
 _decode_page = msgspec.json.Decoder(_JsonPage).decode
@@ -62,6 +67,14 @@ def request_of(query: FenceQuery) -> participant_pb2.InspectRequest:
 
 def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
     """Return the body of the HTTP request for a query."""
+    cleanup = query.cleanup and {
+        "retention_ms": query.cleanup.retention_ms,
+        "before_us": query.cleanup.before,
+        "rows": [
+            [row.xid, row.branch_id, row.kind.name.lower(), row.status.name, row.action]
+            for row in query.cleanup.rows
+        ],
+    }
     return msgspec.json.encode(
         {
             "operation": "inspect",
@@ -70,6 +83,7 @@ def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
             "changed_since_us": max(query.changed_since, 0),
             "cursor": query.cursor,
             "timeout_ms": timeout_ms,
+            **({"cleanup": cleanup} if cleanup else {}),
             # A service without Inspect parses the body as a call, and then finds no handler.
             "payload": None,
         }
@@ -139,6 +153,10 @@ def _page(
         for row in answer.rows
     )
     page = FencePage(rows, answer.now_us, answer.cleaned_until_us, answer.next_cursor)
+    if query.cleanup:
+        if answer.expired_until_us is None:
+            return Unknown(_NO_CLEANUP, Failure.PARTICIPANT_ERROR)
+        page = msgspec.structs.replace(page, expired_until=answer.expired_until_us)
     problem = _page_problem(query, page) or _rows_problem(query, rows)
     return wire.invalid_answer(problem) if problem else page
 
@@ -146,6 +164,8 @@ def _page(
 def _page_problem(query: FenceQuery, page: FencePage) -> str:
     if not (0 < page.now <= _INSTANT_MAX and 0 <= page.cleaned_until <= _INSTANT_MAX):
         return "now_us or cleaned_until_us is missing or out of range"
+    if not 0 <= page.expired_until <= page.now:
+        return "expired_until_us is out of range"
     if len(page.next_cursor.encode()) > limits.INSPECT_CURSOR_BYTES_MAX:
         return f"the cursor has more than {limits.INSPECT_CURSOR_BYTES_MAX} bytes"
     if page.next_cursor and query.branches:

@@ -1,13 +1,12 @@
 """Options and output that `trypact outbox`, `trypact inbox` and `trypact fence` share."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
-from sqlalchemy import Connection, Engine, create_engine, make_url
+from sqlalchemy import Connection, create_engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, SQLAlchemyError
 
 from trypact._database.locking import begin_read_committed
@@ -87,35 +86,22 @@ def selected_ids(ids: Sequence[str], everything: bool, state: str) -> Sequence[s
 
 def run_in_transaction(database: str, table: str, work: Callable[[Connection], ResultT]) -> ResultT:
     """Run `work` in one transaction of the database. Raises ClickException for its errors."""
-    with (
-        opened(database, "--database", table) as engine,
-        engine.connect() as connection,
-        begin_read_committed(connection),
-    ):
-        return work(connection)
-
-
-@contextmanager
-def opened(database: str, argument: str, table: str) -> Iterator[Engine]:
-    """Return the engine of a URL. Raises ClickException for the URL and for the database's errors.
-
-    `argument` and `table` name the URL's source and the table in these errors.
-    """
     if problem := url_problem(database):
-        raise click.UsageError(f"{argument}: {problem}")
+        raise click.UsageError(f"--database: {problem}")
     try:
         url = make_url(database)
         url = url.set(drivername=_DRIVERS.get(url.drivername, url.drivername))
         with requires_extra("this database"):
             engine = create_engine(url, hide_parameters=True)
     except (ArgumentError, NoSuchModuleError, ImportError) as error:
-        raise click.UsageError(f"{argument}: {hide_secrets(str(error))}") from None
+        raise click.UsageError(f"--database: {hide_secrets(str(error))}") from None
     is_file = url.get_backend_name() == "sqlite" and url.database not in (None, "", ":memory:")
     if is_file and "uri" not in url.query and not Path(str(url.database)).exists():
         # SQLite would create it.
-        raise click.UsageError(f"{argument}: the file {url.database} does not exist")
+        raise click.UsageError(f"--database: the file {url.database} does not exist")
     try:
-        yield engine
+        with engine.connect() as connection, begin_read_committed(connection):
+            return work(connection)
     except SQLAlchemyError as error:
         cause = error.orig if isinstance(error, DBAPIError) and error.orig else error
         raise click.ClickException(f"{table} cannot be read or written: {cause}") from None

@@ -33,7 +33,11 @@ from trypact.fence.rules import (
     RESERVED,
     SETTLED,
     ExpiredRow,
+    InspectedPage,
+    InspectedRow,
+    InspectQuery,
     RowFilter,
+    selected_rows,
 )
 from trypact.protocol.limits import ORPHANED_XIDS_MAX
 
@@ -42,6 +46,8 @@ OLDER_THAN_MIN_S = 60.0
 # The rows that one statement reads, and that one local transaction deletes.
 READ_ROWS_MAX = 5_000
 DELETED_ROWS_MAX = 1_000
+# The rows that are read for one answer to the coordinator.
+_LISTED_ROWS_MAX = 500
 
 
 class CleanupResult(NamedTuple):
@@ -175,6 +181,22 @@ def _classify(
         elif (status.settled or status.decision is Decision.UNKNOWN) and RESERVED.matches(row):
             orphaned.add(row)
     return {SETTLED: settled, CONFIRMED_SAGA_STEPS: steps, DELIVERED: delivered}, orphaned
+
+
+def answer_cleanup(
+    rows: FenceRows, removable: Sequence[ExpiredRow], before_us: int, query: InspectQuery
+) -> InspectedPage:
+    """Delete the rows that the coordinator has selected; without any, list the expired rows."""
+    now_us = rows.now()
+    if removable:
+        own = [row for row in removable if row.action.startswith(f"{query.participant}.")]
+        for rule in (SETTLED, CONFIRMED_SAGA_STEPS, DELIVERED):
+            if matching := list(filter(rule.matches, own)):
+                rows.delete_rows(matching, before_us, rule)
+        return InspectedPage((), now_us, 0, "")
+    expired, cursor = rows.expired_rows(query.cursor, before_us, _LISTED_ROWS_MAX)
+    listed = [InspectedRow(**row._asdict(), changed_at_us=0) for row in expired]
+    return InspectedPage(selected_rows(query, listed), now_us, 0, cursor)
 
 
 def require_age(older_than: float, name: str = "older_than") -> None:

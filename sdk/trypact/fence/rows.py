@@ -90,6 +90,8 @@ class FenceTable:
         xids = list(dict.fromkeys([row.xid for row in rows]))
         kinds, statuses = list(map(str, removable.kinds)), list(map(str, removable.statuses))
         values = {"xids": xids, "kinds": kinds, "statuses": statuses, "before_us": before_us}
+        # Another participant in the same table and transaction may have a longer retention.
+        values["actions"] = sorted({row.action for row in rows})
         limits = time_limits()._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)
         with self.database.begin(limits, read_committed=True) as transaction:
             if self._dialect == "postgresql":

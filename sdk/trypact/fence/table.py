@@ -148,6 +148,7 @@ class Statements:
         )
         removable = delete(table).where(
             columns.xid.in_(bindparam("xids", expanding=True)),
+            columns.action.in_(bindparam("actions", expanding=True)),
             columns.kind.in_(bindparam("kinds", expanding=True)),
             columns.status.in_(bindparam("statuses", expanding=True)),
             *expired,

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from trypact.call import FenceRequest, IncomingCall
 from trypact.enums import Decision, Kind, Operation, from_wire
+from trypact.fence.rules import ExpiredRow
 from trypact.payload import JSON_SYNTAX
 from trypact.protocol.limits import CALL_BYTES_MAX
 from trypact.protocol.signatures import InvalidSignature, verify
@@ -48,6 +49,9 @@ class Inspection(NamedTuple):
     request: InspectRequest
     # How long the coordinator waits; 0 for no limit.
     timeout_ms: int
+    # For cleanup: the rows to delete unless they changed after `before_us`; empty to list rows.
+    removable: list[ExpiredRow] | None = None
+    before_us: int = 0
 
 
 class NotACall(Exception):
@@ -89,7 +93,7 @@ def call_of(
         if json.loads(members.get("operation", "null")) == "inspect":
             return _inspection(members)
         return _call(members, headers.get("traceparent", ""))
-    except (ValueError, RecursionError) as error:
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise NotACall(400, f"the body is not a call: {error}") from None
 
 
@@ -138,7 +142,11 @@ def _inspection(members: Mapping[str, str]) -> Inspection:
                 request.branches.add(xid=xid, branch_id=branch_id)
             case _:
                 raise ValueError("a branch lacks xid or branch_id")
-    return Inspection(request, max(0, _field(members, "timeout_ms", int, 0)))
+    timeout_ms = max(0, _field(members, "timeout_ms", int, 0))
+    if cleanup := _field(members, "cleanup", dict, {}):
+        rows = [ExpiredRow(*row) for row in cleanup["rows"]]
+        return Inspection(request, timeout_ms, rows, int(cleanup["before_us"]))
+    return Inspection(request, timeout_ms)
 
 
 def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
@@ -198,7 +206,7 @@ def response_of(answer: transaction_pb2.Answer) -> Response:
     return _response(500, {"error": _ERROR_CODES.get(answer.error.failure, "participant_error")})
 
 
-def response_of_inspection(answer: InspectResponse) -> Response:
+def response_of_inspection(answer: InspectResponse, **added: int) -> Response:
     """Return the response for the answer to Inspect."""
     if answer.HasField("error"):
         return response_of(transaction_pb2.Answer(error=answer.error))
@@ -214,7 +222,7 @@ def response_of_inspection(answer: InspectResponse) -> Response:
         for row in answer.rows
     ]
     others = {name: getattr(answer, name) for name in ("now_us", "cleaned_until_us", "next_cursor")}
-    return _response(200, {"rows": rows, **others})
+    return _response(200, {"rows": rows, **others, **added})
 
 
 def _instant(instant_us: int) -> str:

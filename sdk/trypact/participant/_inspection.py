@@ -6,6 +6,7 @@ are busy. They run one at a time, so that they take at most one connection from 
 
 import asyncio
 import logging
+from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, Protocol
 
@@ -45,8 +46,10 @@ class FenceInspector:
         self._turn = asyncio.Lock()
         self._outage_log = OutageLog(logger)
 
-    async def answer(self, request: InspectRequest) -> InspectResponse:
-        """Return the rows of a request, or its error."""
+    async def answer(
+        self, request: InspectRequest, run: Callable[[InspectQuery], Any] | None = None
+    ) -> InspectResponse:
+        """Return the rows of a request, or its error. `run` replaces the fence's `inspect`."""
         name, fence = self._participant.name, self._participant.fence
         if request.participant != name:
             why = f"this process serves {name}, and not {request.participant}"
@@ -54,13 +57,13 @@ class FenceInspector:
             return _error(why)
         if len(request.branches) > INSPECTED_BRANCHES_MAX:
             return _error(f"Inspect names more than {INSPECTED_BRANCHES_MAX} branches")
-        if not isinstance(fence, InspectableFence):
+        if run is None and not isinstance(fence, InspectableFence):
             why = f"{type(fence).__name__} has no method `inspect`"
             return _error(why, transaction_pb2.FAILURE_NO_HANDLER)
         keys = [(key.xid, key.branch_id) for key in request.branches]
         try:
             query = InspectQuery(name, keys, request.changed_since_us, request.cursor)
-            return _response(await self._read(fence, query))
+            return _response(await self._read(run or fence.inspect, query))
         except FenceUnavailable as error:
             self._outage_log.warn(f"{name}: Inspect failed", str(error))
             return _error(str(error), transaction_pb2.FAILURE_DATABASE_UNAVAILABLE)
@@ -72,12 +75,12 @@ class FenceInspector:
         """Wait for the running query of a fence that blocks."""
         await asyncio.to_thread(self._thread.shutdown, cancel_futures=True)
 
-    async def _read(self, fence: InspectableFence, query: InspectQuery) -> Any:
+    async def _read(self, run: Callable[[InspectQuery], Any], query: InspectQuery) -> Any:
         async with self._turn:
             if self._participant.is_async:
-                return await fence.inspect(query)
+                return await run(query)
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, fence.inspect, query)
+            return await loop.run_in_executor(self._thread, run, query)
 
 
 def _response(page: InspectedPage) -> InspectResponse:

@@ -18,21 +18,21 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import Context
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Protocol
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from trypact._database.outage_log import OutageLog
 from trypact.call import Answer, IncomingCall, Ok, decode_result, require_json
-from trypact.client._routes import split_endpoint
 from trypact.clock import now_us
 from trypact.errors import InvalidRequest, ParticipantError, TryTooLate
+from trypact.fence.cleanup import answer_cleanup
 from trypact.fence.protocols import CleanableFence
 from trypact.participant._answers import to_wire
 from trypact.participant._call_stream import CALLS_MAX
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import CallHandler, ContextFactory, HandlerExecutor, Overloaded
-from trypact.participant._fence_cleanup import FenceCleanupTask
 from trypact.participant._handlers import HandlerNotFound
 from trypact.participant._http_calls import (
     Inspection,
@@ -47,6 +47,7 @@ from trypact.participant._http_calls import (
 from trypact.participant._inspection import FenceInspector
 from trypact.protocol.limits import CALL_BODY_MS_MAX, CALL_BYTES_MAX
 from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, TOLERANCE_S, key_of
+from trypact.v1.participant_pb2 import InspectResponse
 
 logger = logging.getLogger("trypact.participant")
 
@@ -74,7 +75,6 @@ class MountedParticipant:
         self,
         participant: Mountable,
         secret: str | Sequence[str] | None,
-        coordinator: str | None,
         context: ContextFactory = nullcontext,
     ) -> None:
         self._context = context
@@ -86,16 +86,6 @@ class MountedParticipant:
                 f"fence_retention: {retention} s; allowed over HTTP: at least {TOLERANCE_S} s, "
                 "since a signed call can be replayed that long"
             )
-        if coordinator is not None:
-            split_endpoint(coordinator, "coordinator")
-        elif retention is not None:
-            logger.warning(
-                "%s: the fence's table grows with each branch, because fence cleanup has no "
-                "coordinator. Pass coordinator=ADDRESS, or run the cleanup elsewhere and create "
-                "the participant with fence_retention=None",
-                participant.name,
-            )
-        self._coordinator = coordinator
         # Nothing measures the coordinator's clock, so the clocks count as equal.
         self._clock = CoordinatorClock()
         self._outage_log = OutageLog(logger)
@@ -165,10 +155,27 @@ class MountedParticipant:
         try:
             # Not all web servers report a disconnect, and repeated requests would queue up.
             async with asyncio.timeout(inspection.timeout_ms / 1000 or None):
+                if inspection.removable is not None:
+                    return await self._clean(self._inspectors[loop], inspection)
                 answer = await self._inspectors[loop].answer(inspection.request)
         except TimeoutError:
             return Response(500, b'{"error":"database_unavailable"}')
         return response_of_inspection(answer)
+
+    async def _clean(self, inspector: FenceInspector, inspection: Inspection) -> Response:
+        """Answer a request of fence cleanup, with the participant's own retention."""
+        if (retention := _retention_of(self.participant)) is None:
+            return response_of_inspection(InspectResponse(now_us=now_us()), expired_until_us=0)
+        rows, removable = self.participant.fence.local, inspection.removable or []
+        until_us = int(max(0, rows.now() - retention * 1e6))
+        before_us = min(until_us, inspection.before_us) if removable else until_us
+        run: Callable[..., Any] = partial(answer_cleanup, rows, removable, before_us)
+        if self.participant.is_async:
+            from sqlalchemy.util import greenlet_spawn
+
+            run = partial(greenlet_spawn, run)
+        answer = await inspector.answer(inspection.request, run)
+        return response_of_inspection(answer, expired_until_us=until_us)
 
     def _serve_on(self, loop: AbstractEventLoop) -> None:
         if loop not in self._executors:
@@ -179,33 +186,15 @@ class MountedParticipant:
             self._executors[loop] = executor, loop.create_task(self._close_with_loop(executor))
 
     async def _close_with_loop(self, executor: HandlerExecutor) -> None:
-        """Run fence cleanup, and close the executor when the ending loop cancels its tasks."""
-        loop, cleanup = asyncio.get_running_loop(), self._start_cleanup()
+        """Close the executor when the ending loop cancels its tasks."""
+        loop = asyncio.get_running_loop()
         try:
             await loop.create_future()
         except asyncio.CancelledError:
             await executor.close()
             await self._inspectors[loop].close()
-            if cleanup is not None:
-                await cleanup.stop()
             del self._executors[loop], self._inspectors[loop]
             raise
-
-    def _start_cleanup(self) -> FenceCleanupTask | None:
-        participant = self.participant
-        if self._coordinator is None or not (older_than := _retention_of(participant)):
-            return None
-        cleanup = FenceCleanupTask(
-            participant.name,
-            participant.fence,
-            self._coordinator,
-            older_than,
-            # Only the heartbeats of a gRPC participant report the lag.
-            lambda since, result: None,
-            self._clock,
-        )
-        cleanup.start()
-        return cleanup
 
     def _response(self, result: Answer | BaseException, call: IncomingCall) -> Response:
         subject = f"{call.fenced.action} {call.fenced.operation}"

@@ -302,8 +302,8 @@ async def test_stuck_branch_resumes_and_breaker_closes_when_the_service_is_back(
         metrics = await scrape(deployment.server.http_url)
         assert any("limits" in labels for labels in metrics.series("branch_attempts_total"))
         assert metrics("circuit_breaker_state", participant="limits") == 0
-        assert metrics("participant_orphaned_transactions", participant="limits") is None
-        assert "fence clean" in (await deployment.command("participant orphans limits")).err
+        assert metrics("participant_clock_offset_seconds", participant="limits") is None
+        assert "no orphaned" in (await deployment.command("participant orphans limits")).err
 
 
 async def test_dispatcher_limits_the_calls_in_flight_to_a_url(

@@ -11,19 +11,15 @@ from typing import Any
 
 import pytest
 import trypact
-from trypact.clock import now_us
 from trypact.errors import InvalidRequest
 from trypact.fence import SqlAlchemyFence, sqlite_engine
-from trypact.participant import _fence_cleanup
 from trypact.protocol.limits import CALL_BODY_MS_MAX
 from trypact.testing.virtual_loop import VirtualLoop
 
 from tests.integration.mounted.calls import SECRET, body_of, new_xid, signed
 from tests.support.waiting import SECONDS_MAX
-from tests.support.world import World, rows
 
 NOTE = {"action": "fees.note", "kind": "message"}
-DAYS_US = 2 * 24 * 3600 * 1_000_000
 
 
 @pytest.fixture
@@ -62,18 +58,6 @@ def test_application_without_a_secret_names_the_command_that_prints_one(
     )
 
 
-def test_application_warns_if_nothing_cleans_its_fence(
-    fees: trypact.Participant, caplog: pytest.LogCaptureFixture
-) -> None:
-    fees.message("note")(lambda call, connection: None)
-    fees.asgi(secret=SECRET, coordinator="127.0.0.1:7000")
-    assert caplog.text == ""
-
-    fees.asgi(secret=SECRET)
-
-    assert "the fence's table grows" in caplog.text
-
-
 def test_application_keeps_fence_rows_while_calls_can_be_replayed(
     fees: trypact.Participant,
 ) -> None:
@@ -82,25 +66,6 @@ def test_application_keeps_fence_rows_while_calls_can_be_replayed(
 
     with pytest.raises(ValueError, match="at least 300 s"):
         fees.asgi(secret=SECRET)
-
-
-async def test_application_runs_fence_cleanup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_fence_cleanup, "INTERVAL_S", 0.02)
-    world = World(tmp_path)
-    await world.start()
-    application = world.bank.participant.asgi(secret=SECRET, coordinator=world.endpoint)
-
-    async with asyncio.timeout(SECONDS_MAX), trypact.Client(world.endpoint) as client:
-        await client.decision("x", cancel_if_unknown=True)
-        cancel = body_of("x", "cancel", action="bank.freeze")
-        assert await post(application, cancel) == (200, {"ok": None})
-        world.bank.fence.now = lambda: now_us() + DAYS_US
-        while await asyncio.to_thread(rows, world):
-            pass
-    await world.stop()
-    world.bank.engine.dispose()
 
 
 def test_application_rejects_a_body_that_does_not_arrive(fees: trypact.Participant) -> None:

@@ -130,7 +130,6 @@ COMPONENTS: dict[str, tuple[str, Use]] = {
     "console --public-url": ("http", command("console", "--public-url", "URL")),
     "outbox command": ("postgresql", list_messages(outbox)),
     "inbox command": ("mysql", list_messages(inbox)),
-    "fence command": ("mysql", command("fence", "clean", "URL")),
     "client": ("dns", in_thread(lambda url: trypact.SyncClient(url).endpoint)),
     "postgresql_engine": ("postgresql", in_thread(lambda url: postgresql_engine(url).connect())),
     "sqlite_engine": ("postgresql", in_thread(lambda url: bool(sqlite_engine(url)))),

@@ -47,9 +47,11 @@ from trypact_coordinator.core.validation import (
 from trypact_coordinator.ports import (
     HTTP_INSTANCE,
     SETTINGS_FILE,
+    CleanupProgress,
     Clock,
     Cluster,
     Credential,
+    Endpoint,
     Heartbeat,
     Instance,
     InstanceChanges,
@@ -730,6 +732,22 @@ class Registry:
             for name, known in self._participants.items()
             if known.has_url and not self._is_revoked(row := known.instances[HTTP_INSTANCE])
         }
+
+    def url_endpoint(self, participant: str) -> Endpoint | None:
+        """Return the endpoint of a participant's URL, if it gets calls."""
+        if row := self._row(participant, HTTP_INSTANCE):
+            live = self._participants[participant].live(self._clock.now())
+            return next((each for each in live if each.address == row.endpoint), None)
+        return None
+
+    def on_cleanup(self, progress: CleanupProgress) -> None:
+        """Record for a URL what a process reports about fence cleanup in its heartbeats."""
+        name, now, (xids, more) = progress.participant, self._clock.now(), progress.orphaned
+        if known := self._participants.get(name):
+            lag_ms = max(0, now - progress.completed_at) // MILLISECOND
+            heartbeat = Heartbeat(name, HTTP_INSTANCE, now, 0, xids, lag_ms, more)
+            log_heartbeat_problems(heartbeat, known.heartbeats.get(HTTP_INSTANCE))
+            known.heartbeats[HTTP_INSTANCE] = heartbeat
 
     def on_url_reachable(self, participant: str) -> None:
         """Stop avoiding the URL of a participant, as a heartbeat does for a process."""

@@ -107,7 +107,8 @@ METRICS = {
     "trypact_fence_cleanup_lag_seconds": Metric(
         MetricType.GAUGE,
         "Time since the last complete run of fence cleanup began, or since the instance started; "
-        "a day if all its runs have failed. The maximum of the live instances, normally hours.",
+        "a day if all its runs have failed. The maximum of the live instances, normally hours. "
+        "For a URL, the time since the last complete run ended, or since its registration.",
         ("participant",),
     ),
     "trypact_transactions_in_memory": Metric(

@@ -154,11 +154,11 @@ class _RuntimeCollector(Collector):
             "trypact_circuit_breaker_state",
             {name: _CIRCUIT_STATES[queue.breaker] for name, queue in queues.items()},
         )
-        # The next values come from heartbeats. For a URL, zeros would pass for measurements.
-        views = tuple(view for view in views if not all(one.is_http for one in view.instances))
+        # The offset comes from heartbeats. For a URL, a zero would pass for a measurement.
+        measured = [view for view in views if not all(one.is_http for one in view.instances)]
         yield _family(
             "trypact_participant_clock_offset_seconds",
-            {(view.name,): view.clock_ahead_us / SECOND for view in views},
+            {(view.name,): view.clock_ahead_us / SECOND for view in measured},
         )
         yield _family(
             "trypact_participant_orphaned_transactions",

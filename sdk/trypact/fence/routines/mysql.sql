@@ -14,7 +14,7 @@
 --
 --   ROLLBACK; BEGIN; CALL trypact_refuse(body, reason); COMMIT;
 --
--- trypact_enter also answers the operation "inspect", for which no handler runs.
+-- trypact_enter also answers the operation "inspect", which reads or cleans the fence.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- Procedures whose names begin with an underscore are internal.
 --
@@ -430,6 +430,7 @@ END $$
 
 -- Lists the rows of the request's branches, or else the changed rows in the next range of keys.
 -- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+-- A request of cleanup selects only expired rows, or deletes rows.
 DROP PROCEDURE IF EXISTS _trypact_inspect $$
 CREATE PROCEDURE _trypact_inspect(
   body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
@@ -445,6 +446,10 @@ BEGIN
   DECLARE last_xid, next_cursor, row_key, row_json TEXT CHARSET utf8mb4;
   DECLARE listed MEDIUMTEXT CHARSET utf8mb4;
   DECLARE listed_count, cleaned_until_us BIGINT DEFAULT 0;
+  -- NULL except for cleanup. A signed call can be replayed for five minutes.
+  DECLARE retention_ms BIGINT DEFAULT JSON_VALUE(body, '$.cleanup.retention_ms');
+  DECLARE expired_us BIGINT DEFAULT GREATEST(now_us - 1000 * GREATEST(retention_ms, 300000), 0);
+  DECLARE before_us BIGINT DEFAULT JSON_VALUE(body, '$.cleanup.before_us');
   -- Not an aggregate, whose length a setting would limit silently.
   DECLARE selected CURSOR FOR
     SELECT CONCAT(p.xid, ' ', p.branch_id), JSON_OBJECT('xid', p.xid, 'branch_id', p.branch_id,
@@ -462,6 +467,7 @@ BEGIN
         WHERE f.xid BETWEEN after_xid AND last_xid
           AND (f.xid > after_xid OR f.branch_id > after_branch_id)
           AND f.updated_at >= since_us AND SUBSTRING_INDEX(f.action, '.', 1) = participant
+          AND (expired_us IS NULL OR GREATEST(f.updated_at, f.not_after) <= expired_us)
         ORDER BY f.xid, f.branch_id LIMIT 1000)
     ) p ORDER BY p.xid, p.branch_id;
   IF CONCAT(participant, since_us, given, JSON_LENGTH(body, '$.branches')) IS NULL THEN
@@ -479,7 +485,9 @@ BEGIN
   END IF;
   -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
   UPDATE trypact_fence SET xid = xid WHERE FALSE;
-  IF JSON_LENGTH(body, '$.branches') = 0 THEN
+  IF JSON_LENGTH(body, '$.cleanup.rows') > 0 THEN
+    CALL _trypact_clean(participant, body, LEAST(before_us, expired_us));
+  ELSEIF JSON_LENGTH(body, '$.branches') = 0 THEN
     SELECT COALESCE(MAX(k.xid), after_xid), IF(COUNT(*) = 10000, MAX(k.xid), NULL)
       INTO last_xid, next_cursor
       FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) k;
@@ -498,7 +506,45 @@ BEGIN
   SELECT COALESCE(MAX(updated_at), 0) INTO cleaned_until_us FROM trypact_fence WHERE xid = '';
   SET answer = CONCAT('{"rows": [', COALESCE(listed, ''), '], "now_us": ', now_us,
     ', "cleaned_until_us": ', cleaned_until_us,
-    ', "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')), '}');
+    ', "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')),
+    COALESCE(CONCAT(', "expired_until_us": ', expired_us), ''), '}');
+END $$
+
+-- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
+-- action], unless they have changed. Stores the cutoff, so that they do not count as lost.
+DROP PROCEDURE IF EXISTS _trypact_clean $$
+CREATE PROCEDURE _trypact_clean(
+  participant TEXT CHARSET utf8mb4, body LONGTEXT CHARSET utf8mb4, before_us BIGINT
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE key_xid, key_branch_id, old_kind, old_status TEXT CHARSET utf8mb4;
+  DECLARE deleted BIGINT DEFAULT 0;
+  DECLARE selected CURSOR FOR SELECT r.xid, r.branch_id, r.kind, r.status
+    FROM JSON_TABLE(body, '$.cleanup.rows[*]' COLUMNS (
+      xid TEXT CHARSET utf8mb4 PATH '$[0]', branch_id TEXT CHARSET utf8mb4 PATH '$[1]',
+      kind TEXT CHARSET utf8mb4 PATH '$[2]', status TEXT CHARSET utf8mb4 PATH '$[3]')) r;
+  OPEN selected;
+  BEGIN
+    DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+    -- One statement for each key, because a join may scan and lock the rows of running calls.
+    LOOP
+      FETCH selected INTO key_xid, key_branch_id, old_kind, old_status;
+      DELETE FROM trypact_fence
+        WHERE xid = key_xid AND branch_id = key_branch_id AND kind = old_kind
+          AND status = old_status AND SUBSTRING_INDEX(action, '.', 1) = participant
+          AND GREATEST(updated_at, not_after) <= before_us
+          AND (status IN ('REFUSED', 'CONFIRMED', 'CANCELLED', 'DELIVERED')
+            OR kind = 'saga' AND status = 'TRIED');
+      SET deleted = deleted + ROW_COUNT();
+    END LOOP;
+  END;
+  CLOSE selected;
+  IF deleted > 0 THEN
+    INSERT INTO trypact_fence
+      (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+      VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
+      ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, before_us);
+  END IF;
 END $$
 
 -- ---------------------------------------------------------------- calls, answers and results

@@ -13,7 +13,7 @@
 --
 --   ROLLBACK; BEGIN; SELECT trypact_refuse(body, reason); COMMIT;
 --
--- trypact_enter also answers the operation "inspect", for which no handler runs.
+-- trypact_enter also answers the operation "inspect", which reads or cleans the fence.
 -- After any error, roll back and respond with 500; the coordinator repeats the call.
 -- The routines limit the pauses and lock waits of their transaction; see "time limits" below.
 -- Functions whose names begin with an underscore are internal.
@@ -383,6 +383,7 @@ END $$;
 
 -- Returns the rows of the request's branches, or else the changed rows in the next range of keys.
 -- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+-- A request of cleanup selects only expired rows, or deletes rows.
 CREATE OR REPLACE FUNCTION _trypact_inspect(request jsonb) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
   now_us bigint := _trypact_now();
@@ -393,13 +394,20 @@ DECLARE
   last_xid text;
   next_cursor text;
   listed json;
+  -- NULL except for cleanup. A signed call can be replayed for five minutes.
+  expired_us bigint := CASE WHEN request -> 'cleanup' IS NOT NULL THEN
+    greatest(now_us - 1000 * greatest((request #>> '{cleanup,retention_ms}')::bigint, 300000), 0)
+  END;
 BEGIN
   IF participant || since_us || after_xid || (request ->> 'branches') IS NULL THEN
     RAISE 'trypact: the request lacks a field of inspect; pass the body unchanged';
   END IF;
   -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
   UPDATE trypact_fence SET xid = xid WHERE false;
-  IF request -> 'branches' = '[]' THEN
+  IF request #> '{cleanup,rows}' <> '[]' THEN
+    PERFORM _trypact_clean(participant, request #> '{cleanup,rows}',
+      least(coalesce((request #>> '{cleanup,before_us}')::bigint, 0), expired_us));
+  ELSIF request -> 'branches' = '[]' THEN
     SELECT coalesce(max(xid), after_xid), CASE count(*) WHEN 10000 THEN max(xid) END
       INTO last_xid, next_cursor
       FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) keys;
@@ -417,12 +425,32 @@ BEGIN
         WHERE xid BETWEEN after_xid AND last_xid
           AND (xid > after_xid OR branch_id > after_branch_id)
           AND updated_at >= since_us AND split_part(action, '.', 1) = participant
+          AND (expired_us IS NULL OR greatest(updated_at, not_after) <= expired_us)
         ORDER BY xid, branch_id LIMIT 1000)
     ) page;
   -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
-  RETURN json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
+  RETURN json_strip_nulls(json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
     (SELECT coalesce(max(updated_at), 0) FROM trypact_fence WHERE xid = ''),
-    'next_cursor', coalesce(next_cursor, ''));
+    'next_cursor', coalesce(next_cursor, ''), 'expired_until_us', expired_us));
+END $$;
+
+-- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
+-- action], unless they have changed. Stores the cutoff, so that they do not count as lost.
+CREATE OR REPLACE FUNCTION _trypact_clean(participant text, selected jsonb, before_us bigint)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM _trypact_limit_transaction(NULL), _trypact_without_handler(NULL);
+  DELETE FROM trypact_fence USING jsonb_array_elements(selected) AS r
+    WHERE (xid, branch_id, kind, status) = (r ->> 0, r ->> 1, r ->> 2, r ->> 3)
+      AND split_part(action, '.', 1) = participant AND greatest(updated_at, not_after) <= before_us
+      AND (status IN ('REFUSED', 'CONFIRMED', 'CANCELLED', 'DELIVERED')
+        OR kind = 'saga' AND status = 'TRIED');
+  IF FOUND THEN
+    INSERT INTO trypact_fence AS f
+      (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+      VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
+      ON CONFLICT (xid, branch_id) DO UPDATE SET updated_at = greatest(f.updated_at, before_us);
+  END IF;
 END $$;
 
 -- ---------------------------------------------------------------- calls, answers and results
