@@ -66,6 +66,7 @@ lint-code: .venv/.dev ## The part of lint that checks the code
 	$(PYTHON_IN_VENV) -m tests.repo_rules
 	cd proto && ../$(BIN)/buf lint
 	$(PYTHON_IN_VENV) tools/stubs.py --check
+	$(PYTHON_IN_VENV) tools/library_sql.py --check
 
 lint-docs: .venv/.dev ## The part of lint that checks pages and other files
 	$(PYTHON_IN_VENV) tools/pages.py --check
@@ -125,8 +126,9 @@ format: .venv/.dev ## Format the code and apply lint fixes
 	$(BIN)/ruff check --fix .
 
 .PHONY: stubs
-stubs: .venv/.dev ## Generate the Python stubs from proto/
+stubs: .venv/.dev ## Generate the Python stubs from proto/, and the libraries' SQL
 	$(PYTHON_IN_VENV) tools/stubs.py
+	$(PYTHON_IN_VENV) tools/library_sql.py
 
 .PHONY: docs
 docs: .venv/.dev ## Generate diagrams and reference pages from the code
@@ -158,9 +160,15 @@ requirements: .venv/.dev ## Pin all dependencies; newest versions: ARGS=--upgrad
 	$(PIN) --group shop --constraint requirements/dev.txt --output-file requirements/shop.txt
 
 .PHONY: dist
-dist: .venv/.dev ## Build wheels and source archives, and try each in an empty environment
+dist: .venv/.dev ## Build the packages of all languages, and try each in an empty project
 	$(BIN)/uv build --quiet --all-packages --clear --no-create-gitignore
+	$(PYTHON_IN_VENV) tools/library_sql.py --check
+	rm -rf sdk/java/target sdk/typescript/dist sdk/typescript/sql
+	mvn -q -B -f sdk/java package -Dmaven.test.skip
+	cp sdk/java/target/trypact-*.jar dist/
+	cd sdk/typescript && npm ci --silent && npm pack --silent --pack-destination ../../dist
 	@tools/try_dist.sh
+	@tools/try_libraries.sh
 
 .PHONY: clean
 clean: ## Remove generated and cached files, including .venv

@@ -61,4 +61,4 @@ install "$trypact_wheel" "$shop_wheel"
 compare participants/trypact_shop
 venv/bin/python -m trypact_shop.demo
 
-info "all four files of dist/ work"
+info "all four Python files of dist/ work"

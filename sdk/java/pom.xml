@@ -115,6 +115,13 @@
   </dependencies>
 
   <build>
+    <resources>
+      <!-- The fence's scripts, which `make stubs` generates for all libraries. -->
+      <resource>
+        <directory>../go/sql</directory>
+        <targetPath>trypact/sql</targetPath>
+      </resource>
+    </resources>
     <plugins>
       <plugin>
         <artifactId>maven-resources-plugin</artifactId>

@@ -1,0 +1,702 @@
+-- The fence of trypact for MySQL and MariaDB: its table and its routines. This script can be
+-- repeated.
+--
+-- A fence keeps one row for each branch, and writes it in the same local transaction as the
+-- handler's rows. So a duplicate call gets the first answer, a Cancel without a Try succeeds, and a
+-- Try after its Cancel is refused. `body` is the body of the coordinator's request:
+--
+--   BEGIN;
+--   CALL trypact_enter(body);             -- an answer: skip to COMMIT. NULL: run the handler, and
+--   CALL trypact_ok(body, result);        -- or trypact_pending(body)
+--   COMMIT;                               -- then respond with the answer
+--
+-- If the handler refuses:
+--
+--   ROLLBACK; BEGIN; CALL trypact_refuse(body, reason); COMMIT;
+--
+-- trypact_enter also answers the operation "inspect", which reads or cleans the fence.
+-- After any error, roll back and respond with 500; the coordinator repeats the call.
+-- Procedures whose names begin with an underscore are internal.
+--
+-- These servers have no timeouts for one transaction. So that a lost or frozen client releases its
+-- locks, set idle_transaction_timeout on MariaDB, or wait_timeout on MySQL.
+--
+-- The routines are procedures, because only an administrator can create functions while the binary
+-- log is on. They run with the rights of their caller. Each text names its character set, and no
+-- string has a backslash, so that the database's defaults and the SQL mode do not matter.
+
+CREATE TABLE IF NOT EXISTS trypact_fence (
+  xid VARCHAR(128) NOT NULL,
+  branch_id VARCHAR(64) NOT NULL,
+  action VARCHAR(129) NOT NULL,
+  kind VARCHAR(8) NOT NULL,
+  status VARCHAR(16) NOT NULL,
+  -- The result of the Try or Deliver. In REFUSED, 'failed' if the reason is a technical one.
+  result MEDIUMBLOB NOT NULL,
+  -- The reason of a refused Try. In a pending status, 'running in 17' while a handler runs in the
+  -- connection with that id.
+  reason TEXT NOT NULL,
+  -- Microseconds since 1970-01-01T00:00Z.
+  created_at BIGINT NOT NULL,
+  updated_at BIGINT NOT NULL,
+  not_after BIGINT NOT NULL,
+  PRIMARY KEY (xid, branch_id),
+  CONSTRAINT trypact_fence_status CHECK (status IN (
+    'TRY_PENDING', 'TRIED', 'REFUSED', 'CONFIRM_PENDING', 'CONFIRMED',
+    'CANCEL_PENDING', 'CANCELLED', 'DELIVER_PENDING', 'DELIVERED'))
+) ENGINE = InnoDB CHARSET = utf8mb4 COLLATE = utf8mb4_bin;
+
+-- ---------------------------------------------------------------- the routines
+
+-- Locks the branch. Returns NULL if the handler must run, and otherwise the answer.
+DROP PROCEDURE IF EXISTS trypact_enter;
+CREATE PROCEDURE trypact_enter(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE running TEXT CHARSET utf8mb4 DEFAULT CONCAT('running in ', CONNECTION_ID());
+  DECLARE not_after BIGINT;
+  DECLARE inserted BOOLEAN;
+  CALL _trypact_require_transaction(NOT @@autocommit);
+  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  IF operation <> 'inspect' THEN
+    CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
+  END IF;
+  IF operation = 'inspect' THEN
+    CALL _trypact_inspect(body, answer);
+  ELSEIF NOT inserted THEN
+    CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
+    IF answer IS NULL THEN
+      CALL _trypact_update(xid, branch_id, pending, NULL, running);
+    END IF;
+  ELSEIF operation = 'cancel' THEN
+    -- There is nothing to undo. The row refuses a Try that arrives later.
+    CALL _trypact_update(xid, branch_id, 'CANCELLED', NULL, '');
+    SET answer = '{"ok": null}';
+  ELSEIF operation = 'confirm' THEN
+    -- The insert makes the COMMIT fail on a node of Galera that has not applied the Try yet.
+    CALL _trypact_delete(xid, branch_id);
+    CALL _trypact_refusal(CONCAT('NOT_TRIED: the fence refused confirm: there is no Try to ',
+      'confirm in this database; a failover or a restore has lost it, or the participant''s ',
+      'instances use different databases'), FALSE, answer);
+  ELSEIF operation = 'try' AND not_after <> 0
+    AND TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) > not_after
+  THEN
+    -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
+    -- the insert may have waited for a lock.
+    CALL _trypact_delete(xid, branch_id);
+    SET answer = '{"error": "try_too_late"}';
+  END IF;
+  CALL _trypact_return(answer);
+END;
+
+-- Returns the result of the branch's Try as JSON, for the handler of a Confirm or Cancel.
+DROP PROCEDURE IF EXISTS trypact_try_result;
+CREATE PROCEDURE trypact_try_result(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, pending MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE result, expires_at MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE not_after BIGINT;
+  DECLARE encoded MEDIUMBLOB;
+  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_decode(encoded, result, expires_at);
+  CALL _trypact_return(result);
+END;
+
+-- Stores the success of the handler, with its result as JSON or NULL. Returns the answer.
+DROP PROCEDURE IF EXISTS trypact_ok;
+CREATE PROCEDURE trypact_ok(body LONGTEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  CALL trypact_ok_until(body, result, NULL);
+END;
+
+-- Does the same for a Try whose reservation expires at an instant, as in 2026-01-01T00:00:00Z.
+DROP PROCEDURE IF EXISTS trypact_ok_until;
+CREATE PROCEDURE trypact_ok_until(
+  body LONGTEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4, expires_at TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE not_after BIGINT;
+  DECLARE encoded MEDIUMBLOB;
+  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_fail_rehearsal(body);
+  CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
+  CALL _trypact_return(answer);
+END;
+
+-- Stores that trypact_complete will complete the operation later. Returns the answer.
+DROP PROCEDURE IF EXISTS trypact_pending;
+CREATE PROCEDURE trypact_pending(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, pending MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE not_after BIGINT;
+  DECLARE encoded MEDIUMBLOB;
+  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_fail_rehearsal(body);
+  CALL _trypact_update(xid, branch_id, pending, NULL, '');
+  CALL _trypact_return('{"pending": true}');
+END;
+
+-- Refuses the call, after the rollback of its handler. Returns the answer, which is not this
+-- refusal if another call of the branch has come between the rollback and this procedure.
+DROP PROCEDURE IF EXISTS trypact_refuse;
+CREATE PROCEDURE trypact_refuse(body LONGTEXT CHARSET utf8mb4, reason LONGTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  CALL _trypact_refuse(body, reason, FALSE);
+END;
+
+-- Does the same for a technical reason, such as a payload that does not fit.
+DROP PROCEDURE IF EXISTS trypact_fail;
+CREATE PROCEDURE trypact_fail(body LONGTEXT CHARSET utf8mb4, reason LONGTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  CALL _trypact_refuse(body, reason, TRUE);
+END;
+
+-- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns NULL if it was
+-- pending, and otherwise the status of the branch, which is UNKNOWN without a row.
+DROP PROCEDURE IF EXISTS trypact_complete;
+CREATE PROCEDURE trypact_complete(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4,
+  answer LONGTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE pending, status, kind, spaced, head, tail, reason LONGTEXT CHARSET utf8mb4;
+  DECLARE expiry TEXT CHARSET utf8mb4 DEFAULT '"expires_at" *: *("[^"]*"|null)';
+  DECLARE inserted BOOLEAN;
+  CALL _trypact_require_transaction(NOT @@autocommit);
+  CALL _trypact_pending_status(operation, pending);
+  -- The text around a result. The result is cut out instead of parsed, so that it keeps its bytes.
+  SET spaced = REPLACE(REPLACE(REPLACE(answer, x'09', ' '), x'0A', ' '), x'0D', ' ');
+  SET head = REGEXP_SUBSTR(spaced, CONCAT('^ *[{] *(', expiry, ' *, *)?"ok" *: *'));
+  SET tail = REGEXP_SUBSTR(RIGHT(spaced, 200), CONCAT(' *(, *', expiry, ' *)?[}] *$'));
+  -- The insert waits for a handler that has not committed its pending row yet.
+  CALL _trypact_insert(xid, branch_id, '', '', 0, pending, '', '', inserted);
+  SELECT f.status, f.kind INTO status, kind FROM trypact_fence f
+    WHERE f.xid = xid AND f.branch_id = branch_id FOR UPDATE;
+  IF inserted THEN
+    CALL _trypact_delete(xid, branch_id);
+    SET status = 'UNKNOWN';
+  ELSEIF status = pending AND head <> '' AND tail <> '' THEN
+    CALL _trypact_succeed(xid, branch_id, kind, operation,
+      SUBSTRING(answer, LENGTH(head) + 1, CHAR_LENGTH(answer) - LENGTH(head) - LENGTH(tail)),
+      JSON_VALUE(CONCAT(head, 'null', tail), '$.expires_at'), answer);
+  ELSEIF status = pending THEN
+    SET reason = JSON_EXTRACT(answer, '$.refused');
+    IF reason IS NULL OR reason NOT LIKE '"%' THEN
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+        'trypact: the answer is invalid; allowed: {"ok": RESULT} or {"refused": "REASON"}';
+    ELSEIF operation = 'try' THEN
+      SET reason = JSON_UNQUOTE(reason);
+      CALL _trypact_shorten(reason);
+      CALL _trypact_update(xid, branch_id, 'REFUSED',
+        IF(JSON_CONTAINS(answer, 'true', '$.failed'), 'failed', ''), reason);
+    -- The coordinator repeats the other operations, and then their handlers must run.
+    ELSEIF operation = 'deliver' THEN
+      CALL _trypact_delete(xid, branch_id);
+    ELSE
+      CALL _trypact_update(xid, branch_id, 'TRIED', NULL, '');
+    END IF;
+  END IF;
+  CALL _trypact_return(NULLIF(status, pending));
+END;
+
+-- ---------------------------------------------------------------- the rules
+
+-- Locks an existing row. The answer follows from it, and is NULL if the handler must run.
+DROP PROCEDURE IF EXISTS _trypact_stored_answer;
+CREATE PROCEDURE _trypact_stored_answer(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, action TEXT CHARSET utf8mb4,
+  kind TEXT CHARSET utf8mb4, operation TEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE status, reason, used_as TEXT CHARSET utf8mb4;
+  DECLARE refused TEXT CHARSET utf8mb4
+    DEFAULT CONCAT(': the fence refused ', operation, ': the branch ');
+  DECLARE result MEDIUMBLOB;
+  SELECT f.status, f.result, f.reason, CONCAT(f.kind, ' ', f.action)
+    INTO status, result, reason, used_as
+    FROM trypact_fence f WHERE f.xid = xid AND f.branch_id = branch_id FOR UPDATE;
+  IF status IS NULL THEN
+    SIGNAL SQLSTATE '40001' SET MESSAGE_TEXT =
+      'trypact: the fence row was deleted while the call was read; repeat the call';
+  ELSEIF reason LIKE 'running in %' AND status LIKE '%PENDING' THEN
+    -- No answer is safe, because an unknown part of the handler's writes is committed.
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: this branch''s handler has committed early; check its writes; use trypact_complete';
+  ELSEIF used_as <> CONCAT(kind, ' ', action) COLLATE utf8mb4_bin THEN
+    CALL _trypact_refusal(CONCAT('KEY_IN_USE', refused, 'exists as ', used_as), FALSE, answer);
+  ELSEIF status = CONCAT(UPPER(operation), '_PENDING') THEN
+    SET answer = '{"pending": true}';
+  ELSEIF operation = 'confirm' AND status = 'TRIED'
+    OR operation = 'cancel' AND status IN ('TRY_PENDING', 'TRIED') THEN
+    SET answer = NULL;
+  ELSEIF operation = 'try' AND status IN ('TRIED', 'CONFIRM_PENDING', 'CONFIRMED')
+    OR operation = 'deliver' AND status = 'DELIVERED' THEN
+    CALL _trypact_success(result, answer);
+  ELSEIF operation = 'try' AND status = 'REFUSED' THEN
+    CALL _trypact_refusal(reason, result = 'failed', answer);
+  ELSEIF operation = 'confirm' AND status = 'CONFIRMED'
+    OR operation = 'cancel' AND status IN ('REFUSED', 'CANCELLED') THEN
+    SET answer = '{"ok": null}';
+  ELSEIF operation IN ('try', 'confirm') AND status IN ('CANCEL_PENDING', 'CANCELLED') THEN
+    CALL _trypact_refusal(
+      CONCAT('ALREADY_CANCELLED', refused, 'is already cancelled'), FALSE, answer);
+  ELSEIF operation = 'cancel' AND status IN ('CONFIRM_PENDING', 'CONFIRMED') THEN
+    CALL _trypact_refusal(
+      CONCAT('ALREADY_CONFIRMED', refused, 'is already confirmed'), FALSE, answer);
+  ELSE
+    CALL _trypact_refusal(CONCAT('NOT_TRIED', refused, 'is ', status), FALSE, answer);
+  END IF;
+END;
+
+-- Gives the row the status of a success.
+DROP PROCEDURE IF EXISTS _trypact_succeed;
+CREATE PROCEDURE _trypact_succeed(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, kind TEXT CHARSET utf8mb4,
+  operation TEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4, expires_at TEXT CHARSET utf8mb4,
+  OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  -- Stays NULL for a Confirm or Cancel, whose row keeps the result of the Try.
+  DECLARE encoded MEDIUMBLOB;
+  IF expires_at IS NOT NULL AND (operation <> 'try' OR kind <> 'tcc') THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
+  ELSEIF operation = 'try' AND result REGEXP '^[[:space:]]*false[[:space:]]*$' THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
+  ELSEIF operation IN ('try', 'deliver') THEN
+    CALL _trypact_encode(result, expires_at, encoded);
+  END IF;
+  CALL _trypact_update(xid, branch_id,
+    ELT(FIELD(operation, 'try', 'confirm', 'cancel', 'deliver'),
+      'TRIED', 'CONFIRMED', 'CANCELLED', 'DELIVERED'),
+    encoded, '');
+  CALL _trypact_success(COALESCE(encoded, ''), answer);
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_refuse;
+CREATE PROCEDURE _trypact_refuse(
+  body LONGTEXT CHARSET utf8mb4, reason LONGTEXT CHARSET utf8mb4, failed BOOLEAN
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE xid, branch_id, action, kind, operation, pending, answer MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE not_after BIGINT;
+  DECLARE inserted BOOLEAN DEFAULT TRUE;
+  DECLARE encoded MEDIUMBLOB;
+  CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
+  CALL _trypact_fail_rehearsal(body);
+  CALL _trypact_shorten(reason);
+  -- Only the refusal of a Try is final. The coordinator repeats the other operations.
+  IF operation = 'try' THEN
+    CALL _trypact_insert(xid, branch_id, action, kind, not_after, 'REFUSED',
+      IF(failed, 'failed', ''), reason, inserted);
+  END IF;
+  CALL _trypact_running_result(xid, branch_id, pending, encoded);
+  IF encoded IS NOT NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the handler''s writes are not rolled back; roll back before the refusal';
+  ELSEIF inserted THEN
+    CALL _trypact_refusal(reason, failed, answer);
+  ELSE
+    CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
+  END IF;
+  CALL _trypact_return(answer);
+END;
+
+-- Fails a call with "rehearsal": true after its handler, so that `trypact conformance` can check
+-- that the rollback undoes the handler's writes. A coordinator never sends this field.
+DROP PROCEDURE IF EXISTS _trypact_fail_rehearsal;
+CREATE PROCEDURE _trypact_fail_rehearsal(body LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE head LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
+  IF JSON_CONTAINS(head, 'true', '$.rehearsal') THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_pending_status;
+CREATE PROCEDURE _trypact_pending_status(
+  operation TEXT CHARSET utf8mb4, OUT pending TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  IF FIELD(CAST(operation AS BINARY), 'try', 'confirm', 'cancel', 'deliver') = 0 THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the operation is invalid; allowed: try, confirm, cancel or deliver';
+  END IF;
+  SET pending = CONCAT(UPPER(operation), '_PENDING');
+END;
+
+-- Raises an error unless a transaction is open, or the next statement begins one. MySQL has no
+-- variable for the first, but it rejects SET TRANSACTION within a transaction, with error 1568.
+DROP PROCEDURE IF EXISTS _trypact_require_transaction;
+CREATE PROCEDURE _trypact_require_transaction(will_begin BOOLEAN) SQL SECURITY INVOKER
+BEGIN
+  DECLARE EXIT HANDLER FOR 1568 BEGIN END;
+  IF NOT will_begin THEN
+    SET TRANSACTION READ WRITE;
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: no transaction is open; begin one, and do not commit or roll back in the handler';
+  END IF;
+END;
+
+-- ---------------------------------------------------------------- the row
+
+-- Inserts a row unless it exists, and locks it. Concurrent calls of a branch wait here for each
+-- other. Reading a missing row would lock its gap, and INSERT IGNORE would take a shared lock; both
+-- cause deadlocks.
+DROP PROCEDURE IF EXISTS _trypact_insert;
+CREATE PROCEDURE _trypact_insert(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, action TEXT CHARSET utf8mb4,
+  kind TEXT CHARSET utf8mb4, not_after BIGINT, status TEXT CHARSET utf8mb4, result BLOB,
+  reason TEXT CHARSET utf8mb4, OUT inserted BOOLEAN
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  -- Without a strict SQL mode, the insert would cut them.
+  IF LENGTH(xid) > 128 OR LENGTH(branch_id) > 64 OR LENGTH(action) > 129 OR LENGTH(kind) > 8 THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: xid, branch_id, action or kind is too long; allowed: 128, 64, 129 and 8 bytes';
+  END IF;
+  -- Each call postpones the cleanup of an existing row, because the call can be replayed for some
+  -- minutes. The row always changes, because only then it counts as two rows with every driver.
+  INSERT INTO trypact_fence
+    (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+    VALUES (xid, branch_id, action, kind, status, result, reason, now_us, now_us, not_after)
+    ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at + 1, now_us);
+  SET inserted = ROW_COUNT() = 1;
+END;
+
+-- A result of NULL keeps the stored result.
+DROP PROCEDURE IF EXISTS _trypact_update;
+CREATE PROCEDURE _trypact_update(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, status TEXT CHARSET utf8mb4,
+  result MEDIUMBLOB, reason TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  UPDATE trypact_fence f
+    SET f.status = status, f.result = COALESCE(result, f.result), f.reason = reason,
+      f.updated_at = TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))
+    WHERE f.xid = xid AND f.branch_id = branch_id;
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_delete;
+CREATE PROCEDURE _trypact_delete(key_xid TEXT CHARSET utf8mb4, key_branch_id TEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  DELETE FROM trypact_fence WHERE xid = key_xid AND branch_id = key_branch_id;
+END;
+
+-- Reads the stored result if this connection runs the operation's handler, and otherwise NULL.
+-- A read without a lock would start the transaction's snapshot, so that the handler would miss the
+-- rows that are committed while it waits for its own locks.
+DROP PROCEDURE IF EXISTS _trypact_running_result;
+CREATE PROCEDURE _trypact_running_result(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, pending TEXT CHARSET utf8mb4,
+  OUT encoded MEDIUMBLOB
+) SQL SECURITY INVOKER
+BEGIN
+  SELECT MAX(f.result) INTO encoded FROM trypact_fence f
+    WHERE f.xid = xid AND f.branch_id = branch_id AND f.status = pending
+      AND f.reason = CONCAT('running in ', CONNECTION_ID()) FOR UPDATE;
+END;
+
+-- Does the same, but raises an error instead of reading NULL.
+DROP PROCEDURE IF EXISTS _trypact_require_running;
+CREATE PROCEDURE _trypact_require_running(
+  xid TEXT CHARSET utf8mb4, branch_id TEXT CHARSET utf8mb4, pending TEXT CHARSET utf8mb4,
+  OUT encoded MEDIUMBLOB
+) SQL SECURITY INVOKER
+BEGIN
+  CALL _trypact_require_transaction(FALSE);
+  CALL _trypact_running_result(xid, branch_id, pending, encoded);
+  IF encoded IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: trypact_enter has not returned NULL in this transaction, or it was rolled back';
+  END IF;
+END;
+
+-- ---------------------------------------------------------------- inspection
+
+-- Lists the rows of the request's branches, or else the changed rows in the next range of keys.
+-- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+-- A request of cleanup selects only expired rows, or deletes rows.
+DROP PROCEDURE IF EXISTS _trypact_inspect;
+CREATE PROCEDURE _trypact_inspect(
+  body LONGTEXT CHARSET utf8mb4, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE now_us BIGINT DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6));
+  DECLARE since_us BIGINT DEFAULT JSON_VALUE(body, '$.changed_since_us');
+  DECLARE participant TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.participant');
+  DECLARE given TEXT CHARSET utf8mb4 DEFAULT JSON_VALUE(body, '$.cursor');
+  DECLARE after_xid TEXT CHARSET utf8mb4 DEFAULT SUBSTRING_INDEX(given, ' ', 1);
+  DECLARE after_branch_id TEXT CHARSET utf8mb4
+    DEFAULT NULLIF(SUBSTRING(given, CHAR_LENGTH(after_xid) + 2), '');
+  DECLARE last_xid, next_cursor, row_key, row_json TEXT CHARSET utf8mb4;
+  DECLARE listed MEDIUMTEXT CHARSET utf8mb4;
+  DECLARE listed_count, cleaned_until_us BIGINT DEFAULT 0;
+  -- NULL except for cleanup. A signed call can be replayed for five minutes.
+  DECLARE retention_ms BIGINT DEFAULT JSON_VALUE(body, '$.cleanup.retention_ms');
+  DECLARE expired_us BIGINT DEFAULT GREATEST(now_us - 1000 * GREATEST(retention_ms, 300000), 0);
+  DECLARE before_us BIGINT DEFAULT JSON_VALUE(body, '$.cleanup.before_us');
+  -- Not an aggregate, whose length a setting would limit silently.
+  DECLARE selected CURSOR FOR
+    SELECT CONCAT(p.xid, ' ', p.branch_id), JSON_OBJECT('xid', p.xid, 'branch_id', p.branch_id,
+      'action', p.action, 'kind', p.kind, 'status', p.status, 'changed_at_us', p.updated_at)
+    FROM (
+      SELECT f.xid, f.branch_id, f.action, f.kind, f.status, f.updated_at
+        FROM JSON_TABLE(body, '$.branches[*]' COLUMNS (
+          xid VARCHAR(128) CHARSET utf8mb4 COLLATE utf8mb4_bin PATH '$.xid' ERROR ON ERROR,
+          branch_id VARCHAR(64) CHARSET utf8mb4 COLLATE utf8mb4_bin PATH '$.branch_id'
+            ERROR ON ERROR)) k
+        STRAIGHT_JOIN trypact_fence f ON f.xid = k.xid AND f.branch_id = k.branch_id
+        WHERE SUBSTRING_INDEX(f.action, '.', 1) = participant
+      UNION (SELECT f.xid, f.branch_id, f.action, f.kind, f.status, f.updated_at
+        FROM trypact_fence f
+        WHERE f.xid BETWEEN after_xid AND last_xid
+          AND (f.xid > after_xid OR f.branch_id > after_branch_id)
+          AND f.updated_at >= since_us AND SUBSTRING_INDEX(f.action, '.', 1) = participant
+          AND (expired_us IS NULL OR GREATEST(f.updated_at, f.not_after) <= expired_us)
+        ORDER BY f.xid, f.branch_id LIMIT 1000)
+    ) p ORDER BY p.xid, p.branch_id;
+  IF CONCAT(participant, since_us, given, JSON_LENGTH(body, '$.branches')) IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the request lacks a field of inspect; pass the body unchanged';
+  END IF;
+  -- A node of Galera can wait for the commits of other nodes only when a transaction begins.
+  -- MySQL skips the comment.
+  IF 2 = 0 /*M! + (SELECT COUNT(*) FROM information_schema.session_variables
+    WHERE variable_name = 'WSREP_ON' AND variable_value = 'ON'
+      OR variable_name = 'WSREP_SYNC_WAIT' AND variable_value RLIKE '[02468]$') */
+  THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: this node of Galera can return outdated rows; set wsrep_sync_wait = 1';
+  END IF;
+  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
+  UPDATE trypact_fence SET xid = xid WHERE FALSE;
+  IF JSON_LENGTH(body, '$.cleanup.rows') > 0 THEN
+    CALL _trypact_clean(participant, body, LEAST(before_us, expired_us));
+  ELSEIF JSON_LENGTH(body, '$.branches') = 0 THEN
+    SELECT COALESCE(MAX(k.xid), after_xid), IF(COUNT(*) = 10000, MAX(k.xid), NULL)
+      INTO last_xid, next_cursor
+      FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) k;
+  END IF;
+  OPEN selected;
+  BEGIN
+    DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+    LOOP
+      FETCH selected INTO row_key, row_json;
+      SET listed = CONCAT_WS(',', listed, row_json), listed_count = listed_count + 1;
+      SET next_cursor = IF(listed_count = 1000, row_key, next_cursor);
+    END LOOP;
+  END;
+  CLOSE selected;
+  -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
+  SELECT COALESCE(MAX(updated_at), 0) INTO cleaned_until_us FROM trypact_fence WHERE xid = '';
+  SET answer = CONCAT('{"rows": [', COALESCE(listed, ''), '], "now_us": ', now_us,
+    ', "cleaned_until_us": ', cleaned_until_us,
+    ', "next_cursor": ', JSON_QUOTE(COALESCE(next_cursor, '')),
+    COALESCE(CONCAT(', "expired_until_us": ', expired_us), ''), '}');
+END;
+
+-- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
+-- action], unless they have changed. Stores the cutoff, so that they do not count as lost.
+DROP PROCEDURE IF EXISTS _trypact_clean;
+CREATE PROCEDURE _trypact_clean(
+  participant TEXT CHARSET utf8mb4, body LONGTEXT CHARSET utf8mb4, before_us BIGINT
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE key_xid, key_branch_id, old_kind, old_status TEXT CHARSET utf8mb4;
+  DECLARE deleted BIGINT DEFAULT 0;
+  DECLARE selected CURSOR FOR SELECT r.xid, r.branch_id, r.kind, r.status
+    FROM JSON_TABLE(body, '$.cleanup.rows[*]' COLUMNS (
+      xid TEXT CHARSET utf8mb4 PATH '$[0]', branch_id TEXT CHARSET utf8mb4 PATH '$[1]',
+      kind TEXT CHARSET utf8mb4 PATH '$[2]', status TEXT CHARSET utf8mb4 PATH '$[3]')) r;
+  OPEN selected;
+  BEGIN
+    DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+    -- One statement for each key, because a join may scan and lock the rows of running calls.
+    LOOP
+      FETCH selected INTO key_xid, key_branch_id, old_kind, old_status;
+      DELETE FROM trypact_fence
+        WHERE xid = key_xid AND branch_id = key_branch_id AND kind = old_kind
+          AND status = old_status AND SUBSTRING_INDEX(action, '.', 1) = participant
+          AND GREATEST(updated_at, not_after) <= before_us
+          AND (status IN ('REFUSED', 'CONFIRMED', 'CANCELLED', 'DELIVERED')
+            OR kind = 'saga' AND status = 'TRIED');
+      SET deleted = deleted + ROW_COUNT();
+    END LOOP;
+  END;
+  CLOSE selected;
+  IF deleted > 0 THEN
+    INSERT INTO trypact_fence
+      (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+      VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
+      ON DUPLICATE KEY UPDATE updated_at = GREATEST(updated_at, before_us);
+  END IF;
+END;
+
+-- ---------------------------------------------------------------- calls, answers and results
+
+-- Keeps only the fields before the metadata and the payload, because the server rejects some valid
+-- JSON, such as deep nesting. A key with its quotes and colon cannot occur within a string.
+DROP PROCEDURE IF EXISTS _trypact_fields;
+CREATE PROCEDURE _trypact_fields(body LONGTEXT CHARSET utf8mb4, OUT head LONGTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  SET head = SUBSTRING_INDEX(SUBSTRING_INDEX(body, '"metadata":', 1), '"payload":', 1);
+  IF LENGTH(head) < LENGTH(body) THEN
+    SET head = CONCAT(head, '"payload": null}');
+  END IF;
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_read_call;
+CREATE PROCEDURE _trypact_read_call(
+  body LONGTEXT CHARSET utf8mb4, OUT xid TEXT CHARSET utf8mb4, OUT branch_id TEXT CHARSET utf8mb4,
+  OUT action TEXT CHARSET utf8mb4, OUT kind TEXT CHARSET utf8mb4,
+  OUT operation TEXT CHARSET utf8mb4, OUT pending TEXT CHARSET utf8mb4, OUT not_after BIGINT
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE head LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
+  SET xid = JSON_VALUE(head, '$.xid'), branch_id = JSON_VALUE(head, '$.branch_id'),
+    action = JSON_VALUE(head, '$.action'), operation = JSON_VALUE(head, '$.operation');
+  SET kind = COALESCE(JSON_VALUE(head, '$.kind'), IF(operation = 'deliver', 'message', 'tcc'));
+  IF NOT (operation <=> 'inspect') THEN
+    IF CONCAT(xid, branch_id, action, operation) IS NULL THEN
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+        'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
+    END IF;
+    CALL _trypact_pending_status(operation, pending);
+  END IF;
+  CALL _trypact_microseconds(JSON_VALUE(head, '$.not_after'), not_after);
+END;
+
+-- Sends the one row and column of a routine. The server would silently send a question mark for
+-- each character that the connection's character set lacks.
+DROP PROCEDURE IF EXISTS _trypact_return;
+CREATE PROCEDURE _trypact_return(answer MEDIUMTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  IF @@character_set_results NOT IN ('utf8mb4', 'binary', '')
+    AND LENGTH(answer) > CHAR_LENGTH(answer)
+  THEN
+    SET @trypact_answer = answer, @trypact_check = CONCAT(
+      'SET @trypact_fits = HEX(@trypact_answer) = HEX(CONVERT(CONVERT(@trypact_answer USING ',
+      @@character_set_results, ') USING utf8mb4))');
+    PREPARE trypact_check FROM @trypact_check;
+    EXECUTE trypact_check;
+    DEALLOCATE PREPARE trypact_check;
+    IF NOT @trypact_fits THEN
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+        'trypact: the connection''s character set cannot hold the answer; connect with utf8mb4';
+    END IF;
+  END IF;
+  SELECT answer;
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_success;
+CREATE PROCEDURE _trypact_success(encoded MEDIUMBLOB, OUT answer MEDIUMTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE result, expires_at MEDIUMTEXT CHARSET utf8mb4;
+  CALL _trypact_decode(encoded, result, expires_at);
+  SET answer =
+    CONCAT('{"ok": ', result, COALESCE(CONCAT(', "expires_at": "', expires_at, '"'), ''), '}');
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_refusal;
+CREATE PROCEDURE _trypact_refusal(
+  reason TEXT CHARSET utf8mb4, failed BOOLEAN, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  SET answer = CONCAT('{"refused": ', JSON_QUOTE(reason), IF(failed, ', "failed": true}', '}'));
+END;
+
+-- A result is stored as its JSON in UTF-8, and null as no bytes. With an expiry, it follows the
+-- bytes FF 00, 'trypact-expires', and the instant in 8 bytes.
+DROP PROCEDURE IF EXISTS _trypact_encode;
+CREATE PROCEDURE _trypact_encode(
+  result LONGTEXT CHARSET utf8mb4, expires_at TEXT CHARSET utf8mb4, OUT encoded MEDIUMBLOB
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE instant BIGINT;
+  IF LENGTH(result) > 65536 THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: the result is too large; allowed: at most 65536 bytes';
+  END IF;
+  SET encoded = COALESCE(NULLIF(CAST(result AS BINARY), 'null'), '');
+  -- JSON_VALID rejects some valid JSON. So it is not used if 32 levels of nesting are possible, and
+  -- its second try is without Unicode escapes (5C75) and large numbers.
+  IF encoded <> '' AND LENGTH(result) - LENGTH(REPLACE(REPLACE(result, '[', ''), '{', '')) < 32 THEN
+    IF NOT JSON_VALID(result)
+      AND NOT JSON_VALID(REGEXP_REPLACE(REPLACE(result, x'5C75', x'5C6E'), '[0-9]+', '1'))
+    THEN
+      SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'trypact: the result is invalid; allowed: JSON';
+    END IF;
+  END IF;
+  IF expires_at IS NOT NULL THEN
+    CALL _trypact_microseconds(expires_at, instant);
+    SET encoded = CONCAT(x'FF00', 'trypact-expires', UNHEX(LPAD(HEX(instant), 16, '0')), encoded);
+  END IF;
+END;
+
+DROP PROCEDURE IF EXISTS _trypact_decode;
+CREATE PROCEDURE _trypact_decode(
+  encoded MEDIUMBLOB, OUT result MEDIUMTEXT CHARSET utf8mb4, OUT expires_at TEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE instant BIGINT;
+  IF LEFT(encoded, 2) = x'FF00' AND SUBSTRING(encoded, 3, 15) = 'trypact-expires' THEN
+    -- The Python SDK uses the first bit as a flag.
+    SET instant = CAST(CONV(HEX(SUBSTRING(encoded, 18, 8)), 16, 10) AS UNSIGNED) & ~(1 << 63);
+    SET expires_at = DATE_FORMAT(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL instant MICROSECOND,
+      '%Y-%m-%dT%H:%i:%s.%fZ');
+    SET encoded = SUBSTRING(encoded, 26);
+  END IF;
+  SET result = CONVERT(encoded USING utf8mb4);
+  IF NOT (CAST(result AS BINARY) <=> encoded) THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'trypact: the stored result is not JSON in UTF-8';
+  END IF;
+  SET result = IF(encoded = '', 'null', result);
+END;
+
+-- Cuts a reason to 1024 bytes of UTF-8, between two characters and with an ellipsis at its end.
+DROP PROCEDURE IF EXISTS _trypact_shorten;
+CREATE PROCEDURE _trypact_shorten(INOUT reason LONGTEXT CHARSET utf8mb4) SQL SECURITY INVOKER
+BEGIN
+  DECLARE encoded LONGBLOB DEFAULT REPLACE(COALESCE(reason, ''), x'00', '?');
+  DECLARE kept INTEGER DEFAULT 1021;
+  IF LENGTH(encoded) > 1024 THEN
+    WHILE ASCII(SUBSTRING(encoded, kept + 1, 1)) BETWEEN 128 AND 191 DO
+      SET kept = kept - 1;
+    END WHILE;
+    SET encoded = CONCAT(LEFT(encoded, kept), x'E280A6');
+  END IF;
+  SET reason = CONVERT(encoded USING utf8mb4);
+END;
+
+-- An instant of NULL gives 0.
+DROP PROCEDURE IF EXISTS _trypact_microseconds;
+CREATE PROCEDURE _trypact_microseconds(instant TEXT CHARSET utf8mb4, OUT microseconds BIGINT)
+SQL SECURITY INVOKER
+BEGIN
+  IF instant IS NULL THEN
+    SET microseconds = 0;
+  ELSEIF instant REGEXP '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
+    SET microseconds = TIMESTAMPDIFF(
+      MICROSECOND, '1970-01-01', CAST(REGEXP_SUBSTR(instant, '^[^Z+]{19,26}') AS DATETIME(6)));
+  END IF;
+  IF microseconds IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
+  END IF;
+END;

@@ -1,0 +1,576 @@
+-- The fence of trypact for PostgreSQL: its table and its routines. This script can be repeated.
+--
+-- A fence keeps one row for each branch, and writes it in the same local transaction as the
+-- handler's rows. So a duplicate call gets the first answer, a Cancel without a Try succeeds, and a
+-- Try after its Cancel is refused. `body` is the body of the coordinator's request:
+--
+--   BEGIN;
+--   SELECT trypact_enter(body);           -- an answer: skip to COMMIT. NULL: run the handler, and
+--   SELECT trypact_ok(body, result);      -- or trypact_pending(body)
+--   COMMIT;                               -- then respond with the answer
+--
+-- If the handler refuses:
+--
+--   ROLLBACK; BEGIN; SELECT trypact_refuse(body, reason); COMMIT;
+--
+-- trypact_enter also answers the operation "inspect", which reads or cleans the fence.
+-- After any error, roll back and respond with 500; the coordinator repeats the call.
+-- The routines limit the pauses and lock waits of their transaction; see "time limits" below.
+-- Functions whose names begin with an underscore are internal.
+
+CREATE TABLE IF NOT EXISTS trypact_fence (
+  xid varchar(128) NOT NULL,
+  branch_id varchar(64) NOT NULL,
+  action varchar(129) NOT NULL,
+  kind varchar(8) NOT NULL,
+  status varchar(16) NOT NULL,
+  -- The result of the Try or Deliver. In REFUSED, 'failed' if the reason is a technical one.
+  result bytea NOT NULL,
+  -- The reason of a refused Try. In a pending status, 'running' while the handler runs.
+  reason text NOT NULL,
+  -- Microseconds since 1970-01-01T00:00Z.
+  created_at bigint NOT NULL,
+  updated_at bigint NOT NULL,
+  not_after bigint NOT NULL,
+  PRIMARY KEY (xid, branch_id),
+  CONSTRAINT trypact_fence_status CHECK (status IN (
+    'TRY_PENDING', 'TRIED', 'REFUSED', 'CONFIRM_PENDING', 'CONFIRMED',
+    'CANCEL_PENDING', 'CANCELLED', 'DELIVER_PENDING', 'DELIVERED'))
+);
+
+-- ---------------------------------------------------------------- the routines
+
+-- Locks the branch. Returns NULL if the handler must run, and otherwise the answer.
+CREATE OR REPLACE FUNCTION trypact_enter(body text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  c record := _trypact_read_call(body);
+  pending text;
+  answer text;
+BEGIN
+  IF c.operation = 'inspect' THEN
+    RETURN _trypact_inspect(body::jsonb);
+  END IF;
+  PERFORM _trypact_limit_transaction(body);
+  pending := _trypact_pending_status(c.operation);
+  IF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, pending, '', 'running')
+  THEN
+    answer := _trypact_stored_answer(c.xid, c.branch_id, c.action, c.kind, c.operation);
+    IF answer IS NOT NULL THEN
+      RETURN _trypact_without_handler(answer);
+    END IF;
+    PERFORM _trypact_update(c.xid, c.branch_id, pending, NULL, 'running');
+  ELSIF c.operation = 'cancel' THEN
+    -- There is nothing to undo. The row refuses a Try that arrives later.
+    PERFORM _trypact_update(c.xid, c.branch_id, 'CANCELLED', NULL, '');
+    RETURN _trypact_without_handler('{"ok": null}');
+  ELSIF c.operation = 'confirm' THEN
+    PERFORM _trypact_delete(c.xid, c.branch_id);
+    answer := _trypact_refusal('NOT_TRIED: the fence refused confirm: there is no Try to confirm '
+      'in this database; a failover or a restore has lost it, or the participant''s instances use '
+      'different databases', false);
+    RETURN _trypact_without_handler(answer);
+  ELSIF c.operation = 'try' AND c.not_after <> 0 AND _trypact_now() > c.not_after THEN
+    -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
+    -- the insert may have waited for a lock.
+    PERFORM _trypact_delete(c.xid, c.branch_id);
+    RETURN _trypact_without_handler('{"error": "try_too_late"}');
+  END IF;
+  -- PostgreSQL runs the query of such a cursor at COMMIT, unless the cursor is closed before. So a
+  -- commit fails until the handler's answer is stored, and so does this call in autocommit mode.
+  EXECUTE 'DECLARE trypact_handler CURSOR WITH HOLD FOR SELECT _trypact_reject_commit()';
+  RETURN NULL;
+END $$;
+
+-- Returns the result of the branch's Try as JSON, for the handler of a Confirm or Cancel.
+CREATE OR REPLACE FUNCTION trypact_try_result(body text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  c record := _trypact_read_call(body);
+BEGIN
+  RETURN (_trypact_decode(_trypact_require_running(c.xid, c.branch_id, c.operation))).result;
+END $$;
+
+-- Stores the success of the handler, with its result as JSON or NULL. Returns the answer.
+CREATE OR REPLACE FUNCTION trypact_ok(body text, result text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN trypact_ok_until(body, result, NULL);
+END $$;
+
+-- Does the same for a Try whose reservation expires at an instant, as in 2026-01-01T00:00:00Z.
+CREATE OR REPLACE FUNCTION trypact_ok_until(body text, result text, expires_at text) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  c record := _trypact_read_call(body);
+  answer text;
+BEGIN
+  PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
+  PERFORM _trypact_fail_rehearsal(body);
+  answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
+  -- Last, because a rollback to a savepoint does not open the cursor again.
+  EXECUTE 'CLOSE trypact_handler';
+  RETURN answer;
+END $$;
+
+-- Stores that trypact_complete will complete the operation later. Returns the answer.
+CREATE OR REPLACE FUNCTION trypact_pending(body text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  c record := _trypact_read_call(body);
+BEGIN
+  PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
+  PERFORM _trypact_fail_rehearsal(body);
+  PERFORM _trypact_update(c.xid, c.branch_id, _trypact_pending_status(c.operation), NULL, '');
+  EXECUTE 'CLOSE trypact_handler';
+  RETURN '{"pending": true}';
+END $$;
+
+-- Refuses the call, after the rollback of its handler. Returns the answer, which is not this
+-- refusal if another call of the branch has come between the rollback and this function.
+CREATE OR REPLACE FUNCTION trypact_refuse(body text, reason text) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN _trypact_without_handler(_trypact_refuse(body, reason, false));
+END $$;
+
+-- Does the same for a technical reason, such as a payload that does not fit.
+CREATE OR REPLACE FUNCTION trypact_fail(body text, reason text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN _trypact_without_handler(_trypact_refuse(body, reason, true));
+END $$;
+
+-- Completes a pending operation with {"ok": ...} or {"refused": ...}. Returns NULL if it was
+-- pending, and otherwise the status of the branch, which is UNKNOWN without a row.
+CREATE OR REPLACE FUNCTION trypact_complete(xid text, branch_id text, operation text, answer text)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  pending text := _trypact_pending_status(operation);
+  -- The text around a result. The result is cut out instead of parsed, so that it keeps its bytes.
+  expiry text := '"expires_at" *: *(?:"[^"]*"|null)';
+  spaced text := translate(answer, chr(9) || chr(10) || chr(13), '   ');
+  before text := substring(spaced FROM '^ *[{] *(?:' || expiry || ' *, *)?"ok" *: *');
+  after text := substring(right(spaced, 200) FROM ' *(?:, *' || expiry || ' *)?[}] *$');
+  stored trypact_fence;
+BEGIN
+  PERFORM _trypact_limit_transaction(NULL);
+  -- The insert waits for a handler that has not committed its pending row yet.
+  IF _trypact_insert(xid, branch_id, '', '', 0, pending, '', '') THEN
+    PERFORM _trypact_delete(xid, branch_id);
+    RETURN 'UNKNOWN';
+  END IF;
+  SELECT * INTO stored FROM trypact_fence f
+    WHERE f.xid = trypact_complete.xid AND f.branch_id = trypact_complete.branch_id FOR UPDATE;
+  IF stored.status IS DISTINCT FROM pending THEN
+    RETURN coalesce(stored.status, 'UNKNOWN');
+  ELSIF before IS NOT NULL AND after IS NOT NULL THEN
+    PERFORM _trypact_succeed(xid, branch_id, stored.kind, operation,
+      left(substr(answer, length(before) + 1), -length(after)),
+      (before || 'null' || after)::json ->> 'expires_at');
+  ELSIF json_typeof(answer::json -> 'refused') IS DISTINCT FROM 'string' THEN
+    RAISE 'trypact: the answer is invalid; allowed: {"ok": RESULT} or {"refused": "REASON"}';
+  ELSIF operation = 'try' THEN
+    PERFORM _trypact_update(xid, branch_id, 'REFUSED',
+      CASE answer::json ->> 'failed' WHEN 'true' THEN 'failed'::bytea ELSE '' END,
+      _trypact_shorten(answer::json ->> 'refused'));
+  -- The coordinator repeats the other operations, and then their handlers must run.
+  ELSIF operation = 'deliver' THEN
+    PERFORM _trypact_delete(xid, branch_id);
+  ELSE
+    PERFORM _trypact_update(xid, branch_id, 'TRIED', NULL, '');
+  END IF;
+  RETURN NULL;
+END $$;
+
+-- ---------------------------------------------------------------- the rules
+
+-- Locks an existing row. Returns the answer that follows from it, or NULL if the handler must run.
+CREATE OR REPLACE FUNCTION _trypact_stored_answer(
+  key_xid text, key_branch_id text, action text, kind text, operation text
+) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  stored trypact_fence;
+  refused text := ': the fence refused ' || operation || ': the branch ';
+BEGIN
+  -- Each call postpones the row's cleanup, because the call can be replayed for some minutes.
+  UPDATE trypact_fence SET updated_at = _trypact_now()
+    WHERE xid = key_xid AND branch_id = key_branch_id RETURNING * INTO stored;
+  IF NOT FOUND THEN
+    RAISE serialization_failure USING
+      MESSAGE = 'trypact: the fence row was deleted while the call was read; repeat the call';
+  ELSIF stored.reason = 'running' AND stored.status <> 'REFUSED' THEN
+    RAISE 'trypact: the handler of this branch is running in this transaction; roll back first';
+  END IF;
+  RETURN CASE
+    WHEN (stored.action, stored.kind) <> (action, kind) THEN _trypact_refusal(
+      'KEY_IN_USE' || refused || 'exists as ' || stored.kind || ' ' || stored.action, false)
+    WHEN stored.status = _trypact_pending_status(operation) THEN '{"pending": true}'
+    WHEN operation = 'confirm' AND stored.status = 'TRIED'
+      OR operation = 'cancel' AND stored.status IN ('TRY_PENDING', 'TRIED') THEN NULL
+    WHEN operation = 'try' AND stored.status IN ('TRIED', 'CONFIRM_PENDING', 'CONFIRMED')
+      OR operation = 'deliver' AND stored.status = 'DELIVERED' THEN _trypact_success(stored.result)
+    WHEN operation = 'try' AND stored.status = 'REFUSED'
+      THEN _trypact_refusal(stored.reason, stored.result = 'failed')
+    WHEN operation = 'confirm' AND stored.status = 'CONFIRMED'
+      OR operation = 'cancel' AND stored.status IN ('REFUSED', 'CANCELLED') THEN '{"ok": null}'
+    WHEN operation IN ('try', 'confirm') AND stored.status IN ('CANCEL_PENDING', 'CANCELLED')
+      THEN _trypact_refusal('ALREADY_CANCELLED' || refused || 'is already cancelled', false)
+    WHEN operation = 'cancel' AND stored.status IN ('CONFIRM_PENDING', 'CONFIRMED')
+      THEN _trypact_refusal('ALREADY_CONFIRMED' || refused || 'is already confirmed', false)
+    ELSE _trypact_refusal('NOT_TRIED' || refused || 'is ' || stored.status, false)
+  END;
+END $$;
+
+-- Gives the row the status of a success, and returns the answer.
+CREATE OR REPLACE FUNCTION _trypact_succeed(
+  xid text, branch_id text, kind text, operation text, result text, expires_at text
+) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  -- Stays NULL for a Confirm or Cancel, whose row keeps the result of the Try.
+  encoded bytea;
+BEGIN
+  IF expires_at IS NOT NULL AND (operation, kind) <> ('try', 'tcc') THEN
+    RAISE 'trypact: the result has an expiry; allowed: only for the Try of a tcc branch';
+  ELSIF operation = 'try' AND result ~ '^[[:space:]]*false[[:space:]]*$' THEN
+    RAISE 'trypact: false does not refuse a Try; use trypact_refuse or {"refused": "REASON"}';
+  ELSIF operation IN ('try', 'deliver') THEN
+    encoded := _trypact_encode(result, expires_at);
+  END IF;
+  PERFORM _trypact_update(xid, branch_id,
+    CASE operation WHEN 'try' THEN 'TRIED' WHEN 'confirm' THEN 'CONFIRMED'
+      WHEN 'cancel' THEN 'CANCELLED' ELSE 'DELIVERED' END,
+    encoded, '');
+  RETURN _trypact_success(coalesce(encoded, ''));
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_refuse(body text, reason text, failed boolean) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  c record := _trypact_read_call(body);
+BEGIN
+  IF _trypact_running_result(c.xid, c.branch_id, c.operation) IS NOT NULL THEN
+    RAISE 'trypact: the handler''s writes are not rolled back; roll back before the refusal';
+  END IF;
+  PERFORM _trypact_limit_transaction(body);
+  PERFORM _trypact_fail_rehearsal(body);
+  reason := _trypact_shorten(reason);
+  -- Only the refusal of a Try is final. The coordinator repeats the other operations.
+  IF c.operation = 'try' THEN
+    IF NOT _trypact_insert(c.xid, c.branch_id, c.action, c.kind, c.not_after, 'REFUSED',
+      CASE WHEN failed THEN 'failed'::bytea ELSE '' END, reason)
+    THEN
+      RETURN _trypact_stored_answer(c.xid, c.branch_id, c.action, c.kind, c.operation);
+    END IF;
+  END IF;
+  RETURN _trypact_refusal(reason, failed);
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_pending_status(operation text) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  IF operation IN ('try', 'confirm', 'cancel', 'deliver') THEN
+    RETURN upper(operation COLLATE "C") || '_PENDING';
+  END IF;
+  RAISE 'trypact: the operation is %; allowed: try, confirm, cancel or deliver', operation;
+END $$;
+
+-- Fails a call with "rehearsal": true after its handler, so that `trypact conformance` can check
+-- that the rollback undoes the handler's writes. A coordinator never sends this field.
+CREATE OR REPLACE FUNCTION _trypact_fail_rehearsal(body text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF _trypact_fields(body) -> 'rehearsal' = 'true' THEN
+    RAISE 'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_reject_commit() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  RAISE 'trypact: the transaction ends between trypact_enter and trypact_ok or trypact_pending; '
+    'call both in one transaction, not in autocommit mode, and do not commit in the handler';
+END $$;
+
+-- ---------------------------------------------------------------- time limits
+
+-- Makes the server release the locks of a lost or frozen client after four timeouts of the call,
+-- and at least 60 s. Lock waits end sooner, because the client's other sessions would otherwise
+-- take over a lock in turn, and each keep it for that time. `body` is NULL outside of a call.
+CREATE OR REPLACE FUNCTION _trypact_limit_transaction(body text) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+  timeout_ms bigint := greatest((_trypact_fields(body) ->> 'timeout_ms')::bigint, 15000);
+BEGIN
+  PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 4 * timeout_ms),
+    _trypact_lower_timeout('lock_timeout', timeout_ms);
+  -- Detects a lost machine after 15 s. For a slow handler, the kernel answers the keepalives.
+  PERFORM set_config(name, least(current_setting(name)::int, most)::text, true) FROM (VALUES
+    ('tcp_keepalives_idle', 5), ('tcp_keepalives_interval', 2), ('tcp_keepalives_count', 5)
+  ) keepalives (name, most);
+END $$;
+
+-- Returns an answer after which no handler runs, and gives the client 5 s for its COMMIT.
+CREATE OR REPLACE FUNCTION _trypact_without_handler(answer text) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM _trypact_lower_timeout('idle_in_transaction_session_timeout', 5000);
+  RETURN answer;
+END $$;
+
+-- Sets a timeout until the end of the transaction, unless the session has a shorter timeout.
+CREATE OR REPLACE FUNCTION _trypact_lower_timeout(setting text, limit_ms bigint) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+  current_ms bigint := extract(epoch FROM current_setting(setting)::interval) * 1000;
+BEGIN
+  RETURN set_config(setting, least(nullif(current_ms, 0), limit_ms, 2147483647)::text, true);
+END $$;
+
+-- ---------------------------------------------------------------- the row
+
+-- Inserts a row unless it exists, and returns whether it did. Concurrent calls of a branch wait
+-- here for each other, even if the branch has no row yet.
+CREATE OR REPLACE FUNCTION _trypact_insert(
+  xid text, branch_id text, action text, kind text, not_after bigint,
+  status text, result bytea, reason text
+) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  now_us bigint := _trypact_now();
+BEGIN
+  INSERT INTO trypact_fence
+    (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+    VALUES (xid, branch_id, action, kind, status, result, reason, now_us, now_us, not_after)
+    ON CONFLICT DO NOTHING;
+  RETURN FOUND;
+END $$;
+
+-- A result of NULL keeps the stored result.
+CREATE OR REPLACE FUNCTION _trypact_update(
+  key_xid text, key_branch_id text, new_status text, new_result bytea, new_reason text
+) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  UPDATE trypact_fence
+    SET status = new_status, result = coalesce(new_result, result), reason = new_reason,
+      updated_at = _trypact_now()
+    WHERE xid = key_xid AND branch_id = key_branch_id;
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_delete(key_xid text, key_branch_id text) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+  DELETE FROM trypact_fence WHERE xid = key_xid AND branch_id = key_branch_id;
+END $$;
+
+-- Returns the stored result if this transaction runs the operation's handler, and otherwise NULL.
+-- A running row is never committed, so no other transaction can read it.
+CREATE OR REPLACE FUNCTION _trypact_running_result(key_xid text, key_branch_id text, operation text)
+RETURNS bytea LANGUAGE plpgsql AS $$
+DECLARE
+  pending text := _trypact_pending_status(operation);
+BEGIN
+  RETURN (SELECT result FROM trypact_fence
+    WHERE xid = key_xid AND branch_id = key_branch_id AND status = pending AND reason = 'running');
+END $$;
+
+-- Does the same, but raises an error instead of returning NULL.
+CREATE OR REPLACE FUNCTION _trypact_require_running(xid text, branch_id text, operation text)
+RETURNS bytea LANGUAGE plpgsql AS $$
+DECLARE
+  result bytea := _trypact_running_result(xid, branch_id, operation);
+BEGIN
+  IF result IS NULL THEN
+    RAISE 'trypact: trypact_enter has not returned NULL for this call in this transaction; '
+      'do not commit or roll back in the handler';
+  END IF;
+  RETURN result;
+END $$;
+
+-- ---------------------------------------------------------------- inspection
+
+-- Returns the rows of the request's branches, or else the changed rows in the next range of keys.
+-- A cursor is the last xid that was read, with a branch id if that xid may have further rows.
+-- A request of cleanup selects only expired rows, or deletes rows.
+CREATE OR REPLACE FUNCTION _trypact_inspect(request jsonb) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  now_us bigint := _trypact_now();
+  participant text := request ->> 'participant';
+  since_us bigint := request ->> 'changed_since_us';
+  after_xid text := split_part(request ->> 'cursor', ' ', 1);
+  after_branch_id text := nullif(split_part(request ->> 'cursor', ' ', 2), '');
+  last_xid text;
+  next_cursor text;
+  listed json;
+  -- NULL except for cleanup. A signed call can be replayed for five minutes.
+  expired_us bigint := CASE WHEN request -> 'cleanup' IS NOT NULL THEN
+    greatest(now_us - 1000 * greatest((request #>> '{cleanup,retention_ms}')::bigint, 300000), 0)
+  END;
+BEGIN
+  IF participant || since_us || after_xid || (request ->> 'branches') IS NULL THEN
+    RAISE 'trypact: the request lacks a field of inspect; pass the body unchanged';
+  END IF;
+  -- Changes and locks no row, but fails on a standby, whose rows may be outdated.
+  UPDATE trypact_fence SET xid = xid WHERE false;
+  IF request #> '{cleanup,rows}' <> '[]' THEN
+    PERFORM _trypact_clean(participant, request #> '{cleanup,rows}',
+      least(coalesce((request #>> '{cleanup,before_us}')::bigint, 0), expired_us));
+  ELSIF request -> 'branches' = '[]' THEN
+    SELECT coalesce(max(xid), after_xid), CASE count(*) WHEN 10000 THEN max(xid) END
+      INTO last_xid, next_cursor
+      FROM (SELECT xid FROM trypact_fence WHERE xid > after_xid ORDER BY xid LIMIT 10000) keys;
+  END IF;
+  SELECT coalesce(json_agg(page), '[]'), CASE count(*)
+      WHEN 1000 THEN (array_agg(xid || ' ' || branch_id ORDER BY xid, branch_id))[1000]
+      ELSE next_cursor END
+    INTO listed, next_cursor
+    FROM (
+      SELECT xid, branch_id, action, kind, status, updated_at AS changed_at_us
+        FROM jsonb_to_recordset(request -> 'branches') AS k (xid text, branch_id text)
+        JOIN trypact_fence USING (xid, branch_id)
+        WHERE split_part(action, '.', 1) = participant
+      UNION (SELECT xid, branch_id, action, kind, status, updated_at FROM trypact_fence
+        WHERE xid BETWEEN after_xid AND last_xid
+          AND (xid > after_xid OR branch_id > after_branch_id)
+          AND updated_at >= since_us AND split_part(action, '.', 1) = participant
+          AND (expired_us IS NULL OR greatest(updated_at, not_after) <= expired_us)
+        ORDER BY xid, branch_id LIMIT 1000)
+    ) page;
+  -- Cleanup stores its cutoff in the row with the empty xid. It must be read after the other rows.
+  RETURN json_strip_nulls(json_build_object('rows', listed, 'now_us', now_us, 'cleaned_until_us',
+    (SELECT coalesce(max(updated_at), 0) FROM trypact_fence WHERE xid = ''),
+    'next_cursor', coalesce(next_cursor, ''), 'expired_until_us', expired_us));
+END $$;
+
+-- Deletes the rows that the coordinator has selected, each as [xid, branch_id, kind, status,
+-- action], unless they have changed. Stores the cutoff, so that they do not count as lost.
+CREATE OR REPLACE FUNCTION _trypact_clean(participant text, selected jsonb, before_us bigint)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM _trypact_limit_transaction(NULL), _trypact_without_handler(NULL);
+  DELETE FROM trypact_fence USING jsonb_array_elements(selected) AS r
+    WHERE (xid, branch_id, kind, status) = (r ->> 0, r ->> 1, r ->> 2, r ->> 3)
+      AND split_part(action, '.', 1) = participant AND greatest(updated_at, not_after) <= before_us
+      AND (status IN ('REFUSED', 'CONFIRMED', 'CANCELLED', 'DELIVERED')
+        OR kind = 'saga' AND status = 'TRIED');
+  IF FOUND THEN
+    INSERT INTO trypact_fence AS f
+      (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+      VALUES ('', '', '', '', 'CANCELLED', '', '', 0, before_us, 0)
+      ON CONFLICT (xid, branch_id) DO UPDATE SET updated_at = greatest(f.updated_at, before_us);
+  END IF;
+END $$;
+
+-- ---------------------------------------------------------------- calls, answers and results
+
+-- Parses only the fields before the metadata and the payload, because PostgreSQL rejects some valid
+-- JSON, such as a NUL in a string. A key with its quotes and colon cannot occur within a string.
+CREATE OR REPLACE FUNCTION _trypact_fields(body text) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+  head text := split_part(split_part(body, '"metadata":', 1), '"payload":', 1);
+BEGIN
+  RETURN CASE head WHEN body THEN body ELSE head || '"payload": null}' END;
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_read_call(
+  body text, OUT xid text, OUT branch_id text, OUT action text, OUT kind text, OUT operation text,
+  OUT not_after bigint
+) LANGUAGE plpgsql AS $$
+DECLARE
+  fields jsonb := _trypact_fields(body);
+BEGIN
+  xid := fields ->> 'xid';
+  branch_id := fields ->> 'branch_id';
+  action := fields ->> 'action';
+  operation := fields ->> 'operation';
+  kind := coalesce(fields ->> 'kind', CASE operation WHEN 'deliver' THEN 'message' ELSE 'tcc' END);
+  not_after := coalesce(_trypact_microseconds(fields ->> 'not_after'), 0);
+  IF operation IS DISTINCT FROM 'inspect' AND xid || branch_id || action || operation IS NULL THEN
+    RAISE 'trypact: the call lacks xid, branch_id, action or operation; pass the body unchanged';
+  END IF;
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_success(encoded bytea) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  decoded record := _trypact_decode(encoded);
+BEGIN
+  RETURN '{"ok": ' || decoded.result
+    || coalesce(', "expires_at": "' || decoded.expires_at || '"', '') || '}';
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_refusal(reason text, failed boolean) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN '{"refused": ' || to_json(reason)
+    || CASE WHEN failed THEN ', "failed": true}' ELSE '}' END;
+END $$;
+
+-- A result is stored as its JSON in UTF-8, and null as no bytes. With an expiry, it follows the
+-- bytes FF 00, 'trypact-expires', and the instant in 8 bytes.
+CREATE OR REPLACE FUNCTION _trypact_encode(result text, expires_at text) RETURNS bytea
+LANGUAGE plpgsql AS $$
+DECLARE
+  encoded bytea := convert_to(coalesce(nullif(result, 'null'), ''), 'UTF8');
+BEGIN
+  IF length(encoded) > 65536 THEN
+    RAISE 'trypact: the result has % bytes; allowed: at most 65536', length(encoded);
+  END IF;
+  -- Raises an error unless the result is JSON.
+  PERFORM nullif(result, '')::json;
+  IF expires_at IS NULL THEN
+    RETURN encoded;
+  END IF;
+  RETURN decode('ff00', 'hex') || 'trypact-expires'::bytea
+    || int8send(_trypact_microseconds(expires_at)) || encoded;
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_decode(encoded bytea, OUT result text, OUT expires_at text)
+LANGUAGE plpgsql AS $$
+DECLARE
+  instant bigint;
+BEGIN
+  IF substr(encoded, 1, 17) = decode('ff00', 'hex') || 'trypact-expires'::bytea THEN
+    -- The Python SDK uses the first bit as a flag.
+    instant := set_bit(('x' || encode(substr(encoded, 18, 8), 'hex'))::bit(64), 0, 0)::bigint;
+    expires_at := to_char(timestamp 'epoch' + (instant || ' microseconds')::interval,
+      'YYYY-MM-DD"T"HH24:MI:SS.US"Z"');
+    encoded := substr(encoded, 26);
+  END IF;
+  result := coalesce(nullif(convert_from(encoded, 'UTF8'), ''), 'null');
+END $$;
+
+-- Cuts a reason to 1024 bytes of UTF-8, between two characters and with an ellipsis at its end.
+CREATE OR REPLACE FUNCTION _trypact_shorten(reason text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  encoded bytea := convert_to(reason, 'UTF8');
+  kept integer := 1021;
+BEGIN
+  IF reason IS NULL OR length(encoded) <= 1024 THEN
+    RETURN coalesce(reason, '');
+  END IF;
+  WHILE get_byte(encoded, kept) BETWEEN 128 AND 191 LOOP
+    kept := kept - 1;
+  END LOOP;
+  RETURN convert_from(substr(encoded, 1, kept) || CASE getdatabaseencoding()
+    WHEN 'UTF8' THEN decode('e280a6', 'hex') ELSE '...' END, 'UTF8');
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_microseconds(instant text) RETURNS bigint
+LANGUAGE plpgsql AS $$
+BEGIN
+  IF instant !~ '^[0-9]{4}-[0-9-]{5}T[0-9:]{8}([.][0-9]+)?(Z|[+]00:00)$' THEN
+    RAISE 'trypact: an instant is invalid; allowed: UTC, as in 2026-01-01T00:00:00Z';
+  END IF;
+  RETURN extract(epoch FROM substring(instant FROM '^[^Z+]{19,26}')::timestamp) * 1000000;
+END $$;
+
+CREATE OR REPLACE FUNCTION _trypact_now() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN extract(epoch FROM clock_timestamp()) * 1000000;
+END $$;
+
+-- Binds the routines to the table of this schema, so that the search_path of a caller cannot select
+-- another fence.
+DO $$
+DECLARE
+  routine text;
+BEGIN
+  FOREACH routine IN ARRAY
+    ARRAY['enter', 'try_result', 'ok', 'ok_until', 'pending', 'refuse', 'fail', 'complete']
+  LOOP
+    EXECUTE format('ALTER FUNCTION %1$I.trypact_%2$s SET search_path = %1$I, pg_temp',
+      current_schema(), routine);
+  END LOOP;
+END $$;
