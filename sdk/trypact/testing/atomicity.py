@@ -44,17 +44,22 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
     Args:
         env: the environment; virtual time advances until its transactions are closed.
         checks: functions that check the business state. A check fails by raising AssertionError or
-            returning False.
+            returning False. A plain function runs on a thread, so it may use a synchronous ORM.
         hours: virtual hours within which all transactions must close; see `run_until_idle`.
 
     Requires that the effects of confirmed branches are complete, that cancelled branches are
-    undone, and that no participant answered OK where the protocol forbids it. Raises NotAtomic.
+    undone, and that no participant answered OK where the protocol forbids it. With the `probes` of
+    the environment, it also finds writes that are never committed, or committed outside of the
+    fence. Raises NotAtomic.
 
     >>> async with Environment([inventory]) as env:
     ...     _ = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
     ...     await assert_atomic(env)
     """
     still_open = await env.run_until_idle(hours=hours)
+    for action, probed in env.probed.items():
+        if probed.violation:
+            raise NotAtomic(f"{action}: {probed.violation}\n\n{env.timeline()}")
     for tx in still_open:
         waited = f"is still open after {hours:g} virtual hours"
         raise _not_atomic(env, tx, f"is stuck: {stuck_reason(tx)}" if tx.stuck else waited)

@@ -13,7 +13,7 @@ code under test.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, NoReturn, Self, TypeVar
@@ -51,6 +51,7 @@ from trypact.testing.faults import Script, Scripts
 from trypact.testing.history import EQUAL_FAILURES_MAX, History
 from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.testing.log_folding import folded_log
+from trypact.testing.probes import Probe, ProbedAction
 from trypact.testing.simulated_endpoint import SimulatedEndpoint
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact.testing.virtual_time import Bridge, SameLoopBridge, VirtualTimeBridge
@@ -92,8 +93,11 @@ class Environment(Client):
         seed: determines the order of events at the same virtual time.
         request_timeout: virtual seconds that a method of the client may take. The default is
             longer than that of `Client`, so that a test sees the default deadline of 60 s.
+        probes: for each action whose writes `assert_atomic` checks, a function that reads them; see
+            `conformance`. The action's handlers then run twice, first in a rehearsal that is rolled
+            back, and nothing else may change the probe meanwhile. Not for an `ExternalFence`.
 
-    Raises InvalidRequest for invalid participants.
+    Raises InvalidRequest for invalid participants, and for a probe of an unknown action.
 
     >>> async with Environment([inventory]) as env:
     ...     outcome = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])
@@ -108,6 +112,7 @@ class Environment(Client):
         *,
         seed: int = 0,
         request_timeout: float = 90.0,
+        probes: Mapping[str, Probe] | None = None,
     ) -> None:
         super().__init__("inproc:environment", request_timeout=request_timeout)
         self._participants: dict[str, Participant] = {}
@@ -121,6 +126,9 @@ class Environment(Client):
                 raise InvalidRequest(
                     f"participants: two are called {each.name!r}; allowed: one of each name"
                 )
+        self.probed = {action: ProbedAction(probe) for action, probe in (probes or {}).items()}
+        for action in self.probed:
+            self._operations_of(action)
         self._seed = seed
         self._scripts = Scripts()
         self.history = History()
@@ -153,7 +161,12 @@ class Environment(Client):
         )
         for name, participant in self._participants.items():
             self._endpoints[name] = SimulatedEndpoint(
-                InProcessParticipant(participant), bridge, self._now_us, self._scripts, self.history
+                InProcessParticipant(participant),
+                bridge,
+                self._now_us,
+                self._scripts,
+                self.history,
+                self.probed,
             )
         self._open = True
         try:
@@ -284,6 +297,17 @@ class Environment(Client):
             operation: "try", "confirm", "cancel" or "deliver"; by default all of them. The script
                 for an operation is applied before the script for the whole action.
         """
+        operations = self._operations_of(action)
+        if operation is None:
+            return self._scripts.of(action, None)
+        if operation not in operations:
+            raise InvalidRequest(
+                f"operation: {action} has no {operation!r}; allowed: {', '.join(operations)}"
+            )
+        return self._scripts.of(action, Operation(operation))
+
+    def _operations_of(self, action: str) -> list[Operation]:
+        """Return the operations of an action. Raises InvalidRequest unless it is served."""
         served = {
             f"{name}.{verb}": kinds
             for name, participant in self._participants.items()
@@ -291,14 +315,7 @@ class Environment(Client):
         }
         if action not in served:
             raise InvalidRequest(f"action: {action!r} is not served; allowed: {', '.join(served)}")
-        if operation is None:
-            return self._scripts.of(action, None)
-        operations = [each for kind in served[action] for each in METHODS.get(kind, DELIVERED)]
-        if operation not in operations:
-            raise InvalidRequest(
-                f"operation: {action} has no {operation!r}; allowed: {', '.join(operations)}"
-            )
-        return self._scripts.of(action, Operation(operation))
+        return [each for kind in served[action] for each in METHODS.get(kind, DELIVERED)]
 
     def clear_faults(self) -> None:
         """Remove all fault scripts."""

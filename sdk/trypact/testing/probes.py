@@ -1,10 +1,14 @@
-"""Reads the business state with the functions of a test, which may block."""
+"""Probes: functions of a test that read the business state, before and after calls."""
 
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
+
+from trypact_coordinator.core.events import Answer, Ok, Pending
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Kind, Operation
 
 from trypact.testing.virtual_loop import VirtualLoop
 
@@ -37,3 +41,43 @@ def _read_and_disconnect(probe: Probe) -> Any:
         # An open connection of this thread would keep Django from dropping its test database.
         if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
             sys.modules["django.db"].connections.close_all()
+
+
+class ProbedAction:
+    """Rehearses the calls of one action in an environment, and records what its probe shows."""
+
+    def __init__(self, probe: Probe) -> None:
+        self._probe = probe
+        self._violation = ""
+        self._has_completed = self._has_effects = False
+
+    @property
+    def violation(self) -> str:
+        """Why the action is not atomic; empty if its calls so far were."""
+        is_lost = self._has_completed and not self._has_effects
+        return self._violation or (NEVER_CHANGED if is_lost else "")
+
+    async def call(self, call: Call, send: Callable[..., Awaitable[Answer]]) -> Answer:
+        """Send a call after its rehearsal, and return its answer."""
+        before = await self._read()
+        await send(rehearsal=True)
+        if (after := await self._read()) != before and not self._violation:
+            self._violation = (
+                f"a rehearsal of the {call.operation.name.capitalize()} of {call.xid} changed the "
+                f"probe from {before!r} to {after!r}. {OUTSIDE_THE_FENCE}"
+            )
+        answer = await send(rehearsal=False)
+        # A completer writes the effects of a pending operation, between the calls.
+        self._has_effects |= isinstance(answer, Pending) or await self._read() != before
+        # Only a complete branch must have an effect, because the Try of a tcc branch may only read.
+        last = {Kind.TCC: Operation.CONFIRM, Kind.SAGA: Operation.TRY}
+        is_last = call.operation is last.get(call.branch.kind, Operation.DELIVER)
+        self._has_completed |= is_last and isinstance(answer, Ok)
+        return answer
+
+    async def _read(self) -> Any:
+        try:
+            return await read(self._probe)
+        except Exception as error:  # the coordinator would only retry the call
+            self._violation = self._violation or f"the probe raised {error!r}"
+            return None

@@ -14,7 +14,7 @@ import inspect
 import operator
 import os
 import random
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from trypact_coordinator.core.events import Answer, Retry, Unknown
@@ -26,6 +26,7 @@ from trypact.participant.participant import Participant
 from trypact.testing.atomicity import Check, assert_atomic
 from trypact.testing.environment import Environment
 from trypact.testing.faults import PARTICIPANT_CRASHED
+from trypact.testing.probes import Probe
 
 MakeParticipants = Callable[[], "Iterable[Participant] | Awaitable[Iterable[Participant]]"]
 MakeTransaction = Callable[[random.Random], Sequence[Branch]]
@@ -91,6 +92,7 @@ def simulate(
     seeds: int | Iterable[int] = 100,
     transactions: int = 5,
     checks: Sequence[Check] = (),
+    probes: Mapping[str, Probe] | None = None,
 ) -> SimulationResult:
     """Run random transactions under random faults, and require that each is atomic.
 
@@ -103,6 +105,7 @@ def simulate(
             overrides it.
         transactions: the number of concurrent transactions in each run.
         checks: functions that check the business state after each run; see `assert_atomic`.
+        probes: functions that read the writes of actions; see `Environment`.
 
     Raises SimulationFailed, whose message has a command that reproduces the run. Raises
     InvalidRequest for empty runs, or for a call inside a running event loop.
@@ -121,7 +124,16 @@ def simulate(
         raise InvalidRequest(
             "simulate: each run needs its own event loop; allowed: a call from a plain function"
         )
-    return _simulate(make_participants, make_transaction, selected, transactions, checks)
+    total = SimulationResult(0, 0, 0, 0, 0, 0.0)
+    for seed in selected:
+        try:
+            run = asyncio.run(
+                _run(seed, make_participants, make_transaction, transactions, checks, probes)
+            )
+        except Exception as error:  # any error needs its seed
+            raise SimulationFailed(seed, error) from error
+        total = total.plus(run)
+    return total
 
 
 def _selected_seeds(seeds: int | Iterable[int]) -> Sequence[int]:
@@ -137,34 +149,18 @@ def _selected_seeds(seeds: int | Iterable[int]) -> Sequence[int]:
     return selected
 
 
-def _simulate(
-    make_participants: MakeParticipants,
-    make_transaction: MakeTransaction,
-    seeds: Iterable[int],
-    transactions: int,
-    checks: Sequence[Check],
-) -> SimulationResult:
-    total = SimulationResult(0, 0, 0, 0, 0, 0.0)
-    for seed in seeds:
-        try:
-            run = asyncio.run(_run(seed, make_participants, make_transaction, transactions, checks))
-        except Exception as error:  # any error needs its seed
-            raise SimulationFailed(seed, error) from error
-        total = total.plus(run)
-    return total
-
-
 async def _run(
     seed: int,
     make_participants: MakeParticipants,
     make_transaction: MakeTransaction,
     transactions: int,
     checks: Sequence[Check],
+    probes: Mapping[str, Probe] | None,
 ) -> SimulationResult:
     rng = random.Random(seed)  # noqa: S311 - not a secret
     result = make_participants()
     participants = await result if inspect.isawaitable(result) else result
-    async with FaultInjector(participants, seed) as env:
+    async with FaultInjector(participants, seed, probes=probes) as env:
         branches_of = [make_transaction(rng) for _ in range(transactions)]
         clients = [
             _execute_until_known(env, f"x{number}", branches, rng.choice((3.0, 20.0, 60.0)))
@@ -204,6 +200,7 @@ class FaultInjector(Environment):
         participants: see `Environment`.
         seed: determines the faults.
         levels: probabilities of which each run has one, for each of its kinds of faults.
+        probes: see `Environment`.
     """
 
     def __init__(
@@ -211,8 +208,9 @@ class FaultInjector(Environment):
         participants: Iterable[Participant],
         seed: int,
         levels: Sequence[float] = (0.0, 0.05, 0.15, 0.3),
+        probes: Mapping[str, Probe] | None = None,
     ) -> None:
-        super().__init__(participants, seed=seed)
+        super().__init__(participants, seed=seed, probes=probes)
         self._rng = rng = random.Random(seed + 1)  # noqa: S311 - not a secret
         self._faults_until_s = _FAULTS_S
         # Probabilities of each fault.

@@ -274,3 +274,12 @@ def test_mounted_participant_passes_the_conformance_suite(front: Front) -> None:
     command = [BIN / "trypact", "conformance", url, "fees.charge", *payloads]
 
     run_tool(command, ROOT, {"TRYPACT_SIGNING_SECRET": SECRET})
+
+
+def test_mounted_participant_rehearses_only_for_the_field_of_the_call(front: Front) -> None:
+    xid = new_xid()
+
+    assert front.call(xid, rehearsal=True) == (500, {"error": "participant_error"})
+    assert front.effects(xid) == []
+    assert front.call(xid, "try", '{"rehearsal": true}', metadata={"rehearsal": "true"})[0] == 200
+    assert front.effects(xid) == ["try"]
