@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -138,11 +139,11 @@ def test_environment_rejects_a_probe_of_an_unknown_action(ledger: Ledger) -> Non
 
 
 async def test_conformance_rehearses_the_attempt_that_succeeds(warehouse: Warehouse) -> None:
-    sent = []
+    sent, runs = [], itertools.count(1)
 
     @warehouse.participant.message("send")
     def send(call: trypact.Call[Any], connection: Connection) -> None:
-        if call.attempt < 3:
+        if next(runs) < 3:
             raise trypact.RetryLater(after=0.001)
         sent.append(call.xid)
 

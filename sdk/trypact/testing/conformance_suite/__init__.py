@@ -65,9 +65,8 @@ async def conformance(
             returns such a payload. The function receives a number that is different for each
             branch.
         refused_payload: a payload that the action refuses, or a function that returns it.
-        probe: reads the business state as any comparable value; sync or async. A plain function
-            runs on a thread, so it may use a synchronous ORM. Without a probe, atomicity is not
-            checked, and a duplicate effect is found only if it changes an answer.
+        probe: reads the business state as any comparable value; async, or sync on a thread.
+            Without it, only the answers are checked, and neither atomicity nor effects.
         request_timeout: seconds within which a call must succeed or be refused, retries included.
 
     Raises NotConformant, whose message is the report, and InvalidRequest for an unknown action.

@@ -161,9 +161,11 @@ class CaseRun:
         answers: list[Answer] = []
         while True:
             attempt = len(answers) + 1
-            if rehearse and Pending() not in answers:
-                await self.rehearse(operation, branch, attempt)
-            answer = await self.call(operation, branch, attempt=attempt)
+            is_rehearsed = rehearse and Pending() not in answers
+            answer = await self.rehearse(operation, branch, attempt) if is_rehearsed else None
+            # A postponed or refused rehearsal shows nothing, so it counts as the attempt.
+            if not isinstance(answer, Retry | Refused):
+                answer = await self.call(operation, branch, attempt=attempt)
             answers.append(answer)
             repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX
             match answer:
@@ -194,7 +196,7 @@ class CaseRun:
                 )
             await asyncio.sleep(delay)
 
-    async def rehearse(self, operation: Operation, branch: Branch, attempt: int = 1) -> None:
+    async def rehearse(self, operation: Operation, branch: Branch, attempt: int = 1) -> Answer:
         """Make the fence fail after the handler, and require an unchanged business state."""
         before = await self.business_state()
         # Twice, because a participant's first call often fails before its handler.
@@ -211,6 +213,7 @@ class CaseRun:
                 self.has_external_effects, before = True, await self.business_state()
             message = _NOT_IDEMPOTENT if self.has_external_effects else OUTSIDE_THE_FENCE
             await self.expect_state(before, message)
+        return answer
 
     async def _has_intent(self, operation: Operation, branch: Branch) -> bool:
         """Whether the fence has committed a row before the handler, as `ExternalFence` does."""

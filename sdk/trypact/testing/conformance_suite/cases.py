@@ -78,7 +78,7 @@ class Case(NamedTuple):
 
 async def atomicity(case: CaseRun) -> None:
     """The handlers' effects are committed and rolled back with the fence row."""
-    first, second, before = case.branch(), case.branch(), await case.business_state()
+    first, second, before = case.branch("first"), case.branch("second"), await case.business_state()
     steps = [(DELIVER, first, DELIVER_MUST)]
     if case.subject.kind in _WITH_TRY:
         steps = [(TRY, first, TRY_MUST), (CANCEL, first, CANCEL_MUST)]
