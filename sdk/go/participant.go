@@ -35,7 +35,8 @@ type Participant struct {
 }
 
 // NewParticipant returns a participant whose handlers run in transactions of db, which must have
-// the routines of `trypact fence sql`. It fails if the signing secret is empty or invalid.
+// the routines of `trypact fence sql`. It fails if the signing secret is malformed. With an empty
+// secret, it logs a warning and the participant rejects all calls.
 func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant, error) {
 	key, err := keyOf(secret)
 	if err != nil {

@@ -267,9 +267,10 @@ async def test_frameworks_page_fragment_adds_routes(
 ) -> None:
     from django.urls import path
     from fastapi import FastAPI
+    from flask import Flask
 
-    (mounting,) = fragments("docs/how-to/frameworks.md", "Participants")
-    monkeypatch.setenv("TRYPACT_SIGNING_SECRET", "whsec_c2VjcmV0")
+    mounting, in_flask = fragments("docs/how-to/frameworks.md", "Participants")
+    monkeypatch.delenv("TRYPACT_SIGNING_SECRET", raising=False)
     configure()
     names = {"app": FastAPI(), "path": path, "fees": next(taking("fees.charge", rows=rows))}
 
@@ -277,6 +278,11 @@ async def test_frameworks_page_fragment_adds_routes(
 
     assert names["app"].routes[-1].path == "/trypact"
     assert names["urlpatterns"][0].resolve("trypact")
+
+    names["app"] = Flask(__name__)
+    await run(in_flask, names)
+
+    assert names["app"].test_client().post("/trypact", json={}).status_code == 401
 
 
 async def test_frameworks_page_log_format_includes_transaction(

@@ -173,11 +173,17 @@ func (b *bank) abort(tx *sql.Tx) {
 
 const ok = `200 {"ok": {"Cents": 9007199254740993}}`
 
-func TestParticipantNeedsASecret(t *testing.T) {
-	for _, secret := range []string{"", "whsec_", "whsec_!"} {
-		if _, err := trypact.NewParticipant(nil, trypact.MySQL, secret); err == nil {
-			t.Errorf("%q is accepted", secret)
+func TestParticipantWithoutASecretRejectsCalls(t *testing.T) {
+	t.Setenv("SECRET", "") // signs with the empty key
+	for _, secret := range []string{"", " ", "whsec_"} {
+		w := httptest.NewRecorder()
+		must(trypact.NewParticipant(nil, trypact.MySQL, secret)).ServeHTTP(w, signed("[]", time.Now()))
+		if w.Code != 401 || !strings.Contains(w.Body.String(), "no signing secret") {
+			t.Errorf("%q: %d %s", secret, w.Code, w.Body)
 		}
+	}
+	if _, err := trypact.NewParticipant(nil, trypact.MySQL, "whsec_!"); err == nil {
+		t.Error("a malformed secret is accepted")
 	}
 }
 

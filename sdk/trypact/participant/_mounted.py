@@ -216,17 +216,25 @@ def _retention_of(participant: Mountable) -> float | None:
 
 
 def _keys(participant: Mountable, secret: str | Sequence[str] | None) -> list[bytes]:
-    """Return the keys in the argument or in the environment. Raises InvalidRequest."""
+    """Return the keys in the argument or in the environment. Raises InvalidRequest if malformed.
+
+    A missing secret is no error, because migrations and tests import the application without it.
+    """
     source = SECRET_VARIABLE if secret is None else "secret"
     given = os.environ.get(SECRET_VARIABLE, "") if secret is None else secret
+    secrets = given.split() if isinstance(given, str) else given
     try:
-        keys = [key_of(each) for each in (given.split() if isinstance(given, str) else given)]
+        # Any sender could sign with an empty key.
+        keys = [key for each in secrets if each and each.strip() and (key := key_of(each))]
     except ValueError as error:
         raise InvalidRequest(f"{source}: {error}") from None
-    if not keys or not all(keys):
-        raise InvalidRequest(
-            f"{source}: {participant.name} has no signing secret, so it cannot verify calls; "
-            f"allowed: the secret that this command prints: {participant.add_command('URL')}"
+    if not keys:
+        logger.warning(
+            "%s has no signing secret, so its route rejects all calls; set %s to the secret that "
+            "this command prints: %s",
+            participant.name,
+            source,
+            participant.add_command("URL"),
         )
     return keys
 

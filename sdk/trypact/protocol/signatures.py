@@ -49,6 +49,8 @@ def verify(keys: Iterable[bytes], headers: Mapping[str, str], body: bytes, now_s
         if not headers.get(name) or not headers[name].isascii():
             raise InvalidSignature(f"the header {name} is missing or invalid")
     expected = [_signature(key, headers, body) for key in keys]
+    if not expected:
+        raise InvalidSignature(f"the receiver has no signing secret; set {SECRET_VARIABLE}")
     received = headers[SIGNATURE].split()
     if not any(hmac.compare_digest(one, other) for one in expected for other in received):
         raise InvalidSignature("no signature matches the signing secret")

@@ -86,7 +86,7 @@ export class NotPending extends Error {
 }
 
 export interface ParticipantOptions {
-  /** The signing secret; by default TRYPACT_SIGNING_SECRET. */
+  /** The signing secret; by default TRYPACT_SIGNING_SECRET. Without it, calls are rejected. */
   secret?: string;
   /** Reports completed operations. */
   client?: Client;
@@ -105,7 +105,7 @@ export class Participant<C> {
   readonly #log: (message: string, cause: unknown) => void;
   readonly #handlers = new Map<string, Handler<C, unknown>>();
 
-  /** The database must have the routines of `trypact fence sql`. Throws without a valid secret. */
+  /** The database must have the routines of `trypact fence sql`. */
   constructor(pool: PostgresPool<C> | MySqlPool<C>, options: ParticipantOptions = {}) {
     this.#fence = new Fence(pool);
     this.#key = keyOf(options.secret ?? process.env.TRYPACT_SIGNING_SECRET);

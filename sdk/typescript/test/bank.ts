@@ -37,9 +37,9 @@ export async function serve(t: TestContext, listener: http.RequestListener, port
   return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
 }
 
-export function signed(body: string, ageS = 0) {
+export function signed(body: string, ageS = 0, secret = variable("SECRET")) {
   const timestamp = String(Math.floor(Date.now() / 1000) - ageS);
-  const mac = createHmac("sha256", Buffer.from(variable("SECRET").slice(6), "base64"));
+  const mac = createHmac("sha256", Buffer.from(secret.slice(6), "base64"));
   const signature = mac.update(`id.${timestamp}.${body}`).digest("base64");
   const headers = {
     "webhook-id": "id",

@@ -246,8 +246,16 @@ test("Try whose result is false fails without an effect", async (t) => {
   assert.equal(await bank.call("try"), '200 {"ok":{"vip":false}}');
 });
 
-test("participant needs a secret and a pool", () => {
-  for (const secret of ["", "whsec_", "whsec_abc!"]) {
+test("participant without a secret rejects a call that is signed with the empty key", async () => {
+  for (const secret of ["", " ", "whsec_"]) {
+    const participant = new Participant(new pg.Pool(), { secret, log: ignore });
+    const response = await participant.fetch(new Request("http://bank", signed("[]", 0, "")));
+    assert.match(`${response.status} ${await response.text()}`, /^401 .*no signing secret/);
+  }
+});
+
+test("participant needs a valid secret and a pool", () => {
+  for (const secret of ["whsec_!", "whsec_abc!"]) {
     assert.throws(() => new Participant(new pg.Pool(), { secret }), /signing secret/);
   }
   for (const other of [new pg.Client(), callbackMysql.createPool({})]) {

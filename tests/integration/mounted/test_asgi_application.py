@@ -31,31 +31,47 @@ def fees(tmp_path: Path) -> Iterator[trypact.Participant]:
     engine.dispose()
 
 
-async def post(application: Any, body: bytes, *, is_complete: bool = True) -> tuple[int, Any]:
+async def post(
+    application: Any, body: bytes, *, is_complete: bool = True, secret: str = SECRET
+) -> tuple[int, Any]:
     received: asyncio.Queue[Any] = asyncio.Queue()
     sent: asyncio.Queue[Any] = asyncio.Queue()
     received.put_nowait({"type": "http.request", "body": body, "more_body": not is_complete})
-    headers = [(name.encode(), value.encode()) for name, value in signed(body).items()]
+    headers = [(name.encode(), value.encode()) for name, value in signed(body, secret).items()]
     scope = {"type": "http", "http_version": "1.1", "method": "POST", "headers": headers}
     await application(scope, received.get, sent.put)
     return sent.get_nowait()["status"], json.loads(sent.get_nowait()["body"])
 
 
-@pytest.mark.parametrize("secret", [None, "", [], "whsec_", [SECRET, ""]])
-def test_application_without_a_secret_names_the_command_that_prints_one(
-    fees: trypact.Participant, secret: Any, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("secret", [None, "", [], "whsec_", ["", " ", None]])
+async def test_application_without_a_secret_warns_and_rejects_calls(
+    fees: trypact.Participant,
+    secret: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.delenv("TRYPACT_SIGNING_SECRET", raising=False)
     fees.subscribe("order.paid", verb="note", call_timeout=1.5)(lambda call, connection: None)
     fees.notice("note")(lambda call, connection: None)
 
-    with pytest.raises(InvalidRequest) as raised:
-        fees.asgi(secret=secret)
+    status, body = await post(fees.asgi(secret=secret), body_of("x", "deliver", **NOTE), secret="")
 
-    assert str(raised.value).endswith(
+    assert (status, "no signing secret" in body["detail"]) == (401, True)
+    assert caplog.messages[0].endswith(
         "trypact participant add fees --url URL --action note:message,notice "
         "--topic note:order.paid --call-timeout note:1500ms"
     )
+
+
+async def test_application_uses_neither_an_empty_nor_a_malformed_secret(
+    fees: trypact.Participant,
+) -> None:
+    fees.message("note")(lambda call, connection: None)
+    application, body = fees.asgi(secret=[SECRET, ""]), body_of("x", "deliver", **NOTE)
+
+    assert [(await post(application, body, secret=each))[0] for each in ("", SECRET)] == [401, 200]
+    with pytest.raises(InvalidRequest, match="no base64 text"):
+        fees.asgi(secret="whsec_!")
 
 
 def test_application_keeps_fence_rows_while_calls_can_be_replayed(

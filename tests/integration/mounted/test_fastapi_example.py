@@ -22,14 +22,14 @@ def coordinator(tmp_path: Path, processes: None) -> Iterator[str]:
     process.kill()
 
 
-def test_example_registers_as_its_error_shows_and_survives_a_kill(
+def test_example_registers_as_its_warning_shows_and_survives_a_kill(
     coordinator: str, tmp_path: Path
 ) -> None:
     port = free_port()
     url = f"http://127.0.0.1:{port}/trypact"
-    without_secret = ServerProcess(COMMAND, folder=tmp_path)
+    without_secret = ServerProcess(COMMAND, {"PORT": "0"}, folder=tmp_path)
     shown = without_secret.wait_for(r"this command prints: trypact (.+)")[1]
-    assert without_secret.wait() == 1
+    without_secret.kill()
     add = [BIN / "trypact", *shlex.split(shown.replace("URL", url))]
     secret = run_tool(add, tmp_path, {"TRYPACT_SERVER": coordinator}).strip()
     database = f"sqlite:///{tmp_path}/fees.db"

@@ -44,7 +44,7 @@ public final class Participant {
   private final Map<List<String>, Route<?>> routes = new LinkedHashMap<>();
   private final Map<Class<?>, String> reasons = new LinkedHashMap<>();
 
-  /** Reads TRYPACT_SIGNING_SECRET, and throws IllegalArgumentException if it is not set. */
+  /** Reads TRYPACT_SIGNING_SECRET. Without it, logs a warning and rejects all calls. */
   public Participant(Transactions transactions) {
     this(transactions, System.getenv("TRYPACT_SIGNING_SECRET"));
   }

@@ -15,13 +15,17 @@ import javax.crypto.spec.SecretKeySpec;
 final class Signatures {
   private static final String PREFIX = "whsec_";
   private static final long TOLERANCE_S = 300;
+  private static final String NO_SECRET =
+      "the participant has no signing secret, so it rejects all calls; set TRYPACT_SIGNING_SECRET"
+          + " to the secret that `trypact participant add` has printed";
+  // Null without a secret, which tests and tools that load the application do not have.
   private final SecretKeySpec key;
 
   Signatures(String secret) {
     if (secret == null || secret.isBlank() || secret.strip().equals(PREFIX)) {
-      throw new IllegalArgumentException(
-          "the participant has no signing secret; set TRYPACT_SIGNING_SECRET to the secret that"
-              + " `trypact participant add` has printed");
+      System.getLogger("trypact").log(System.Logger.Level.WARNING, NO_SECRET);
+      key = null;
+      return;
     }
     byte[] bytes =
         secret.startsWith(PREFIX)
@@ -32,6 +36,9 @@ final class Signatures {
 
   /** Throws SecurityException unless the request is signed with the key, and recent. */
   void verify(UnaryOperator<String> headers, byte[] body) {
+    if (key == null) {
+      throw new SecurityException(NO_SECRET);
+    }
     String id = headers.apply("webhook-id");
     String timestamp = headers.apply("webhook-timestamp");
     String received = headers.apply("webhook-signature");

@@ -378,7 +378,8 @@ class ParticipantTest {
     assertEquals(400, Database.send(participant, new byte[] {'{'}).status());
     assertEquals("0 null", database.state(xid));
     for (String secret : new String[] {null, "", "whsec_"}) {
-      assertThrows(IllegalArgumentException.class, () -> new Participant(transactions, secret));
+      assertEquals(401, Database.send(new Participant(transactions, secret), body).status());
     }
+    assertThrows(IllegalArgumentException.class, () -> new Participant(transactions, "whsec_!"));
   }
 }
