@@ -22,7 +22,7 @@ _environments: "pytest.StashKey[list[Environment]]" = pytest.StashKey()
 
 @pytest.fixture
 def trypact_env(request: pytest.FixtureRequest) -> "Callable[..., Environment]":
-    """Return a function that creates an `Environment`, for `async with`.
+    """Return a function that creates an `Environment`, for `async with` or `with`.
 
     Its arguments are the participants, and the keyword arguments of `Environment`. If the test
     fails, its report shows the timelines of all transactions.

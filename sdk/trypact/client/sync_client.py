@@ -3,9 +3,9 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, NamedTuple, Self, TypeVar, cast
 
 import grpc
 
@@ -40,6 +40,18 @@ from trypact.protocol.metadata import TokenFileUnreadable, token_metadata
 ResultT = TypeVar("ResultT")
 
 
+class StandIn(NamedTuple):
+    """Replaces the clock and the network of all sync clients, which views create at import."""
+
+    # Receives the request timeout.
+    rpc_client: Callable[[float], RpcClient]
+    perform: Callable[[SendRequest | Sleep], Any]
+
+
+# One for each open `trypact.testing.SyncEnvironment`; the last applies.
+stand_ins: list[StandIn] = []
+
+
 class SyncClient:
     """A client of one or several coordinators, for code without an event loop.
 
@@ -64,7 +76,7 @@ class SyncClient:
         observer: TransactionObserver | None = None,
         installation: str = "",
     ) -> None:
-        self._rpc_client = RpcClient(endpoint, request_timeout)
+        self._own_rpc_client = RpcClient(endpoint, request_timeout)
         self._connector = Connector(logger, CHANNEL_OPTIONS, installation=installation)
         self._observer = observer
         self._lock = threading.Lock()
@@ -74,7 +86,7 @@ class SyncClient:
     @property
     def endpoint(self) -> str:
         """The coordinators' addresses, as given."""
-        return self._rpc_client.endpoint
+        return self._own_rpc_client.endpoint
 
     @property
     def installation(self) -> str:
@@ -198,12 +210,19 @@ class SyncClient:
 
     # ------------------------------------------------------------ I/O
 
+    @property
+    def _rpc_client(self) -> RpcClient:
+        own = self._own_rpc_client
+        return stand_ins[-1].rpc_client(own.request_timeout) if stand_ins else own
+
     def _run(self, steps: RpcSteps[ResultT]) -> ResultT:
         _require_no_loop()
         try:
             step = next(steps)
             while True:
-                if isinstance(step, Sleep):
+                if stand_ins and not self._closed.is_set():
+                    step = steps.send(stand_ins[-1].perform(step))
+                elif isinstance(step, Sleep):
                     self._closed.wait(step.seconds)
                     step = next(steps)
                 else:

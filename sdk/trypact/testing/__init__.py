@@ -23,6 +23,7 @@ with requires_extra("trypact.testing", "testing"):
     from trypact.testing.environment import Environment
     from trypact.testing.faults import Script
     from trypact.testing.simulation import SimulationFailed, SimulationResult, simulate
+    from trypact.testing.sync_environment import SyncEnvironment
     from trypact.testing.virtual_time import HandlerTimeout
 
 __all__ = [
@@ -36,6 +37,7 @@ __all__ = [
     "Script",
     "SimulationFailed",
     "SimulationResult",
+    "SyncEnvironment",
     "assert_atomic",
     "conformance",
     "simulate",

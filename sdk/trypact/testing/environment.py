@@ -53,6 +53,7 @@ from trypact.testing.in_process_participant import InProcessParticipant
 from trypact.testing.log_folding import folded_log
 from trypact.testing.probes import Probe, ProbedAction
 from trypact.testing.simulated_endpoint import SimulatedEndpoint
+from trypact.testing.sync_environment import SyncEnvironment, opened_on_thread
 from trypact.testing.virtual_loop import VirtualLoop
 from trypact.testing.virtual_time import Bridge, SameLoopBridge, VirtualTimeBridge
 
@@ -82,6 +83,8 @@ SETTINGS = RuntimeSettings(
 
 class Environment(Client):
     """A coordinator in this process, and a client of it. Use it with `async with`.
+
+    In a test without an event loop, `with` returns a `SyncEnvironment`.
 
     Handlers run one at a time, on real time; virtual time stands still meanwhile. To test
     concurrent handlers, use `conformance`. An async handler may call the environment; virtual time
@@ -142,6 +145,13 @@ class Environment(Client):
         self._log_silencer = contextlib.ExitStack()
 
     # ------------------------------------------------------------ start and end
+
+    def __enter__(self) -> SyncEnvironment:
+        self._on_thread = opened_on_thread(self, self._run, self._rpc_client.request_timeout)
+        return self._on_thread.__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        self._on_thread.__exit__(None, None, None)
 
     async def __aenter__(self) -> Self:
         if self._coordinators:

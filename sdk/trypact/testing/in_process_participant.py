@@ -36,7 +36,8 @@ class InProcessParticipant:
         # A virtual loop cannot wait for threads.
         threads = InlineExecutor() if isinstance(loop, VirtualLoop) else None
         self._executors = [
-            HandlerExecutor(participant, participant.name, loop, threads) for _ in range(instances)
+            HandlerExecutor(participant, participant.name, loop, threads, participant.route_context)
+            for _ in range(instances)
         ]
         self._servicers = itertools.cycle(map(ParticipantServicer, self._executors))
         self.inspector = FenceInspector(participant, threads)
