@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from trypact import errors
 from trypact.action import Action
 from trypact.client import _rpc
+from trypact.client._open_transaction import warn_of_open_transaction
 from trypact.client._propagation import TransactionContext, bind_transaction, current_transaction
 from trypact.client._requests import (
     cancellation_error,
@@ -364,6 +365,7 @@ class InitiatedTransaction(BranchRegistrar):
             raise unsettled
         if not self._begun and not self._deliveries:
             return
+        warn_of_open_transaction(self._begin.name)
         request = initiator_pb2.CommitRequest(
             xid=self.xid,
             deliveries=[to_wire(branch) for branch in self._deliveries],

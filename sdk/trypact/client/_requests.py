@@ -10,6 +10,7 @@ from trypact import errors
 from trypact._validation import require_number, require_text
 from trypact.call import encode_value
 from trypact.client import _rpc
+from trypact.client._open_transaction import warn_of_open_transaction
 from trypact.client._rpc import RpcClient, RpcSteps
 from trypact.client.branches import Branch, parse_enum, with_ids, write_branch
 from trypact.client.outcome import (
@@ -96,6 +97,7 @@ def execute(
     )
     for branch in with_ids(branches):
         write_branch(branch, request.branches.add())
+    warn_of_open_transaction(begin.name)
     outcome = yield from rpc_client.call_for_outcome(_rpc.EXECUTE, request, begin.xid)
     return raise_if_cancelled(outcome)
 

@@ -1,0 +1,30 @@
+"""Kills or stalls the web worker at the step of `place_order` that a request names."""
+
+import os
+import signal
+import sys
+import threading
+from itertools import count
+from typing import Any
+
+current = threading.local()
+
+
+def middleware(get_response: Any) -> Any:
+    def respond(request: Any) -> Any:
+        steps, fault = count(), request.GET.get("fault")
+        current.timeout = float(request.GET.get("timeout", 30))
+
+        def trace(frame: Any, event: str, argument: Any) -> Any:
+            if frame.f_code.co_name != "place_order":
+                return None
+            if next(steps) == int(request.GET["step"]):
+                if fault == "kill":
+                    os.kill(os.getpid(), signal.SIGKILL)
+                threading.Event().wait(2 * current.timeout)
+            return trace
+
+        sys.settrace(trace if fault else None)
+        return get_response(request)
+
+    return respond
