@@ -116,7 +116,9 @@ def object_fields() -> list[str]:
 
 
 def test_stored_objects_have_the_recorded_fields() -> None:
-    assert object_fields() == (FORMATS / "objects_1.txt").read_text().splitlines()
+    recorded = "".join(path.read_text() for path in sorted(FORMATS.glob("objects_*.txt")))
+
+    assert object_fields() == recorded.splitlines()
 
 
 def transaction_fields() -> list[str]:
