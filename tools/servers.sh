@@ -88,7 +88,7 @@ if ! cmp -s "$pom" "$kafka/pom.xml" && command -v mvn >/dev/null; then
 fi
 
 # Install the packages again when the lock file is newer than npm's record of the installation.
-for packages in sdk/typescript examples/typescript; do
+for packages in sdk/typescript sdk/typescript/recipes examples/typescript; do
     installed="$packages/node_modules/.package-lock.json"
     if command -v npm >/dev/null && ! [ "$installed" -nt "$packages/package-lock.json" ]; then
         echo "==> installing the packages of $packages (npm ci)" >&2

@@ -1,18 +1,38 @@
-// Runs local transactions in the user's pool, and calls the routines of `trypact fence sql`.
+// Calls the routines of `trypact fence sql` in the application's local transactions.
 
-import { ExactDecimal } from "./json.js";
-
-/** A `Pool` of node-postgres, whose connections have the type C. */
-export interface PostgresPool<C> {
-  readonly totalCount: number;
-  connect(): Promise<C>;
-  // TypeScript infers C only if the overloads correspond to those of the driver.
-  connect(callback: never): void;
+/**
+ * Opens local transactions in the database that has the fence and the business tables. C is the
+ * type of a transaction, which handlers receive; TypeScript infers it from the result of `run`.
+ */
+export interface Transactions<C> {
+  /**
+   * Calls `work` once in a new transaction, and returns its result after the commit. Rolls back if
+   * it throws. The signal aborts when the coordinator no longer waits for the answer.
+   */
+  run(work: Work, call: Occasion, signal?: AbortSignal): PromiseLike<Done<C>>;
+  /** Sends a statement, which has the form of a tagged template, and returns the ORM's result. */
+  query(transaction: C, parts: TemplateStringsArray, ...values: string[]): PromiseLike<unknown>;
 }
 
-/** A pool of `mysql2/promise`, whose connections have the type C. */
-export interface MySqlPool<C> {
-  getConnection(): Promise<C>;
+/** The statements of the fence and of the handler. */
+export type Work = <C>(transaction: C) => Promise<Done<C>>;
+
+/** The result of `work`. A `run` that ignores a failed commit cannot return it. */
+export interface Done<C> {
+  readonly transaction: C;
+}
+
+/**
+ * The call for which a transaction is opened, or the key that was passed to `complete`. A request
+ * for the whole fence, such as "inspect", has a `participant` instead of a branch.
+ */
+export interface Occasion {
+  operation: string;
+  participant?: string;
+  xid?: string;
+  branch_id?: string;
+  action?: string;
+  metadata?: Record<string, string>;
 }
 
 /** The database has not responded, or has rejected the commit. */
@@ -22,6 +42,25 @@ class DatabaseUnavailable extends Error {
   }
 }
 
+/** The transaction has ended before the work, or has never begun. */
+export class TransactionEnded extends Error {
+  /** @param mayBeDeadlock MySQL ends a transaction at a deadlock, and continues in autocommit mode */
+  constructor(
+    cause: unknown,
+    readonly mayBeDeadlock: boolean,
+  ) {
+    super(
+      "trypact: the fence's transaction is not open. With an ORM, pass { run, query } to the " +
+        "Participant: run must open a transaction, and query must use its first argument. " +
+        "A handler must not begin, commit or roll back, nor ignore a deadlock",
+      { cause },
+    );
+  }
+}
+
+/** A failure that is temporary, although its cause does not show that. */
+export class TemporaryFailure extends Error {}
+
 // Connection, read-only server, deadlock or serialization, resources, lock, timeout or shutdown.
 const TRANSIENT_STATE = /^(?=\w{5}$)(08|25006|40|53|55P03|57)/;
 // The same for MySQL, which has the SQLSTATE HY000 for many of them.
@@ -29,6 +68,15 @@ const TRANSIENT_NUMBERS = [1020, 1040, 1047, 1053, 1205, 1213, 1290, 1317, 1792,
 // gRPC's DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and UNAVAILABLE.
 const TRANSIENT_STATUSES: unknown[] = [4, 8, 14];
 const NETWORK_CODE = /^(ECONN|ENOTFOUND|EAI_AGAIN|EPIPE|UND_ERR_SOCKET)|(UNREACH|TIMED?OUT)$/;
+// Prisma's codes for a lost connection, a timeout, a full pool or a deadlock.
+const PRISMA_CODE = /^P(1001|1002|1008|1017|2024|2034|2037)$/;
+
+/** The fields of the errors of drivers, and of the ORMs that wrap them. */
+interface Failure extends NodeJS.ErrnoException {
+  originalCode?: string;
+  original?: unknown;
+  meta?: { driverAdapterError?: unknown };
+}
 
 /**
  * Returns the code of a failed call. An outage, a deadlock or a timeout is not reported as a
@@ -36,108 +84,127 @@ const NETWORK_CODE = /^(ECONN|ENOTFOUND|EAI_AGAIN|EPIPE|UND_ERR_SOCKET)|(UNREACH
  */
 export function failureCode(error: unknown): string {
   if (error instanceof DatabaseUnavailable) return "database_unavailable";
-  for (let depth = 0; error instanceof Error && depth < 32; depth++, error = error.cause) {
-    const { name, code = "", errno = 0 } = error as NodeJS.ErrnoException;
-    const isOfDatabase = TRANSIENT_STATE.test(code) || TRANSIENT_NUMBERS.includes(errno);
+  if (error instanceof TemporaryFailure) return "participant_error";
+  for (let depth = 0; error instanceof Object && depth < 32; depth++) {
+    const { name, originalCode, code = "", errno, cause, original, meta } = error as Failure;
+    const isOfDatabase =
+      TRANSIENT_STATE.test(originalCode ?? code) ||
+      TRANSIENT_NUMBERS.includes(Number(originalCode ?? errno)) ||
+      PRISMA_CODE.test(code);
     const isOfNetwork = NETWORK_CODE.test(code) || name === "TimeoutError";
     const isOfGrpc = "metadata" in error && TRANSIENT_STATUSES.includes(code);
     if (isOfDatabase || isOfNetwork || isOfGrpc) return "participant_error";
+    error = cause ?? original ?? meta?.driverAdapterError;
   }
   return "handler_failed";
 }
 
-/** A connection of either driver. */
+/** An open local transaction. */
 export interface Session<C> {
-  connection: C;
-  begin(): Promise<unknown>;
-  commit(): Promise<unknown>;
-  run(sql: string): Promise<unknown>;
+  transaction: C;
   /** Returns the text that a routine returns. */
   call(routine: string, ...values: string[]): Promise<string | null>;
-  release(isBroken: boolean): Promise<void>;
 }
 
-interface PostgresConnection {
-  query(sql: string, values?: string[]): Promise<{ command: string; rows: [object] }>;
-  on(event: "error", listener: () => void): void;
-  off(event: "error", listener: () => void): void;
-  release(destroy: boolean): void;
-}
+type Query = (parts: string[], ...values: string[]) => Promise<unknown>;
 
-interface MySqlConnection {
-  query(sql: string): Promise<unknown>;
-  execute(sql: string, values: string[]): Promise<[[[object]]]>;
-  release(): void;
-  destroy(): void;
-}
-
-// Methods of mysql2. In MySQL, BEGIN commits the current transaction.
-const ENDS_TRANSACTION = new Set<string | symbol>(["beginTransaction", "commit", "rollback"]);
+const WRONG_RUN =
+  "trypact: run must call work once and return its result, as in (work) => db.transaction(work)";
 
 export class Fence<C> {
-  readonly #open: () => Promise<Session<C>>;
+  readonly #transactions: Transactions<C>;
+  #isMySql: boolean | undefined;
 
-  constructor(pool: PostgresPool<C> | MySqlPool<C>) {
-    if ("getConnection" in pool && !("promise" in pool)) {
-      this.#open = async () => mysqlSession((await pool.getConnection()) as C & MySqlConnection);
-    } else if ("totalCount" in pool) {
-      this.#open = async () => postgresSession((await pool.connect()) as C & PostgresConnection);
-    } else {
-      throw new TypeError("trypact: pass a Pool of pg, or a pool of mysql2/promise");
-    }
+  constructor(transactions: Transactions<C>) {
+    this.#transactions = transactions;
   }
 
   /**
-   * Runs `work` in a local transaction, and commits unless it throws. The signal has an effect only
-   * until the begin: a call that was abandoned in the pool's queue does not run, and a connection
-   * that has died silently in the pool is replaced.
+   * Runs `body` in a local transaction, and commits unless it throws. The outcome of `body` does
+   * not pass through the application's `run`, which could wrap or ignore an error.
    */
-  async transact<T>(work: (session: Session<C>) => Promise<T>, signal?: AbortSignal): Promise<T> {
-    const session = await this.#open().catch(unavailable);
-    let isBroken = !signal?.aborted;
+  async transact<T>(
+    occasion: Occasion,
+    body: (session: Session<C>) => Promise<T>,
+    signal?: AbortSignal,
+  ): Promise<T> {
+    let outcome: { result: T; done: unknown } | { error: unknown } | undefined;
+    let [hasBegun, hasReturned] = [false, false];
+    const work = async (transaction: C): Promise<Done<C>> => {
+      const done = { transaction };
+      if (hasReturned) return done;
+      if (hasBegun) throw new TypeError(WRONG_RUN);
+      hasBegun = true;
+      // A call that was abandoned in the pool's queue does not run.
+      signal?.throwIfAborted();
+      const query: Query = async (parts, ...values) => {
+        // The connection may already have another user.
+        if (hasReturned) throw new TypeError(WRONG_RUN);
+        const template = Object.assign(parts, { raw: [...parts] });
+        return this.#transactions.query(transaction, template, ...values);
+      };
+      try {
+        outcome = { result: await this.#inSavepoint(transaction, query, body), done };
+      } catch (error) {
+        outcome = { error };
+        // A rejection that is not awaited would end the process.
+        if (!hasReturned) throw error;
+      }
+      return done;
+    };
+    let returned: unknown;
     try {
-      await new Promise((resolve, reject) => {
-        signal?.throwIfAborted();
-        signal?.addEventListener("abort", () => reject(signal.reason));
-        session.begin().then(resolve, reject);
-      }).catch(unavailable);
-      const result = await work(session).catch(async (error: unknown) => {
-        await session.run("ROLLBACK").catch((failure) => unavailable([error, failure]));
-        isBroken = false;
-        throw error;
-      });
-      await session.commit().catch(unavailable);
-      isBroken = false;
-      return result;
+      returned = await this.#transactions.run(work as Work, occasion, signal);
+    } catch (error) {
+      if (!outcome || "result" in outcome) throw new DatabaseUnavailable(error);
     } finally {
-      await session.release(isBroken);
+      hasReturned = true;
+    }
+    if (outcome && "error" in outcome) throw outcome.error;
+    if (!outcome || returned !== outcome.done) throw new TypeError(WRONG_RUN);
+    return outcome.result;
+  }
+
+  /**
+   * A savepoint ends with its transaction, so its release proves that all of `body` has run in one
+   * transaction. It also undoes a failed `body` if the application's `run` commits anyway.
+   */
+  async #inSavepoint<T>(transaction: C, query: Query, body: (session: Session<C>) => Promise<T>) {
+    const call = async (routine: string, ...values: string[]) => {
+      const head = `${this.#isMySql ? "CALL" : "SELECT"} ${routine}(`;
+      return onlyValue(await query([head, ...values.slice(1).map(() => ", "), ")"], ...values));
+    };
+    try {
+      await query(["SAVEPOINT trypact_work"]);
+      // PostgreSQL's version begins with its name.
+      this.#isMySql ??= /^\d/.test(`${onlyValue(await query(["SELECT version()"]))}`);
+      const result = await body({ transaction, call });
+      await query(["RELEASE SAVEPOINT trypact_work"]);
+      return result;
+    } catch (error) {
+      await query(["ROLLBACK TO SAVEPOINT trypact_work"]).catch(async () => {
+        // This fails too if the connection is lost, or the ORM has taken it away at its timeout.
+        await query(["ROLLBACK"]).catch((failure) => {
+          throw new DatabaseUnavailable([error, failure]);
+        });
+        const autocommit = this.#isMySql && onlyValue(await query(["SELECT @@autocommit"]));
+        throw new TransactionEnded(error, autocommit === "1");
+      });
+      throw error;
     }
   }
 }
 
 /**
- * Runs business code with a connection that it can neither release nor use after its end. When one
- * function in a `Promise.all` throws, the others continue, and their statements would otherwise run
- * after the rollback: in autocommit mode, or in the transaction of the connection's next user.
+ * Runs business code with a transaction that it cannot use after its end. When one function in a
+ * `Promise.all` throws, the others continue, and their statements would otherwise run after the
+ * rollback: in autocommit mode, or in the transaction of the connection's next user.
  */
-export async function lend<C, T>(connection: C, business: (db: C) => Promise<T>): Promise<T> {
+export async function lend<C, T>(transaction: C, business: (db: C) => Promise<T>): Promise<T> {
   let hasEnded = false;
-  const db = new Proxy(connection as C & object, {
-    get(target, name) {
-      const value: unknown = Reflect.get(target, name);
-      if (typeof value !== "function" || name === "constructor") return value;
-      return (...values: unknown[]) => {
-        if (hasEnded) throw new Error("trypact: the handler has ended, so its connection is gone");
-        if (ENDS_TRANSACTION.has(name)) {
-          throw new Error(`trypact: a handler must not call ${String(name)}; the fence does that`);
-        }
-        // mysql2 can bind a decimal only as a string, with which MariaDB calculates as with a float.
-        if (name === "execute" && hasDecimal(values)) {
-          return (Reflect.get(target, "query") as typeof value).apply(target, values);
-        }
-        return name === "release" ? undefined : value.apply(target, values);
-      };
-    },
+  const db = intercept(transaction, (proceed) => {
+    if (hasEnded) throw new Error("trypact: the handler has ended, so its connection is gone");
+    return proceed();
   });
   try {
     return await business(db);
@@ -146,70 +213,28 @@ export async function lend<C, T>(connection: C, business: (db: C) => Promise<T>)
   }
 }
 
-function hasDecimal([statement, parameters]: unknown[]): boolean {
-  const all = parameters ?? (statement as { values?: object } | null)?.values ?? [];
-  return Object.values(all).some((value) => value instanceof ExactDecimal);
+/** Returns a view of an object, whose method calls pass through `around`. */
+export function intercept<C>(
+  object: C,
+  around: (proceed: () => unknown, name: string | symbol, values: unknown[]) => unknown,
+): C {
+  return new Proxy(object as C & object, {
+    get(target, name) {
+      const value: unknown = Reflect.get(target, name);
+      if (typeof value !== "function" || name === "constructor") return value;
+      // A proxy keeps the properties of a function, such as Kysely's `fn.count`.
+      return new Proxy(value, {
+        apply: (_, __, values) => around(() => Reflect.apply(value, target, values), name, values),
+      });
+    },
+  });
 }
 
-function unavailable(cause: unknown): never {
-  throw new DatabaseUnavailable(cause);
-}
-
-function onlyColumn(row: object): string | null {
-  const [value] = Object.values(row) as unknown[];
-  return value === null ? null : String(value);
-}
-
-function postgresSession<C>(connection: C & PostgresConnection): Session<C> {
-  // Without a listener, a connection that is lost outside of the pool ends the process. The next
-  // statement fails anyway.
-  const ignore = () => {};
-  connection.on("error", ignore);
-  return {
-    connection,
-    begin: () => connection.query("BEGIN"),
-    run: (sql) => connection.query(sql),
-    async commit() {
-      // After a failed statement, COMMIT rolls back without an error.
-      const { command } = await connection.query("COMMIT");
-      if (command !== "COMMIT") throw new Error("a statement of the transaction has failed");
-    },
-    async call(routine, ...values) {
-      const marks = values.map((_, index) => `$${index + 1}`);
-      return onlyColumn((await connection.query(`SELECT ${routine}(${marks})`, values)).rows[0]);
-    },
-    async release(isBroken) {
-      connection.release(isBroken);
-      connection.off("error", ignore);
-    },
-  };
-}
-
-function mysqlSession<C>(connection: C & MySqlConnection): Session<C> {
-  let hasBegun = false;
-  return {
-    connection,
-    // A deadlock ends the transaction. If a handler ignores that error, autocommit would make its
-    // next statements permanent without the fence row.
-    async begin() {
-      hasBegun = true;
-      await connection.query("SET @trypact_autocommit = @@autocommit, autocommit = 0");
-      await connection.query("BEGIN");
-    },
-    run: (sql) => connection.query(sql),
-    commit: () => connection.query("COMMIT"),
-    async call(routine, ...values) {
-      // Not query(), whose escaping is wrong in the SQL mode NO_BACKSLASH_ESCAPES.
-      const sql = `CALL ${routine}(${values.map(() => "?")})`;
-      return onlyColumn((await connection.execute(sql, values))[0][0][0]);
-    },
-    async release(isBroken) {
-      if (isBroken) return connection.destroy();
-      if (!hasBegun) return connection.release();
-      await connection.query("SET autocommit = IF(@trypact_autocommit, 1, 0)").then(
-        () => connection.release(),
-        () => connection.destroy(),
-      );
-    },
-  };
+/** Returns the value in a result of one row and column, which drivers nest in different ways. */
+function onlyValue(result: unknown): string | null {
+  if (result === undefined) throw new TypeError("trypact: query must return the statement's rows");
+  if (result === null) return null;
+  if (typeof result !== "object") return String(result);
+  if (result instanceof Uint8Array) return Buffer.from(result).toString();
+  return onlyValue("rows" in result ? result.rows : Object.values(result)[0]);
 }

@@ -1,9 +1,10 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 
 import { Client } from "./client.js";
-import { failureCode, Fence, lend } from "./fence.js";
-import type { MySqlPool, PostgresPool, Session } from "./fence.js";
+import { failureCode, Fence, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
+import type { Session, Transactions } from "./fence.js";
 import { parse, stringify } from "./json.js";
+import { type MySqlPool, type PostgresPool, transactionsOf } from "./pools.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
 
 // Above the largest call, whose payload has at most 256 KiB.
@@ -97,7 +98,7 @@ export interface ParticipantOptions {
 type Reply = [status: number, headers: Record<string, string>, body: string];
 type Chunks = AsyncIterable<Uint8Array> | Uint8Array[];
 
-/** Serves the calls of the coordinator. C is the type of the pool's connections. */
+/** Serves the calls of the coordinator. C is the type of a connection or an ORM's transaction. */
 export class Participant<C> {
   readonly #fence: Fence<C>;
   readonly #key: Buffer;
@@ -106,8 +107,11 @@ export class Participant<C> {
   readonly #handlers = new Map<string, Handler<C, unknown>>();
 
   /** The database must have the routines of `trypact fence sql`. */
-  constructor(pool: PostgresPool<C> | MySqlPool<C>, options: ParticipantOptions = {}) {
-    this.#fence = new Fence(pool);
+  constructor(
+    database: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
+    options: ParticipantOptions = {},
+  ) {
+    this.#fence = new Fence(transactionsOf(database));
     this.#key = keyOf(options.secret ?? process.env.TRYPACT_SIGNING_SECRET);
     this.#client = options.client ?? new Client();
     this.#log = options.log ?? ((message, cause) => console.error("%s:", message, cause));
@@ -167,13 +171,10 @@ export class Participant<C> {
     else if (result instanceof Expiring) {
       answer = { ok: result.result ?? null, expires_at: result.at.toISOString() };
     }
-    await this.#fence.transact(async ({ call, run, connection }) => {
+    await this.#fence.transact(key, async ({ call, transaction }) => {
       const status = await call("trypact_complete", xid, branch_id, operation, stringify(answer));
       if (status !== null) throw new NotPending(status);
-      // The release fails if the transaction has ended within the effect, as after a deadlock.
-      await run("SAVEPOINT trypact");
-      if (effect) await lend(connection, effect);
-      await run("RELEASE SAVEPOINT trypact");
+      if (effect) await lend(transaction, effect);
     });
     await this.#client
       .report(key, answer, { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS) })
@@ -211,7 +212,11 @@ export class Participant<C> {
       return [status, { "content-type": "text/plain" }, why];
     };
     if (method !== "POST") return [405, { allow: "POST" }, "a call is a POST request"];
-    if (!chunks) return reject(500, "the body was read before; add the route before body parsers");
+    if (!chunks)
+      return reject(
+        500,
+        "the body was read before; add the route before body parsers, as the README shows",
+      );
     const bytes = await read(chunks).catch(() => null);
     if (!bytes) return reject(400, "the body is incomplete");
     if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 1 MiB");
@@ -252,9 +257,11 @@ export class Participant<C> {
     body: string,
     closed: AbortSignal,
   ) {
+    let handling: Promise<unknown> | undefined;
     const run = async (session: Session<C>) => {
       const tryResult = async () => parse(`${await session.call("trypact_try_result", body)}`);
-      const result = await lend(session.connection, (db) => handler(db, { ...call, tryResult }));
+      handling = lend(session.transaction, (db) => handler(db, { ...call, tryResult }));
+      const result = await handling;
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;
       if (call.operation === "try") rejectFalse(result, "throw");
@@ -265,15 +272,28 @@ export class Participant<C> {
       }
       return session.call("trypact_ok", body, stringify(call.operation === "try" ? result : null));
     };
+    const enter = (session: Session<C>) => session.call("trypact_enter", body);
     try {
       return await this.#fence.transact(
-        async (session) => (await session.call("trypact_enter", body)) ?? run(session),
+        call,
+        async (session) => (await enter(session)) ?? run(session),
         closed,
       );
     } catch (error) {
+      if (handling && error instanceof TransactionEnded && error.mayBeDeadlock) {
+        const hasThrown = await handling.then(
+          () => false,
+          (thrown) => !(thrown instanceof Refuse),
+        );
+        // A nested transaction hides the deadlock behind the error of its own rollback.
+        if (hasThrown) throw new TemporaryFailure("the transaction has ended", { cause: error });
+        // The handler has continued in autocommit mode, so a repetition could write twice. A
+        // committed trypact_enter blocks the branch; it fails if the handler has committed it.
+        await this.#fence.transact(call, enter).catch(() => {});
+      }
       if (!(error instanceof Refuse)) throw error;
       const routine = error.failed ? "trypact_fail" : "trypact_refuse";
-      return this.#fence.transact((session) => session.call(routine, body, error.reason));
+      return this.#fence.transact(call, (session) => session.call(routine, body, error.reason));
     }
   }
 }

@@ -8,6 +8,7 @@ from tests.support.repository import ROOT
 
 GO_LIBRARY, GO_EXAMPLE = ROOT / "sdk" / "go", ROOT / "examples" / "go"
 TS_LIBRARY, TS_EXAMPLE = ROOT / "sdk" / "typescript", ROOT / "examples" / "typescript"
+TS_RECIPES = TS_LIBRARY / "recipes"
 
 
 def go(folder: Path, *arguments: str, **variables: str) -> str:
@@ -46,3 +47,12 @@ def start_seats(database_url: str) -> Service:
     """Build and start the example in TypeScript. Needs the marker `node`."""
     build_typescript()
     return Service([require("node")[0], TS_EXAMPLE / "dist" / "seats.js"], database_url)
+
+
+def start_typescript_recipes(database_url: str, coordinator_url: str) -> Service:
+    """Build and start the service with the README's recipes. Needs the marker `node`."""
+    build_typescript()
+    assert (TS_RECIPES / "node_modules").is_dir(), "packages are missing: run tools/servers.sh"
+    build_once("typescript-recipes", lambda: npm(TS_RECIPES, "run", "build"))
+    program = (require("node")[0], TS_RECIPES / "dist" / "service.js")
+    return Service(["env", f"TRYPACT_URL={coordinator_url}", *program], database_url)

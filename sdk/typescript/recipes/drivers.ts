@@ -1,0 +1,18 @@
+import { drizzle as onMySql } from "drizzle-orm/mysql2";
+import { drizzle as onPostgres } from "drizzle-orm/node-postgres";
+import mysql from "mysql2/promise";
+import pg from "pg";
+import { Participant } from "trypact";
+
+import { isPostgres, serve, url } from "./stock.js";
+
+// "wrapped" is wrong: an ORM around the lent connection sends its own BEGIN and COMMIT.
+if (isPostgres) {
+  const shop = new Participant(new pg.Pool({ connectionString: url }));
+  serve("driver", shop, { raw: (db, sql) => db.query(sql) });
+  serve("wrapped", shop, { raw: (db, sql) => onPostgres(db).transaction((tx) => tx.execute(sql)) });
+} else {
+  const shop = new Participant(mysql.createPool(url));
+  serve("driver", shop, { raw: (db, sql) => db.query(sql) });
+  serve("wrapped", shop, { raw: (db, sql) => onMySql(db).transaction((tx) => tx.execute(sql)) });
+}

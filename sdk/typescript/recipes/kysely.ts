@@ -1,0 +1,52 @@
+import { Kysely, MysqlDialect, PostgresDialect, sql } from "kysely";
+import { createPool } from "mysql2";
+import { Participant } from "trypact";
+
+import { type Change, isPostgres, postgresPool, serve, url } from "./stock.js";
+
+const db = new Kysely<{ stock: Change }>({
+  dialect: isPostgres
+    ? new PostgresDialect({ pool: postgresPool() })
+    : new MysqlDialect({ pool: createPool(url) }),
+});
+const raw = (tx: typeof db, text: string) => sql.raw(text).execute(tx);
+const move = (tx: typeof db, { sku, free, held }: Change) =>
+  tx
+    .updateTable("stock")
+    .set((row) => ({
+      free: row(tx.fn.coalesce("free", sql.lit(0)), "+", free),
+      held: row("held", "+", held),
+    }))
+    .where("sku", "=", sku)
+    .execute();
+
+{
+  const shop = new Participant({
+    run: (work) => db.transaction().execute(work),
+    query: (tx, ...statement) => sql(...statement).execute(tx),
+  });
+  serve("kysely", shop, { raw, move });
+  serve("kysely_global", shop, { raw: (_, text) => raw(db, text) });
+}
+
+const shop = new Participant({
+  run: (work) =>
+    db.connection().execute(async (connection) => {
+      const tx = await connection.startTransaction().execute();
+      const done = work(tx);
+      await done.then(() => tx.commit().execute()).catch(() => tx.rollback().execute());
+      return tx.isCommitted ? done : Promise.reject(new Error("not committed"));
+    }),
+  query: (tx, ...statement) => sql(...statement).execute(tx),
+});
+serve("kysely_savepoints", shop, {
+  raw,
+  move,
+  async nest(tx, work) {
+    const inner = await tx.savepoint("nested").execute();
+    await work(tx).catch(async (error) => {
+      await inner.rollbackToSavepoint("nested").execute();
+      throw error;
+    });
+  },
+});

@@ -1,0 +1,91 @@
+// The actions that tests/integration/languages/test_typescript_recipes.py calls.
+
+import mysql from "mysql2/promise";
+import pg from "pg";
+import { type Call, type Participant, PENDING, Refuse } from "trypact";
+
+export const url = process.env.DATABASE_URL!;
+export const isPostgres = url.startsWith("postgresql");
+export const ignore = () => {};
+/** The listeners, by the name of their participant. */
+export const listeners = new Map<string, Participant<unknown>["listener"]>();
+
+export function postgresPool() {
+  return new pg.Pool({ connectionString: url })
+    .on("error", ignore)
+    .on("connect", (client) => client.on("error", ignore));
+}
+
+export type Change = { sku: string; free: number; held: number };
+type Order = { sku: string; n: number; then: string };
+
+/** The application's code for a transaction of type C. */
+interface DataLayer<C> {
+  raw(tx: C, sql: string): PromiseLike<unknown>;
+  move?(tx: C, change: Change): PromiseLike<unknown>;
+  nest?(tx: C, work: (inner: C) => Promise<unknown>): Promise<unknown>;
+}
+
+export function update({ sku, free, held }: Change): string {
+  return `UPDATE stock SET free = free + ${free}, held = held + ${held} WHERE sku = '${sku}'`;
+}
+
+/** Serves NAME.reserve, and NAME.complete, whose Try completes a pending Try of the first. */
+export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<NoInfer<C>>) {
+  const raw = async (tx: C, sql: string) => layer.raw(tx, sql);
+  const write = async (tx: C, change: Change) =>
+    layer.move?.(tx, change) ?? raw(tx, update(change));
+  const move = async (tx: C, change: Change) => {
+    if (!layer.nest) return write(tx, change);
+    await layer.nest(tx, (inner) => write(inner, change));
+    const undone = new Error("undone");
+    await layer
+      .nest(tx, (inner) => write(inner, change).then(() => Promise.reject(undone)))
+      .catch((error) => error === undone || Promise.reject(error));
+  };
+  const step =
+    (free: number, held: number) =>
+    async (tx: C, { payload: { sku, n, then } }: Call<Order>) => {
+      if (then === "pend") return PENDING;
+      const change = { sku, free: free * n, held: held * n };
+      await move(tx, change);
+      const lock = (other: string) => move(tx, { sku: other, free: 0, held: 0 });
+      if (then === "refuse") throw new Refuse("LATE");
+      else if (then === "raise") throw new Error("late");
+      else if (then === "deadlock") await deadlock(sku, lock);
+      else if (then === "retry deadlock") await deadlock(sku, lock).catch(() => write(tx, change));
+      else if (then === "outlast") while (await raw(tx, "SELECT 1").catch(ignore));
+      else if (then.startsWith("ignore ")) await raw(tx, then.slice(7)).catch(ignore);
+      else if (then) await raw(tx, then);
+    };
+  shop.tcc(`${name}.reserve`, { try: step(-1, 1), confirm: step(0, -1), cancel: step(1, -1) });
+  shop.saga<Order>(`${name}.complete`, {
+    try: (_, call) =>
+      shop.complete({ ...call, xid: call.payload.sku }, "completed", (tx) => step(-1, 1)(tx, call)),
+    cancel: async () => {},
+  });
+  listeners.set(name, shop.listener);
+}
+
+/** Makes the transaction that has locked the row `sku` the victim of a deadlock in `lock`. */
+async function deadlock(sku: string, lock: (sku: string) => Promise<unknown>) {
+  const other: { query(sql: string): Promise<unknown>; end(): Promise<void> } = isPostgres
+    ? new pg.Pool({ connectionString: url, max: 1, options: "-c deadlock_timeout=1h" })
+    : await mysql.createConnection(url);
+  const touch = (row: string) => other.query(update({ sku: row, free: 0, held: 0 }));
+  await other.query(`INSERT INTO stock VALUES ('${sku}+', 0, 0)`);
+  await other.query("BEGIN");
+  // MySQL chooses the transaction with fewer writes.
+  const rows = Array.from({ length: 100 }, (_, index) => `('${sku}+${index}', 0, 0)`);
+  await other.query(`INSERT INTO stock VALUES ${rows}`);
+  await touch(`${sku}+`);
+  void touch(sku).finally(() => other.end());
+  if (isPostgres) {
+    // PostgreSQL looks for a deadlock only once, so the other transaction must wait already.
+    const observer = postgresPool();
+    const waits = `SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ '${sku}'`;
+    while ((await observer.query(waits)).rowCount === 0);
+    await observer.end();
+  }
+  await lock(`${sku}+`);
+}

@@ -1,0 +1,58 @@
+import { Participant, type Transactions } from "trypact";
+import { DataSource, type EntityManager, EntitySchema } from "typeorm";
+
+import { type Change, ignore, isPostgres, serve, url } from "./stock.js";
+
+const Stock = new EntitySchema<Change>({
+  name: "stock",
+  columns: { sku: { type: String, primary: true }, free: { type: Number }, held: { type: Number } },
+});
+const source = new DataSource({ type: isPostgres ? "postgres" : "mysql", url, entities: [Stock] });
+await source.initialize();
+
+const shop = new Participant({
+  run: (work) => source.transaction(work),
+  query: (manager, ...statement) => manager.sql(...statement),
+});
+serve("typeorm", shop, {
+  raw: (manager, sql) => manager.query(sql),
+  async move(manager, { sku, free, held }) {
+    const row = await manager.findOneOrFail(Stock, {
+      where: { sku },
+      lock: { mode: "pessimistic_write" },
+    });
+    await manager.save(Stock, { sku, free: row.free + free, held: row.held + held });
+  },
+  nest: (manager, work) => manager.transaction(work),
+});
+serve("typeorm_global", shop, { raw: (_, sql) => source.query(sql) });
+
+// Mostly mistakes. Those with `as never` compile only in JavaScript.
+const variants: Record<string, Partial<Transactions<EntityManager>>> = {
+  no_transaction: { run: (work) => work(source.manager) },
+  through_pool: { query: (_, ...statement) => source.sql(...statement) },
+  no_rows: { query: async (tx, ...statement) => void (await tx.sql(...statement)) },
+  work_not_awaited: { run: (work) => source.transaction(async (tx) => void work(tx)) as never },
+  run_not_awaited: { run: async (work) => void source.transaction(work) as never },
+  catches_inside: { run: (work) => source.transaction((tx) => work(tx).catch(ignore)) as never },
+  catches_outside: { run: (work) => source.transaction(work).catch(ignore) as never },
+  retries: { run: (work) => source.transaction(work).catch(() => source.transaction(work)) },
+  ignores_rollback: {
+    run: (work) =>
+      source.transaction((tx) => work(tx).then(() => Promise.reject())).catch(ignore) as never,
+  },
+  logs_call: {
+    run(work, { operation, xid, metadata }) {
+      console.log("run", operation, xid, metadata?.tenant);
+      return source.transaction(work);
+    },
+  },
+};
+for (const [name, variant] of Object.entries(variants)) {
+  const participant = new Participant<EntityManager>({
+    run: (work) => source.transaction(work),
+    query: (manager, ...statement) => manager.sql(...statement),
+    ...variant,
+  });
+  serve(name, participant, { raw: (manager, sql) => manager.query(sql) });
+}

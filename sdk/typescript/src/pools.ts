@@ -1,0 +1,161 @@
+// The transactions of a pool of pg or mysql2.
+
+import { intercept, type Transactions } from "./fence.js";
+import { ExactDecimal } from "./json.js";
+
+/** A `Pool` of node-postgres, whose connections have the type C. */
+export interface PostgresPool<C> {
+  readonly totalCount: number;
+  connect(): Promise<C>;
+  // TypeScript infers C only if the overloads correspond to those of the driver.
+  connect(callback: never): void;
+}
+
+/** A pool of `mysql2/promise`, whose connections have the type C. */
+export interface MySqlPool<C> {
+  getConnection(): Promise<C>;
+}
+
+/** A connection of either driver, which is taken from its pool. */
+interface Lease<C> {
+  connection: C;
+  begin(): Promise<unknown>;
+  commit(): Promise<unknown>;
+  rollback(): Promise<unknown>;
+  release(isBroken: boolean): Promise<void>;
+}
+
+interface PostgresConnection {
+  query(sql: string, values?: string[]): Promise<{ command: string }>;
+  on(event: "error", listener: () => void): void;
+  off(event: "error", listener: () => void): void;
+  release(destroy: boolean): void;
+}
+
+interface MySqlConnection {
+  query(sql: string): Promise<unknown>;
+  execute(sql: string, values: string[]): Promise<unknown>;
+  release(): void;
+  destroy(): void;
+}
+
+// Methods of mysql2. In MySQL, BEGIN commits the current transaction.
+const ENDS_TRANSACTION = new Set<string | symbol>(["beginTransaction", "commit", "rollback"]);
+
+/** Returns the transactions of a pool, or the application's own. */
+export function transactionsOf<C>(
+  source: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
+): Transactions<C> {
+  if ("run" in source && "query" in source) return source;
+  if ("getConnection" in source && !("promise" in source)) {
+    return {
+      run: runner(async () => mysqlLease((await source.getConnection()) as C & MySqlConnection)),
+      query(connection, parts, ...values) {
+        const [db, sql] = [connection as MySqlConnection, parts.join("?")];
+        // The escaping of query() is wrong in the SQL mode NO_BACKSLASH_ESCAPES.
+        return values.length > 0 ? db.execute(sql, values) : db.query(sql);
+      },
+    };
+  }
+  if ("totalCount" in source) {
+    return {
+      run: runner(async () => postgresLease((await source.connect()) as C & PostgresConnection)),
+      query(connection, parts, ...values) {
+        const sql = parts.reduce((text, part, index) => `${text}$${index}${part}`);
+        return (connection as PostgresConnection).query(sql, values);
+      },
+    };
+  }
+  throw new TypeError(
+    "trypact: pass a Pool of pg, a pool of mysql2/promise, or { run, query } for an ORM",
+  );
+}
+
+/** The signal interrupts only the begin, so that a silently lost connection is replaced. */
+function runner<C>(take: () => Promise<Lease<C>>): Transactions<C>["run"] {
+  return async (work, _, signal) => {
+    const lease = await take();
+    let isBroken = !signal?.aborted;
+    try {
+      await new Promise((resolve, reject) => {
+        signal?.throwIfAborted();
+        signal?.addEventListener("abort", () => reject(signal.reason));
+        lease.begin().then(resolve, reject);
+      });
+      const done = await work(guarded(lease.connection)).catch(async (error: unknown) => {
+        await lease.rollback();
+        isBroken = false;
+        throw error;
+      });
+      await lease.commit();
+      isBroken = false;
+      return done;
+    } finally {
+      await lease.release(isBroken);
+    }
+  };
+}
+
+/** Returns a connection whose methods neither release it nor end its transaction. */
+function guarded<C>(connection: C): C {
+  return intercept(connection, (proceed, name, values) => {
+    if (ENDS_TRANSACTION.has(name)) {
+      throw new Error(`trypact: a handler must not call ${String(name)}; the fence does that`);
+    }
+    // mysql2 can bind a decimal only as a string, with which MariaDB calculates as with a float.
+    if (name === "execute" && hasDecimal(values)) {
+      return Reflect.apply((connection as MySqlConnection).query, connection, values);
+    }
+    return name === "release" ? undefined : proceed();
+  });
+}
+
+function hasDecimal([statement, parameters]: unknown[]): boolean {
+  const all = parameters ?? (statement as { values?: object } | null)?.values ?? [];
+  return Object.values(all).some((value) => value instanceof ExactDecimal);
+}
+
+function postgresLease<C>(connection: C & PostgresConnection): Lease<C> {
+  // Without a listener, a connection that is lost outside of the pool ends the process. The next
+  // statement fails anyway.
+  const ignore = () => {};
+  connection.on("error", ignore);
+  return {
+    connection,
+    begin: () => connection.query("BEGIN"),
+    rollback: () => connection.query("ROLLBACK"),
+    async commit() {
+      // After a failed statement, COMMIT rolls back without an error.
+      const { command } = await connection.query("COMMIT");
+      if (command !== "COMMIT") throw new Error("a statement of the transaction has failed");
+    },
+    async release(isBroken) {
+      connection.release(isBroken);
+      connection.off("error", ignore);
+    },
+  };
+}
+
+function mysqlLease<C>(connection: C & MySqlConnection): Lease<C> {
+  let hasBegun = false;
+  return {
+    connection,
+    // A deadlock ends the transaction. If a handler ignores that error, autocommit would make its
+    // next statements permanent without the fence row.
+    async begin() {
+      hasBegun = true;
+      await connection.query("SET @trypact_autocommit = @@autocommit, autocommit = 0");
+      await connection.query("BEGIN");
+    },
+    rollback: () => connection.query("ROLLBACK"),
+    commit: () => connection.query("COMMIT"),
+    async release(isBroken) {
+      if (isBroken) return connection.destroy();
+      if (!hasBegun) return connection.release();
+      await connection.query("SET autocommit = IF(@trypact_autocommit, 1, 0)").then(
+        () => connection.release(),
+        () => connection.destroy(),
+      );
+    },
+  };
+}
