@@ -44,7 +44,7 @@ class DatabaseUnavailable extends Error {
 
 /** The transaction has ended before the work, or has never begun. */
 export class TransactionEnded extends Error {
-  /** @param mayBeDeadlock MySQL ends a transaction at a deadlock, and continues in autocommit mode */
+  /** @param mayBeDeadlock the session is in MySQL's autocommit mode, as after a deadlock */
   constructor(
     cause: unknown,
     readonly mayBeDeadlock: boolean,
@@ -52,6 +52,7 @@ export class TransactionEnded extends Error {
     super(
       "trypact: the fence's transaction is not open. With an ORM, pass { run, query } to the " +
         "Participant: run must open a transaction, and query must use its first argument. " +
+        "MySQL cannot prepare a SAVEPOINT, so Prisma's adapter needs useTextProtocol there. " +
         "A handler must not begin, commit or roll back, nor ignore a deadlock",
       { cause },
     );

@@ -212,11 +212,7 @@ export class Participant<C> {
       return [status, { "content-type": "text/plain" }, why];
     };
     if (method !== "POST") return [405, { allow: "POST" }, "a call is a POST request"];
-    if (!chunks)
-      return reject(
-        500,
-        "the body was read before; add the route before body parsers, as the README shows",
-      );
+    if (!chunks) return reject(500, "the body was read before; add the route before body parsers");
     const bytes = await read(chunks).catch(() => null);
     if (!bytes) return reject(400, "the body is incomplete");
     if (bytes.length > BODY_BYTES_MAX) return reject(413, "the body is larger than 1 MiB");

@@ -120,7 +120,10 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
     ("library", "programs"),
     [
         (GO_LIBRARY, [GO_EXAMPLE / "main.go", GO_LIBRARY / "example_test.go"]),
-        (TS_LIBRARY, [TS_EXAMPLE / "seats.ts", TS_LIBRARY / "test" / "example.ts", *TS_RECIPES.glob("*.ts")]),
+        (
+            TS_LIBRARY,
+            [TS_EXAMPLE / "seats.ts", TS_LIBRARY / "test" / "example.ts", *TS_RECIPES.glob("*.ts")],
+        ),
     ],
     ids=["go", "typescript"],
 )
@@ -133,7 +136,9 @@ def test_readme_shows_only_code_that_is_compiled(library: Path, programs: list[P
 
 
 @pytest.mark.reads_repository
-@pytest.mark.parametrize("folder", [TS_LIBRARY, TS_EXAMPLE, TS_RECIPES], ids=["library", "example", "recipes"])
+@pytest.mark.parametrize(
+    "folder", [TS_LIBRARY, TS_EXAMPLE, TS_RECIPES], ids=["library", "example", "recipes"]
+)
 def test_node_packages_are_pinned_by_hash(folder: Path) -> None:
     packages = json.loads((folder / "package-lock.json").read_text())["packages"]
     fetched = [

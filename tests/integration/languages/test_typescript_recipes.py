@@ -3,17 +3,25 @@
 The `then` of a payload selects what a handler does after its write; see `recipes/stock.ts`.
 """
 
+import asyncio
+import json
 import re
 from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
+from trypact.enums import Kind
+from trypact.protocol.signatures import key_of
+from trypact.testing.conformance_suite import ActionUnderTest, CaseStatus, run_cases
+from trypact.testing.conformance_suite.cases import CASES
+from trypact.testing.conformance_suite.http_target import HttpTarget
+from trypact.testing.probes import OUTSIDE_THE_FENCE
 
 from tests.integration.languages.builds import TS_LIBRARY, start_typescript_recipes
 from tests.servers.process import free_address, start_coordinator
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge
 from tests.support.language_services import Service, execute, install_fence
-from tests.support.waiting import wait_until
+from tests.support.waiting import SECONDS_MAX, wait_until
 
 RECIPES = ("driver", "prisma", "drizzle", "typeorm", "kysely", "kysely_savepoints")
 OK = {"ok": None}
@@ -109,9 +117,15 @@ def test_only_deadlocks_and_outages_are_temporary(service: Service, name: str) -
     sku = action.add_item()
     terminate = "SELECT pg_terminate_backend(pg_backend_pid())"
     kill = terminate if is_postgres(service) else "KILL CONNECTION_ID()"
+    lock_timeout = (
+        "DO 'BEGIN RAISE lock_not_available; END'"
+        if is_postgres(service)
+        else "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205"
+    )
 
     assert action.call("try", sku, "SELECT missing FROM stock") == FAILED
-    assert action.call("try", sku, "deadlock") == {"error": "participant_error"}
+    for then in ("deadlock", lock_timeout):
+        assert action.call("try", sku, then) == {"error": "participant_error"}, then
     assert action.call("try", sku, kill) == UNAVAILABLE
     assert action.row(sku) == UNCHANGED
     # An ORM may return the lost connection to its pool.
@@ -152,6 +166,31 @@ def test_mistake_fails_at_its_first_call(service: Service, name: str, remedy: st
     service.process.wait_for(f"{sku}.*{remedy}")
     has_committed = name == "wrapped" and not is_postgres(service)
     assert action.row(sku) == (HELD if has_committed else UNCHANGED)
+
+
+@pytest.mark.parametrize("orm", ["prisma", "drizzle", "typeorm", "kysely"])
+@pytest.mark.parametrize("is_global", [False, True], ids=["recipe", "global"])
+async def test_conformance_fails_only_a_handler_with_the_global_client(
+    service: Service, orm: str, is_global: bool
+) -> None:
+    action = action_of(service, f"{orm}_global" if is_global else orm)
+    sku = action.add_item()
+    subject = ActionUnderTest(
+        action.name,
+        Kind.TCC,
+        lambda _: json.dumps({"sku": sku, "n": 1, "then": ""}).encode(),
+        probe=lambda: asyncio.to_thread(action.row, sku),
+        request_timeout=SECONDS_MAX,
+    )
+    target = HttpTarget(action.route, key_of(action.secret))
+    try:
+        report = await run_cases(target, subject, [one for one in CASES if one.name == "atomicity"])
+    finally:
+        await target.close()
+
+    (result,) = report.results
+    assert result.status is (CaseStatus.FAILED if is_global else CaseStatus.PASSED), result
+    assert (OUTSIDE_THE_FENCE in result.message) is is_global
 
 
 def test_runner_receives_the_call(service: Service) -> None:
