@@ -20,7 +20,7 @@ from trypact.testing.probes import OUTSIDE_THE_FENCE
 from tests.integration.languages.builds import TS_LIBRARY, start_typescript_recipes
 from tests.servers.process import free_address, start_coordinator
 from tests.support.call_sequences import HELD, STOCK, UNCHANGED, StockAction, judge
-from tests.support.language_services import Service, execute, install_fence
+from tests.support.language_services import Service, connect, execute, install_fence
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 RECIPES = ("driver", "prisma", "drizzle", "typeorm", "kysely", "kysely_savepoints")
@@ -69,6 +69,21 @@ def test_recipe_answers_an_inspection(service: Service, name: str) -> None:
     page = action.send("inspect", "", None, participant=name, **query)
 
     assert [row["status"] for row in page["rows"]] == ["TRIED"]
+
+
+@each_recipe
+def test_recipe_commits_a_cleanup(service: Service, name: str) -> None:
+    action, xid = action_of(service, name), f"old-{name}"
+    assert action.call("cancel", xid) == OK
+    row = [xid, "b", "tcc", "CANCELLED", action.name]
+    cleanup = {"retention_ms": 1, "before_us": 2, "rows": [row]}
+    query = {"branches": [], "changed_since_us": 0, "cursor": "", "cleanup": cleanup}
+    with connect(service.database_url) as run:
+        run(f"UPDATE trypact_fence SET updated_at = 1 WHERE xid = '{xid}'")
+
+        action.send("inspect", "", None, participant=name, **query)
+
+        assert not run(f"SELECT 1 FROM trypact_fence WHERE xid = '{xid}'")
 
 
 @each_recipe
