@@ -9,7 +9,7 @@ when a test uses the fixture.
 """
 
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -31,8 +31,8 @@ def trypact_env(request: pytest.FixtureRequest) -> "Callable[..., Environment]":
 
     environments = request.node.stash.setdefault(_environments, [])
 
-    def make(*participants: "Participant", **options: int | float) -> Environment:
-        env = Environment(participants, **options)  # type: ignore[arg-type]
+    def make(*participants: "Participant", **options: Any) -> Environment:
+        env = Environment(participants, **options)
         environments.append(env)
         return env
 
