@@ -100,9 +100,10 @@ cat >pom.xml <<'END'
 </project>
 END
 jar -xf ../trypact.jar trypact/sql META-INF/maven
-mvn -q -B install:3.2.0:install-file -Dfile=../trypact.jar -Dversion=0-dist \
+mvn -q -B org.apache.maven.plugins:maven-install-plugin:3.2.0:install-file \
+    -Dfile=../trypact.jar -Dversion=0-dist \
     -DpomFile=META-INF/maven/trypact/trypact/pom.xml
-mvn -q -B dependency:3.11.0:copy-dependencies
+mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies
 java -cp 'target/dependency/*' Main.java >printed.sql
 compare trypact/sql
 
