@@ -22,6 +22,7 @@ POLICY = Policy(
     pending_poll_interval_ms=150,
 )
 SETTINGS = RuntimeSettings(
+    clean_fences_every_ms=0,
     max_active_transactions=8,
     evict_after_ms=100,
     sweep_every_ms=50,

@@ -298,7 +298,8 @@ class Coordinator:
         # No transaction depends on the sample. A fatal error would stop every coordinator in turn,
         # because the next one then compares the same rows.
         every(sample_s, reconciler.sample, delay_s=sample_s)
-        every(settings.clean_fences_every_ms / 1000, self.fence_cleaner.clean)
+        if settings.clean_fences_every_ms:
+            every(settings.clean_fences_every_ms / 1000, self.fence_cleaner.clean)
         if term.lost_epoch:
             doubt_s = settings.inspect_in_doubt_every_ms / 1000
             every(doubt_s, reconciler.repairer.recover_decisions, vital=True, wake=reconciler.wake)

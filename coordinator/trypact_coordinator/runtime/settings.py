@@ -21,7 +21,8 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     # fences of transactions in doubt are read again.
     reconcile_every_ms: int = 300_000
     inspect_in_doubt_every_ms: int = 2_000
-    # The pause between two rounds of fence cleanup, and the longest round.
+    # The pause between two rounds of fence cleanup, and the longest round. 0 in simulations,
+    # which have no URLs.
     clean_fences_every_ms: int = 10_000
     # The minimum age of the rows that cleanup deletes through the SQL routines.
     fence_retention_ms: int = 24 * 3600 * 1000

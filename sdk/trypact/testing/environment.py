@@ -71,7 +71,7 @@ SETTINGS = RuntimeSettings(
     sweep_every_ms=3_600_000,
     retention_ms=_FOREVER_MS,
     reconcile_every_ms=_FOREVER_MS,
-    clean_fences_every_ms=_FOREVER_MS,
+    clean_fences_every_ms=0,
     heartbeat_timeout_ms=_FOREVER_MS,
     # No other coordinator uses the journal. Each heartbeat would delay tests that advance by days.
     lease_ms=_FOREVER_MS,
