@@ -172,7 +172,8 @@ def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.
 
 
 def test_fragments_of_all_pages_are_run() -> None:
-    used = " ".join(Path(__file__).read_text().split())
+    modules = (Path(__file__), Path(__file__).parents[1] / "testing/test_sync_environment.py")
+    used = " ".join(word for module in modules for word in module.read_text().split())
     # The README contains a complete program, which has its own test. The excerpts of the shop are
     # compared with its code.
     checked_elsewhere = {"README.md", "docs/explanation/reading-the-sample-application.md"}

@@ -14,7 +14,10 @@ from trypact.testing import assert_atomic
 
 from tests.support.pages import sections
 
-PAGE = sections("docs/how-to/frameworks.md")
+SHOWN = (
+    ("docs/how-to/frameworks.md", "HTTP responses"),
+    ("docs/how-to/frameworks.md", "Tests of views"),
+)
 client = trypact.SyncClient("127.0.0.1:1")
 
 
@@ -42,7 +45,8 @@ def site(tmp_path: Path) -> Iterator[SimpleNamespace]:
     train.tcc("hold")(SimpleNamespace(try_=write, confirm=write, cancel=write))
     train.wsgi(context=app.app_context)
     names = {"app": app, "train": train, "trypact": trypact}
-    for block in (*PAGE["HTTP responses"], *PAGE["Tests of views"]):
+    for page, heading in SHOWN:
+        (block,) = sections(page)[heading]
         exec(block.text, names)
     yield SimpleNamespace(**names, effects=effects)
     engine.dispose()
