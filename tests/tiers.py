@@ -89,6 +89,7 @@ DIFFERS_ON_MYSQL = re.compile(
 # and the schemas of Kubernetes. Their tests are never quick, so that tier need not import them.
 NEED_DEV_PACKAGES = (
     "tests/bench/test_bench.py",
+    "tests/conformance/fence/test_application_sessions.py",
     "tests/deploy/test_*.py",
     "tests/docs/test_site.py",
     "test_*in_browser.py",

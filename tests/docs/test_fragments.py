@@ -172,7 +172,8 @@ def formatted(handlers: list[logging.Handler], context: trypact.instrumentation.
 
 
 def test_fragments_of_all_pages_are_run() -> None:
-    modules = (Path(__file__), Path(__file__).parents[1] / "testing/test_sync_environment.py")
+    others = ("testing/test_sync_environment.py", "conformance/fence/test_application_sessions.py")
+    modules = (Path(__file__), *(Path(__file__).parents[1] / each for each in others))
     used = " ".join(word for module in modules for word in module.read_text().split())
     # The README contains a complete program, which has its own test. The excerpts of the shop are
     # compared with its code.

@@ -18,4 +18,4 @@ def is_loaded_type(value: object, module: str, *names: str) -> bool:
 
 def is_orm_session(value: object) -> bool:
     """Whether a value is a synchronous session of SQLAlchemy's ORM."""
-    return is_loaded_type(value, "sqlalchemy.orm", "Session")
+    return is_loaded_type(value, "sqlalchemy.orm", "Session", "scoped_session")

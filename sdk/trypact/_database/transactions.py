@@ -95,8 +95,8 @@ class LocalDatabase:
             raise TypeError(
                 f"{type(engine).__name__} is not an Engine or AsyncEngine of SQLAlchemy"
             )
-        self._is_async = is_async
         engine = engine if isinstance(engine, Engine) else engine.sync_engine
+        self._is_async = engine.dialect.is_async
         self._connections = EngineConnections(engine)
         self._table = table_name(table, engine.dialect, schemas_of(engine))
 

@@ -21,6 +21,7 @@ Fences that need an extra are imported at first use:
 
 from typing import TYPE_CHECKING
 
+from trypact._database.handlers.running import allow_other_connections
 from trypact._optional_imports import lazy_exports
 from trypact.fence.cleanup import CleanupResult, FenceCleaner
 from trypact.fence.external import Effect, EffectState, ExternalFence
@@ -56,6 +57,7 @@ __all__ = [
     "RedisFence",
     "SqlAlchemyFence",
     "Status",
+    "allow_other_connections",
     "async_sqlite_engine",
     "fence_table",
     "postgresql_engine",

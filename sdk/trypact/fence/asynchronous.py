@@ -10,10 +10,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Table
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from trypact._database.handlers.asynchronous import in_greenlet
+from trypact._database.handlers.sqlalchemy import AsyncSource
 from trypact.call import Answer, FenceRequest, Ok, PendingType, Refused
 from trypact.client.async_client import Client
 from trypact.client.outcome import DecisionStatus
@@ -41,7 +42,8 @@ class AsyncSqlAlchemyFence:
 
     Args:
         engine: an async engine of SQLite (a file; see `async_sqlite_engine`), PostgreSQL, MySQL or
-            MariaDB. Each call uses one of its connections while the handler runs.
+            MariaDB. Each call uses one of its connections while the handler runs. Or the
+            application's `async_sessionmaker` or `async_scoped_session`; see `SqlAlchemyFence`.
         table: the result of `fence_table`, if the service's migrations create it.
         now: returns microseconds since 1970-01-01T00:00Z.
 
@@ -56,16 +58,16 @@ class AsyncSqlAlchemyFence:
 
     def __init__(
         self,
-        engine: AsyncEngine,
+        engine: AsyncSource,
         *,
         table: Table | None = None,
         now: Callable[[], int] = now_us,
     ) -> None:
-        if not isinstance(engine, AsyncEngine):
+        database, table = database_and_table(engine, table)
+        if not database.dialect.is_async:
             raise ValueError("engine: allowed: an engine from `create_async_engine`")
-        self._engine = engine
         # The sync fence, which works in a greenlet only.
-        self.local = SqlFence(*database_and_table(engine.sync_engine, table), now=now, sleep=_sleep)
+        self.local = SqlFence(database, table, now=now, sleep=_sleep)
         self.table = self.local.table
 
     @property
@@ -93,7 +95,7 @@ class AsyncSqlAlchemyFence:
         """
 
         def sync_handler(connection: Connection, try_result: bytes) -> bytes | PendingType:
-            awaited = in_greenlet(self._engine, lambda c: handler(c, try_result), subject_of(call))
+            awaited = in_greenlet(lambda c: handler(c, try_result), subject_of(call))
             return awaited(connection)
 
         return await greenlet_spawn(self.local.run, call, sync_handler)
@@ -119,7 +121,7 @@ class AsyncSqlAlchemyFence:
         self, xid: str, branch_id: str, operation: Operation | str, effect: AsyncEffect
     ) -> Ok | Refused:
         """Complete a PENDING operation; see `LocalFence.run_and_complete`."""
-        sync_effect = in_greenlet(self._engine, effect, COMPLETER)
+        sync_effect = in_greenlet(effect, COMPLETER)
         return await greenlet_spawn(
             self.local.run_and_complete, xid, branch_id, operation, sync_effect
         )

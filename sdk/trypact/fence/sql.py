@@ -4,11 +4,11 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 
-from sqlalchemy import Engine, MetaData, Table
+from sqlalchemy import MetaData, Table
 
 from trypact._database.errors import driver_message, is_lock_wait
 from trypact._database.handlers.guard import SqlDatabase
-from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
+from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.time_limits import time_limits
 from trypact.clock import now_us
 from trypact.fence import rules
@@ -118,7 +118,9 @@ class SqlAlchemyFence(BatchingSqlFence):
 
     Args:
         engine: a sync engine of SQLite (a file; see `sqlite_engine`), PostgreSQL, MySQL or MariaDB.
-            Each call uses one of its connections while the handler runs.
+            Each call uses one of its connections while the handler runs. Or the application's
+            `sessionmaker` or scoped session with such an engine; handlers then receive one of its
+            sessions, unless they are annotated with `Connection`.
         table: the result of `fence_table`, if the service's migrations create it.
         now: returns microseconds since 1970-01-01T00:00Z.
 
@@ -131,19 +133,22 @@ class SqlAlchemyFence(BatchingSqlFence):
 
     def __init__(
         self,
-        engine: Engine,
+        engine: SyncSource,
         *,
         table: Table | None = None,
         now: Callable[[], int] = now_us,
     ) -> None:
-        if not isinstance(engine, Engine) or engine.dialect.is_async:
+        database, table = database_and_table(engine, table)
+        if database.dialect.is_async:
             raise ValueError("engine: allowed: a sync Engine; for others see AsyncSqlAlchemyFence")
-        super().__init__(*database_and_table(engine, table), now=now)
+        super().__init__(database, table, now=now)
 
 
-def database_and_table(engine: Engine, table: Table | None) -> tuple[SqlDatabase, Table]:
+def database_and_table(
+    engine: "SyncSource | AsyncSource", table: Table | None
+) -> tuple[SqlAlchemyDatabase, Table]:
     """Prepare an engine for a fence. Raises ValueError for one that a fence cannot use."""
     database = SqlAlchemyDatabase(engine)
-    if engine.dialect.name == "sqlite":
-        require_file(engine.url)
+    if database.dialect.name == "sqlite":
+        require_file(database.engine.url)
     return database, fence_table(MetaData()) if table is None else table

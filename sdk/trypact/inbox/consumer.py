@@ -6,15 +6,15 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import AsyncIterable, Awaitable, Callable
+from collections.abc import AsyncIterable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 from sqlalchemy.util import greenlet_spawn
 
 from trypact._database.errors import cancel_as_outage, driver_message, is_outage
-from trypact._database.handlers.sqlalchemy import SqlAlchemyDatabase
+from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
 from trypact._database.outage_log import OutageLog
 from trypact._database.scan_cursor import ScanCursor
 from trypact._database.time_limits import time_limits
@@ -22,9 +22,7 @@ from trypact._database.transactions import LocalDatabase
 from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
 from trypact.outbox.message import Message, validate_text
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from trypact.participant._sessions import with_session
 
 logger = logging.getLogger("trypact.inbox")
 
@@ -38,8 +36,8 @@ OUTAGE_DELAY_S = 1.0
 POLL_INTERVAL_S, _CHECK_INTERVAL_S = 1.0, 60.0
 
 ResultT = TypeVar("ResultT")
-Handler = Callable[[Message, Connection], object]
-AsyncHandler = Callable[[Message, "AsyncConnection"], Awaitable[object]]
+# Takes a connection or a session, and may be async.
+Handler = Callable[[Message, Any], object]
 
 
 class Delivery(Protocol):
@@ -96,13 +94,13 @@ class Consumer:
     Between two messages, it deletes rows of the inbox after their retention.
 
     Args:
-        engine: the engine of the inbox's database. With a sync engine, the handler runs on a
-            thread.
+        engine: the engine of the inbox's database, or the application's sessions as for
+            `SqlAlchemyFence`. With a sync engine, the handler runs on a thread.
         inbox: the inbox of the consumer's group.
         handler: takes the message and the connection on which it writes its effects. Use an
             `async def` with an AsyncEngine. An exception rolls the effects back, and the message is
             retried until it is DEAD. The same happens if the handler ends the transaction, hides a
-            database error that aborts it, or omits an `await`.
+            database error that aborts it, writes on another connection, or omits an `await`.
         call_timeout: the seconds that a slow handler needs. As in a participant, its local
             transaction is rolled back after four times as long, and at least 60 s.
 
@@ -126,25 +124,22 @@ class Consumer:
 
     def __init__(
         self,
-        engine: "Engine | AsyncEngine",
+        engine: "SyncSource | AsyncSource",
         inbox: Inbox,
-        handler: Handler | AsyncHandler,
+        handler: Handler,
         *,
         call_timeout: float = 15.0,
     ) -> None:
         if not 0 < call_timeout < math.inf:
             raise ValueError(f"call_timeout: {call_timeout}; allowed: a positive number of seconds")
         self._limits = time_limits(round(call_timeout * 1_000), runs_user_code=True)
-        self._engine = engine
-        self._database = LocalDatabase(engine, inbox.table)
-        if inspect.iscoroutinefunction(handler) == isinstance(engine, Engine):
+        self._guarded = SqlAlchemyDatabase(engine)
+        self._database = LocalDatabase(self._guarded.engine, inbox.table)
+        if inspect.iscoroutinefunction(handler) != self._guarded.dialect.is_async:
             raise TypeError("an AsyncEngine needs an `async def` handler, an Engine a `def`")
-        self._guarded = SqlAlchemyDatabase(
-            engine if isinstance(engine, Engine) else engine.sync_engine
-        )
         self._guarded.limit_waits_for(inbox.table)
         self._inbox = inbox
-        self._handler = handler
+        self._handler = with_session("the consumer", handler, position=1)
         self._outage_log = OutageLog(logger)
         self._purge_at = self._purged_at = time.monotonic()
         self._purge_lag = 0.0
@@ -351,11 +346,11 @@ class Consumer:
         """Run the handler and commit. Return an error that only looks like an outage or a stop."""
         subject = f"the handler of {message.topic}"
         handler: Callable[[Any], Any] = partial(self._handler, message)
-        if isinstance(self._engine, Engine):
+        if not self._guarded.dialect.is_async:
             return await asyncio.to_thread(self._take_and_commit, message, handler, subject)
         from trypact._database.handlers.asynchronous import in_greenlet
 
-        handler = in_greenlet(self._engine, handler, subject)
+        handler = in_greenlet(handler, subject)
         try:
             return await greenlet_spawn(self._take_and_commit, message, handler, subject)
         except asyncio.CancelledError as error:

@@ -20,6 +20,7 @@ from trypact.errors import FenceUnavailable, InvalidRequest, ParticipantError
 from trypact.fence import (
     PsycopgFence,
     SqlAlchemyFence,
+    allow_other_connections,
     async_sqlite_engine,
     fence_table,
     sqlite_engine,
@@ -182,7 +183,7 @@ def _count_through_own_connection(engine: Engine) -> Callable[[Connection], byte
     """
 
     def handler(connection: Connection) -> bytes:
-        with engine.begin() as own:
+        with allow_other_connections(), engine.begin() as own:
             own.execute(text("UPDATE stock SET sold = sold + 1 WHERE sku = 'a'"))
         execute(connection, "UPDATE stock SET sellable = sellable - 1 WHERE sku = 'a'")
         return b""

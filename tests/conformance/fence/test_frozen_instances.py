@@ -20,6 +20,7 @@ from trypact._database.handlers.psycopg import run_pipeline
 from trypact._database.transactions import LocalDatabase
 from trypact.call import PENDING, Ok
 from trypact.errors import FenceUnavailable
+from trypact.fence import allow_other_connections
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox
 
@@ -51,7 +52,7 @@ def shop(
 def freeze(shop: Shop) -> Callable[..., bytes]:
     def handler(*arguments: Any) -> bytes:
         execute(arguments[-1], update(sold=1))
-        with shop.store.observer.begin() as other:
+        with allow_other_connections(), shop.store.observer.begin() as other:
             execute(other, update(sold=0))
         return b""
 

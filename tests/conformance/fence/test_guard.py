@@ -21,6 +21,7 @@ from trypact import Call, Participant
 from trypact.call import PENDING, FenceRequest, IncomingCall, Ok, Refused
 from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, Refuse
+from trypact.fence import allow_other_connections
 from trypact.fence.protocols import BatchCall
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message
@@ -32,6 +33,7 @@ from tests.conformance.fence.stock import (
     ENGINES,
     LOCKING,
     POSTGRES,
+    SQLITE,
     Shop,
     neighbour,
     open_store,
@@ -208,6 +210,57 @@ def test_guard_stores_refusal_after_session_has_rolled_back(runner: Runner) -> N
     assert (runner.shop.status, runner.shop.stock) == ("REFUSED", UNCHANGED)
 
 
+# ---------------------------------------------------------------- other connections
+
+
+def another_connection(handle: Any) -> Any:
+    """A transaction on a second connection of the handler's engine or pool."""
+    if isinstance(handle, Connection):
+        return handle.engine.begin()
+    handle._pool.resize(2)
+    return handle._pool.connection()
+
+
+@on((SQLITE[1], "postgresql", "mariadb", "asyncpg", "psycopg, async", "psycopg pool"))
+@pytest.mark.parametrize("then", ["succeeds", "refuses"])
+def test_guard_rejects_hidden_write_on_another_connection(runner: Runner, then: str) -> None:
+    def write(handle: Any) -> None:
+        with contextlib.suppress(ParticipantError), another_connection(handle) as other:
+            execute(other, update(frozen=1))
+        if then == "refuses":
+            raise Refuse("no")
+
+    with pytest.raises(FAILURES, match=r"on another connection.*allow_other_connections"):
+        runner.run(write)
+    runner.assert_recovers()
+
+
+@on(("postgresql", "asyncpg", "psycopg pool"), "try", "inbox")
+def test_guard_accepts_reads_and_allowed_writes_on_another_connection(runner: Runner) -> None:
+    def write(handle: Any) -> None:
+        with another_connection(handle) as other:
+            execute(other, "SELECT * FROM log")
+            with allow_other_connections():
+                execute(other, "INSERT INTO log VALUES (1)")
+
+    with runner.shop.store.observer.begin() as connection:
+        execute(connection, "CREATE TABLE log (line INT)")
+    runner.run(write)
+    with runner.shop.store.observer.begin() as connection:
+        assert (connection.scalar(text("SELECT * FROM log")), runner.shop.stock) == (1, SOLD)
+
+
+@on(("sqlite", "aiosqlite"), "try")
+def test_guard_names_remedy_when_another_connection_needs_lock_of_sqlite(runner: Runner) -> None:
+    def write(handle: Any) -> None:
+        with another_connection(handle) as other:
+            execute(other, update(frozen=1))
+
+    with pytest.raises(ParticipantError, match="allowed: the connection or session"):
+        runner.run(write)
+    runner.assert_recovers()
+
+
 # ---------------------------------------------------------------- missing `await`
 
 
@@ -329,14 +382,16 @@ def test_guard_rejects_write_to_another_database_of_django(runner: Runner, tmp_p
     other = connections[add_database(url)]
     execute(other, "CREATE TABLE log (line TEXT)")
 
-    def read(handle: Any) -> None:
+    def permitted(handle: Any) -> None:
         execute(other, "SELECT count(*) FROM log")
+        with allow_other_connections():
+            execute(other, "INSERT INTO log VALUES ('allowed')")
 
-    with pytest.raises(ParticipantError, match=rf"DjangoFence\(using='{other.alias}'\)"):
+    with pytest.raises(ParticipantError, match=rf"'{other.alias}'.*DjangoFence\(using="):
         runner.run(lambda handle: execute(other, "INSERT INTO log VALUES ('sold')"))
     assert runner.shop.stock == UNCHANGED
-    assert isinstance(runner.run(read), Ok)
-    assert other.cursor().execute("SELECT * FROM log").fetchall() == []
+    assert isinstance(runner.run(permitted), Ok)
+    assert other.cursor().execute("SELECT * FROM log").fetchall() == [("allowed",)]
     other.close()
     del connections.databases[other.alias]
 

@@ -19,6 +19,7 @@ from django.db import connections
 from sqlalchemy import Connection, Engine
 from trypact import PENDING
 from trypact.enums import Kind, Operation
+from trypact.fence import allow_other_connections
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox
 
@@ -49,7 +50,7 @@ class Account:
         if isinstance(handle, Connection):
             self._outbox.add_many(handle, [Message("booked", key="account")])
         # The previous holder of the lock commits.
-        with self._engine.begin() as other:
+        with allow_other_connections(), self._engine.begin() as other:
             execute(other, "INSERT INTO entry VALUES (4)")
         self._total += 4
         scalar(handle, "SELECT id FROM account FOR UPDATE")

@@ -29,7 +29,7 @@ blocking: Any = redis.Redis()
         (lambda: participant("shop", fence=engine), "fence: is a Engine; allowed: a fence, "),
         (lambda: participant("shop", fence=fence.SqlAlchemyFence), "fence: is a type; allowed: "),
         (lambda: participant("shop", fence=None), "fence: is a NoneType; allowed: a fence, "),
-        (lambda: fences.SqlAlchemyFence("sqlite:///shop.db"), "engine: allowed: a sync Engine"),
+        (lambda: fences.SqlAlchemyFence("sqlite:///shop.db"), "is a str; allowed: an engine"),
         (lambda: fences.SqlAlchemyFence(async_engine), "engine: allowed: a sync Engine"),
         (lambda: fence.SqlAlchemyFence(in_memory), "must be a file, not in memory"),
         (lambda: fence.AsyncSqlAlchemyFence(async_in_memory), "must be a file, not in memory"),

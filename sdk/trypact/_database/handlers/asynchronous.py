@@ -24,7 +24,7 @@ _created: ContextVar[list[Any]] = ContextVar("trypact_coroutines")
 
 
 def in_greenlet(
-    engine: AsyncEngine, handler: Callable[[AsyncConnection], Awaitable[ResultT]], subject: str
+    handler: Callable[[AsyncConnection], Awaitable[ResultT]], subject: str
 ) -> Callable[[Connection], ResultT]:
     """Return a sync handler that awaits an async one.
 
@@ -33,6 +33,8 @@ def in_greenlet(
     """
 
     async def run(connection: Connection) -> ResultT:
+        # A new AsyncEngine would replace the application's as the proxy of this engine.
+        engine = AsyncEngine._retrieve_proxy_for_target(connection.engine)  # noqa: SLF001
         created: list[Any] = []
         token = _created.set(created)
         try:

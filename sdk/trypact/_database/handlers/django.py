@@ -29,7 +29,6 @@ from trypact._database.handlers.guard import (
     SqlTransaction,
     log_failed_hook,
 )
-from trypact._database.handlers.sql_text import is_write
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.schema import create_table
 from trypact._database.sqlite_file import SqliteFile
@@ -177,6 +176,8 @@ class DjangoDatabase(SqlDatabase):
 class DjangoTransaction(SqlTransaction):
     """An `atomic()` block: that of `begin`, or the caller's."""
 
+    _remedy = "writes to the database of DjangoFence(using=...)"
+
     def __init__(self, connection: Any) -> None:
         super().__init__(connection, dialect_of(connection))
         # The open block of `begin`.
@@ -222,14 +223,11 @@ class DjangoTransaction(SqlTransaction):
         self, execute: Callable[..., Any], text: Any, parameters: Any, many: bool, context: Any
     ) -> Any:
         """Check a handler's statement on any of this thread's connections, and run it."""
-        alias, own = context["connection"].alias, self.handle.alias
-        if alias == own:
+        alias = context["connection"].alias
+        if alias == self.handle.alias:
             self.check_statement(str(text))
-        elif is_write(str(text)):
-            self.reject(
-                f"writes to the database {alias!r}, outside of its local transaction in {own!r}; "
-                f"allowed: DjangoFence(using={alias!r}), or writes to {own!r} only"
-            )
+        else:
+            self.check_other_statement(str(text), f"to the database {alias!r}")
         return execute(text, parameters, many, context)
 
     def _problem(self) -> str:

@@ -1,9 +1,10 @@
 """Runs a handler in a local transaction, and commits only if the transaction is still intact.
 
 Drivers report a successful COMMIT even if the database has already rolled the transaction back, and
-they begin a new transaction without notice. The guard therefore does two things:
+they begin a new transaction without notice. The guard therefore does three things:
 
 * It rejects a handler's attempts to commit, where the library lets it see them.
+* It rejects a handler's writes on other connections, which a rollback would not undo.
 * It checks that the transaction is neither aborted nor replaced. psycopg shows this without a round
   trip. With other drivers the handler runs behind a savepoint, whose release fails otherwise.
 """
@@ -18,7 +19,8 @@ from sqlalchemy import Dialect, Table
 
 from trypact._database.compiled import Parameters, Schemas, compiled, table_name
 from trypact._database.errors import ErrorClass, driver_message, error_code
-from trypact._database.handlers.sql_text import find_transaction_end
+from trypact._database.handlers.running import handler_transaction, others_allowed
+from trypact._database.handlers.sql_text import find_transaction_end, is_write
 from trypact._database.queries import Result, result_of
 from trypact._database.time_limits import TimeLimits
 from trypact.call import (
@@ -26,7 +28,7 @@ from trypact.call import (
     HID_DATABASE_ERROR,
     require_finished,
 )
-from trypact.errors import FenceUnavailable, ParticipantError
+from trypact.errors import FenceUnavailable, HandlerAnswer, ParticipantError
 
 logger = logging.getLogger("trypact.fence")
 
@@ -93,6 +95,9 @@ class SqlConnection(ABC):
 class SqlTransaction(SqlConnection):
     """An open local transaction in which a handler runs."""
 
+    # The alternative to a write on another connection, for error messages.
+    _remedy = "the connection that the handler receives"
+
     def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
         super().__init__(handle, dialect, schemas)
         # Statements that are sent before the next one.
@@ -103,6 +108,8 @@ class SqlTransaction(SqlConnection):
         # The running handler, for error messages, and the first thing that it was denied.
         self._subject = ""
         self._violation: ParticipantError | None = None
+        self._other_write: ParticipantError | None = None
+        self.runs_handler = False
         # Each with the name of its handler.
         self._hooks: list[tuple[Callable[[bool], object], str]] = []
         self._hooks_before_handler = 0
@@ -139,17 +146,27 @@ class SqlTransaction(SqlConnection):
             subject: names the handler in error messages.
 
         Raises the handler's exceptions. Raises ParticipantError if the handler has tried to end the
-        transaction, has hidden an error that aborted it, or has returned a result that was never
-        awaited.
+        transaction, has hidden an error that aborted it, has written on another connection, or has
+        returned a result that was never awaited.
         """
-        self._subject, self._violation = subject, None
+        self._subject, self._violation, self._other_write = subject, None, None
         self._hooks_before_handler = len(self._hooks)
         self._send_deferred()
         if not self._has_status:
             self.send(_SAVEPOINT)
             self._has_savepoint = True
-        with self._watched(), self._watched_driver():
-            result = handler(self.handle)
+        token, self.runs_handler = handler_transaction.set(self), True
+        try:
+            with self._watched_driver(), self._watched():
+                result = handler(self.handle)
+        except HandlerAnswer:
+            # A handler that refuses after any error would hide the remedy.
+            if self._other_write is None:
+                raise
+            raise self._other_write from None
+        finally:
+            self.runs_handler = False
+            handler_transaction.reset(token)
         require_finished(result, subject)
         if self._violation is not None:
             # The handler has caught the error and continued.
@@ -181,6 +198,24 @@ class SqlTransaction(SqlConnection):
         """Return the error that is raised when the running handler returns."""
         self._violation = self._violation or ParticipantError(f"{self._subject} {what}")
         return self._violation
+
+    @property
+    def has_violation(self) -> bool:
+        """Whether the running handler can no longer succeed."""
+        return self._violation is not None
+
+    def note_other_write(self, what: str) -> ParticipantError:
+        """Return the error for a write outside of this transaction, which replaces any answer."""
+        self._other_write = self.note_violation(
+            f"{what}, outside of its local transaction; allowed: {self._remedy}, or "
+            "`with trypact.fence.allow_other_connections()` for a write that is never rolled back"
+        )
+        return self._other_write
+
+    def check_other_statement(self, text: str, where: str = "on another connection") -> None:
+        """Reject a handler's statement on another connection if it writes."""
+        if is_write(text) and not others_allowed.get():
+            raise self.note_other_write(f"writes {where}")
 
     def reject(self, what: str) -> NoReturn:
         """Raise ParticipantError in the running handler, and again when the handler returns."""

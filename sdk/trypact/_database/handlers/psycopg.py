@@ -1,5 +1,6 @@
 """Local transactions of psycopg 3."""
 
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -23,6 +24,7 @@ from trypact._database.errors import (
 )
 from trypact._database.failover import CONNECT_TIMEOUT_S, FailoverMonitor, Watch
 from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
+from trypact._database.handlers.running import running_transaction
 from trypact._database.locking import SET_READ_COMMITTED
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.queries import Result, result_of
@@ -40,6 +42,10 @@ _SQL_ASCII = (
     "the connection's client_encoding is SQL_ASCII, so psycopg returns texts as bytes; allowed: "
     "UTF8, for example with `psycopg.connect(url, client_encoding='UTF8')`"
 )
+
+# The pool of each running handler.
+_pools: list[Any] = []
+_pools_lock = threading.Lock()
 
 
 class PsycopgDatabase(SqlDatabase):
@@ -156,7 +162,8 @@ class PsycopgTransaction(SqlTransaction):
         return psycopg.Cursor(self.handle, row_factory=tuple_row)
 
     def _watched(self) -> AbstractContextManager[None]:
-        return nullcontext()
+        pool = getattr(self.handle, "_pool", None)
+        return nullcontext() if pool is None else _watched_pool(pool)
 
     def _problem(self) -> str:
         return HID_DATABASE_ERROR if self.handle.closed else ""
@@ -192,8 +199,34 @@ def watched(connection: "Connection[Any]", transaction: SqlTransaction) -> Itera
         del attributes["commit"], attributes["rollback"], attributes["trypact"]
 
 
+@contextmanager
+def _watched_pool(pool: Any) -> Iterator[None]:
+    """Check the statements on the further connections that handlers take from a fence's pool."""
+
+    def getconn(*arguments: Any, **options: Any) -> Any:
+        connection = type(pool).getconn(pool, *arguments, **options)
+        if running_transaction():
+            connection.cursor_factory = _checked(connection.cursor_factory)
+        return connection
+
+    def putconn(conn: Any) -> None:
+        conn.cursor_factory = getattr(conn.cursor_factory, "unchecked", conn.cursor_factory)
+        type(pool).putconn(pool, conn)
+
+    with _pools_lock:
+        _pools.append(pool)
+        pool.getconn, pool.putconn = getconn, putconn
+    try:
+        yield
+    finally:
+        with _pools_lock:
+            _pools.remove(pool)
+            if pool not in _pools:
+                del pool.getconn, pool.putconn
+
+
 class _CheckedCursor(psycopg.Cursor[Any]):
-    """Rejects statements that would end a handler's transaction, or begin another one."""
+    """Rejects statements that would end a handler's transaction, or write outside of it."""
 
     def execute(self, query: Any, *arguments: Any, **options: Any) -> Self:
         self._check(query)
@@ -209,21 +242,22 @@ class _CheckedCursor(psycopg.Cursor[Any]):
 
     def _check(self, query: Any) -> None:
         connection = self.connection
-        if (transaction := vars(connection).get("trypact")) is None:
-            return
-        if connection.pgconn.transaction_status == TransactionStatus.IDLE:
-            transaction.reject(ENDED_TRANSACTION)
         if isinstance(query, sql.Composable):
             query = query.as_string(connection)
-        transaction.check_statement(
-            query.decode(errors="replace") if isinstance(query, bytes) else str(query)
-        )
+        text = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+        if transaction := vars(connection).get("trypact"):
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+                transaction.reject(ENDED_TRANSACTION)
+            transaction.check_statement(text)
+        elif transaction := running_transaction():
+            transaction.check_other_statement(text)
 
 
 @cache
 def _checked(cursor_factory: Any) -> type[psycopg.Cursor[Any]]:
     """Return a subclass of a connection's cursors with the check."""
-    return type("CheckedCursor", (_CheckedCursor, cursor_factory), {})
+    unchecked = getattr(cursor_factory, "unchecked", cursor_factory)
+    return type("CheckedCursor", (_CheckedCursor, unchecked), {"unchecked": unchecked})
 
 
 def _classify(error: Exception) -> ErrorClass:

@@ -24,7 +24,8 @@ _QUOTED = re.compile(
 )
 _WRITE = re.compile(
     r"""(?: ^ \s* | ^ \s* WITH \b .* [()] \s* )
-    ( INSERT | UPDATE | DELETE | MERGE | REPLACE (?! \s* \( ) | TRUNCATE | CALL ) \b""",
+    ( INSERT | UPDATE | DELETE | MERGE | REPLACE (?! \s* \( ) | TRUNCATE | CALL
+    | BEGIN \s+ IMMEDIATE | COPY (?! \s* \( ) \b .* \b FROM ) \b""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
 
@@ -39,8 +40,9 @@ def without_strings(statement: str) -> str:
     return _QUOTED.sub(lambda it: it[0] if it[0][0] == '"' else without_quoted(it[0]), statement)
 
 
+@lru_cache(maxsize=256)
 def is_write(statement: str) -> bool:
-    """Whether an SQL text contains a statement that changes rows."""
+    """Whether a statement of an SQL text changes rows, or takes SQLite's write lock."""
     return any(map(_WRITE.match, without_quoted(statement).split(";")))
 
 

@@ -2,9 +2,9 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
@@ -25,7 +25,10 @@ from trypact._database.handlers.guard import (
     SqlTransaction,
     is_sync_psycopg,
 )
+from trypact._database.handlers.running import running_transaction
 from trypact._database.handlers.session_events import defer_commit_events
+from trypact._database.handlers.sql_text import is_write
+from trypact._database.loaded_types import is_loaded_type
 from trypact._database.locking import begin_read_committed, is_in_transaction, send
 from trypact._database.schema import create_table
 from trypact._database.sqlite_writers import TURN_TIMEOUT_MS, begin_immediate, first_thread
@@ -33,6 +36,15 @@ from trypact._database.time_limits import TimeLimits
 from trypact._database.transactions import is_autocommit, schemas_of
 from trypact.call import ENDED_TRANSACTION, HID_DATABASE_ERROR
 from trypact.errors import InvalidRequest, ParticipantError
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sessionmaker
+    from sqlalchemy.orm import scoped_session, sessionmaker
+
+    from trypact._database.handlers.sessions import HandlerSessions, SessionFactory
+
+SyncSource: TypeAlias = "Engine | sessionmaker[Any] | scoped_session[Any]"
+AsyncSource: TypeAlias = "AsyncEngine | async_sessionmaker[Any] | async_scoped_session[Any]"
 
 # In the `info` of a connection of `sqlite_engine`, which is durable and takes the write lock.
 IS_PREPARED = "trypact.is_prepared"
@@ -44,12 +56,20 @@ _WATCHED = "trypact.watched"
 
 
 class SqlAlchemyDatabase(SqlDatabase):
-    """The database of an engine.
+    """The database of an engine, or of the application's sessions.
 
     Raises ValueError for an unsupported database, and for an engine in autocommit mode.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, source: Any) -> None:
+        self._factory = None
+        if is_loaded_type(source, "sqlalchemy.ext.asyncio", "AsyncEngine"):
+            source = source.sync_engine
+        elif not isinstance(source, Engine):
+            from trypact._database.handlers.sessions import SessionFactory
+
+            self._factory = SessionFactory(source)
+        engine: Engine = self._factory.engine if self._factory else source
         if engine.dialect.name not in ("sqlite", "postgresql", *MYSQL):
             raise ValueError(
                 f"{engine.dialect.name}: unsupported database; allowed: SQLite, PostgreSQL, MySQL, "
@@ -62,6 +82,10 @@ class SqlAlchemyDatabase(SqlDatabase):
             # The guard watches a sync psycopg itself, and listeners slow down every statement.
             event.listen(engine, "commit", _reject_commit)
             event.listen(engine, "before_cursor_execute", _check_statement)
+        _watch_engines()
+        if "sqlalchemy.orm" in sys.modules:
+            # Now if possible, because adding a listener disturbs a thread that runs its event.
+            _watch_sessions()
         super().__init__(engine.dialect, schemas_of(engine))
         self.engine = engine
 
@@ -70,7 +94,8 @@ class SqlAlchemyDatabase(SqlDatabase):
         self, limits: TimeLimits, *, read_only: bool = False, read_committed: bool = False
     ) -> Iterator[SqlTransaction]:
         writes_sqlite = self.dialect.name == "sqlite" and not read_only
-        with self._connect(self._table, limits) as connection, ExitStack() as turn:
+        context = self._factory.context() if self._factory else nullcontext()
+        with context, self._connect(self._table, limits) as connection, ExitStack() as turn:
             if writes_sqlite and not self.dialect.is_async:
                 turn.enter_context(first_thread(self.dialect, TURN_TIMEOUT_MS))
             if read_only:
@@ -79,7 +104,7 @@ class SqlAlchemyDatabase(SqlDatabase):
                 turn.enter_context(_durable_and_immediate(connection))
             else:
                 begin_read_committed(connection) if read_committed else connection.begin()
-            transaction = SqlAlchemyTransaction(connection)
+            transaction = SqlAlchemyTransaction(connection, self._factory)
             # Before the handler's hooks, which may be slow.
             transaction.after_transaction(lambda committed: turn.close())
             try:
@@ -133,10 +158,23 @@ class SqlAlchemyDatabase(SqlDatabase):
 class SqlAlchemyTransaction(SqlTransaction):
     """The open transaction of a connection."""
 
-    def __init__(self, connection: Connection) -> None:
+    _remedy = (
+        "the connection or session that the handler receives, a scoped session that replaces the "
+        "engine as in SqlAlchemyFence(db.session)"
+    )
+
+    def __init__(self, connection: Connection, factory: "SessionFactory | None" = None) -> None:
         super().__init__(connection, connection.dialect, schemas_of(connection))
         self._root: Any = connection.get_transaction()
         self._committed = False
+        self._factory = factory
+        self.sessions: HandlerSessions | None = None
+        # The transaction's engine, and the others that the handler's session has used.
+        self.engines = {connection.engine}
+
+    def covers(self, engine: Engine) -> bool:
+        """Whether a handler would expect its writes through an engine to be in this transaction."""
+        return _address(engine) in map(_address, self.engines)
 
     @property
     def psycopg(self) -> Any:
@@ -145,6 +183,8 @@ class SqlAlchemyTransaction(SqlTransaction):
 
     @contextmanager
     def wrapped_errors(self, text: str) -> Iterator[None]:
+        # A handler can pass any connection to a statement, which bypasses SQLAlchemy's events.
+        _check_write(self.handle, text)
         try:
             yield
         except BaseException as error:
@@ -160,12 +200,20 @@ class SqlAlchemyTransaction(SqlTransaction):
     @contextmanager
     def _watched(self) -> Iterator[None]:
         if "sqlalchemy.orm" in sys.modules:
-            _watch_sessions()
+            self.sessions = _watch_sessions()(self, self._factory)
         info = self.handle.info
         info[_WATCHED] = self
         try:
             yield
+        except BaseException as error:
+            if self.sessions:
+                self.sessions.finish(error)
+            raise
+        else:
+            if self.sessions:
+                self.sessions.finish(None)
         finally:
+            self.sessions = None
             info.pop(_WATCHED, None)
 
     def _problem(self) -> str:
@@ -218,10 +266,42 @@ def _check_statement(connection: Connection, cursor: Any, text: str, *_: Any) ->
         transaction.check_statement(text)
 
 
+def _address(engine: Engine) -> object:
+    """Return a value that is equal for the engines of one database."""
+    url = engine.url
+    return (url.host, url.port, url.database) if url.database else engine.dialect
+
+
+def _check_write(connection: Connection, text: str) -> None:
+    transaction = running_transaction()
+    if not isinstance(transaction, SqlAlchemyTransaction):
+        return
+    if connection is not transaction.handle:
+        if transaction.covers(connection.engine):
+            transaction.check_other_statement(text)
+    elif transaction.sessions and is_write(text):
+        transaction.sessions.has_written = True
+
+
 @cache
-def _watch_sessions() -> None:
+def _watch_engines() -> None:
+    """Check the statements of all engines, since a database may have several."""
+
+    def check(cursor: Any, text: str, *arguments: Any) -> None:
+        if (context := arguments[-1]) is not None:
+            _check_write(context.root_connection, text)
+
+    # Unlike `before_cursor_execute`, these do not turn on the dispatch of all connection events.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Engine, name, check)
+
+
+@cache
+def _watch_sessions() -> "type[HandlerSessions]":
     """Defer the commit events of every ORM session that is bound to a handler's connection."""
     from sqlalchemy.orm import Session
+
+    from trypact._database.handlers.sessions import HandlerSessions
 
     def defer(session: Session, _: object, connection: Connection | None = None) -> None:
         if transaction := _transaction_of(connection or session.bind):
@@ -230,6 +310,7 @@ def _watch_sessions() -> None:
     # The first event covers a session that never uses its connection, the second one `binds=`.
     event.listen(Session, "after_transaction_create", defer)
     event.listen(Session, "after_begin", defer)
+    return HandlerSessions
 
 
 # ---------------------------------------------------------------- SQLite

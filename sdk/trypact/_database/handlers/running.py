@@ -1,0 +1,38 @@
+"""The local transaction of the running handler, for code that does not receive its connection."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+# A task that a handler starts inherits both, and may outlive the handler.
+handler_transaction: ContextVar[Any] = ContextVar("trypact_handler_transaction", default=None)
+others_allowed = ContextVar("trypact_others_allowed", default=False)
+
+
+def running_transaction() -> Any:
+    """Return the SqlTransaction of the handler that has called this code, if it still runs."""
+    transaction = handler_transaction.get()
+    return transaction if transaction is not None and transaction.runs_handler else None
+
+
+def running_sessions() -> Any:
+    """Return the HandlerSessions of that handler; None if it has none."""
+    return getattr(running_transaction(), "sessions", None)
+
+
+@contextmanager
+def allow_other_connections() -> Iterator[None]:
+    """Let a handler write on connections other than that of its local transaction.
+
+    Such a write stays after a refusal or a crash, and is repeated by each retry.
+
+    >>> def log_attempt(call, connection):
+    ...     with allow_other_connections(), engine.begin() as other:
+    ...         other.exec_driver_sql("UPDATE statistics SET attempts = attempts + 1")
+    """
+    token = others_allowed.set(True)
+    try:
+        yield
+    finally:
+        others_allowed.reset(token)

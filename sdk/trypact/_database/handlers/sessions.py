@@ -1,0 +1,237 @@
+"""Joins the application's ORM session to a handler's local transaction.
+
+The session uses the transaction's connection behind a savepoint, which its `commit()` releases.
+Only one session joins, because the rollback of one savepoint would also undo what another session
+has committed in the meantime.
+"""
+
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from copy import copy
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Engine, event, inspect
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import await_only
+
+from trypact._database.handlers.asynchronous import with_checked_awaits
+from trypact._database.handlers.guard import savepoint_problem
+from trypact._database.handlers.running import others_allowed, running_sessions
+from trypact._database.handlers.session_events import defer_commit_events
+from trypact._database.loaded_types import is_loaded_type
+
+_NO_ENGINE = (
+    "engine: the sessions have no default engine yet; allowed: a factory with `bind=engine`, or "
+    "Flask's `db.session` inside `with app.app_context()`, for example in the application factory"
+)
+_DISCARDED = (
+    "discarded writes of its session by a rollback, close(), remove() or the end of an application "
+    "context; allowed: commit() first, raising Refuse, or `with session.begin_nested()` around "
+    "writes that may be undone"
+)
+
+
+class SessionFactory:
+    """The application's sessionmaker or scoped session. Raises ValueError if it has no engine."""
+
+    def __init__(self, source: Any) -> None:
+        is_scoped = isinstance(source, scoped_session | async_scoped_session)
+        self.create: Any = source.session_factory if is_scoped else source
+        if isinstance(self.create, async_sessionmaker):
+            self.create = copy(self.create)
+            self.create.class_ = with_checked_awaits(self.create.class_)
+        elif not is_scoped and not isinstance(source, sessionmaker):
+            raise ValueError(
+                f"engine: is a {type(source).__name__}; allowed: an engine, a sessionmaker or a "
+                "scoped session of SQLAlchemy"
+            )
+        session = self.create()
+        try:
+            self.engine = session.get_bind()
+        except (UnboundExecutionError, RuntimeError) as error:
+            raise ValueError(_NO_ENGINE) from error
+        if not isinstance(self.engine, Engine):
+            raise ValueError(_NO_ENGINE)
+        # Surrounds each local transaction, including its commit hooks.
+        self.context: Callable[[], AbstractContextManager[Any]] = nullcontext
+        if is_loaded_type(session, "flask_sqlalchemy.session", "Session"):
+            self.context = sys.modules["flask"].current_app.app_context
+        if is_scoped and not isinstance(source.registry, _Registry):
+            source.registry = _Registry(source.registry)
+        self.registry = source.registry if is_scoped else None
+
+
+class _Registry:
+    """The registry of a scoped session, which returns the handler's session inside a handler.
+
+    The application's scope cannot hold that session: it may belong to a request with a session of
+    its own, and outside of requests it may be the same for concurrent handlers.
+    """
+
+    def __init__(self, original: Any) -> None:
+        self._original = original
+
+    def _joined(self) -> Any:
+        sessions = running_sessions()
+        is_own = sessions and sessions.factory and sessions.factory.registry is self
+        return sessions.open() if is_own else None
+
+    def __call__(self) -> Any:
+        return self._joined() or self._original()
+
+    def has(self) -> bool:
+        return bool(self._joined() or self._original.has())
+
+    def clear(self) -> None:
+        if not self._joined():
+            self._original.clear()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+
+class HandlerSessions:
+    """The session of one running handler, and the other sessions that the handler uses.
+
+    Args:
+        transaction: the handler's SqlAlchemyTransaction.
+        factory: creates the session; None if the fence has only an engine.
+    """
+
+    def __init__(self, transaction: Any, factory: SessionFactory | None) -> None:
+        self.factory = factory
+        self._transaction = transaction
+        # The handler's session, and the sync session inside it if it is async.
+        self._session: Any = None
+        self._sync: Any = None
+        self._is_committed = False
+        self._others: set[Session] = set()
+        self._cleanup = ExitStack()
+        # Whether a statement has written since the session's last commit.
+        self.has_written = False
+
+    def finish(self, error: BaseException | None) -> None:
+        """Commit the handler's session unless the handler has failed, and release all sessions."""
+        if self._session is None and not self._others:
+            return
+        try:
+            with self._cleanup:
+                if error is not None:
+                    raise error
+                self.commit()
+        except Exception as last:
+            # MySQL removes all savepoints after a deadlock. The session then fails to roll back,
+            # and this error would hide the deadlock, after which the fence must retry.
+            if savepoint_problem(last) and isinstance(last.__context__, Exception):
+                raise last.__context__ from None
+            raise
+
+    def open(self, session_type: Any = None, connection: Any = None) -> Any:
+        """Return the handler's session. Without a factory, it has this type and connection."""
+        self._is_committed = False
+        if self._session is not None:
+            return self._session
+        if self.factory:
+            self._session = self.factory.create()
+        else:
+            if self._transaction.dialect.is_async:
+                session_type = with_checked_awaits(session_type)
+            self._session = session_type(bind=connection, expire_on_commit=False)
+        session = self._sync = getattr(self._session, "sync_session", self._session)
+        session.join_transaction_mode = "create_savepoint"
+        defer_commit_events(session, self._transaction)
+        self._cleanup.callback(session.close)
+        # A class such as Flask-SQLAlchemy's chooses its engine without regard to `bind`.
+        self._replace(session, "get_bind", partial(self._get_bind, session.get_bind))
+        # Closing would detach the objects of all functions that share a scoped session.
+        for name in ("close", "reset"):
+            self._replace(session, name, partial(self.check_discarded, session))
+        return self._session
+
+    def commit(self) -> None:
+        """Write the changes of the handler's session. An async session needs a greenlet."""
+        if (session := self._sync) is None or self._is_committed or self._transaction.has_violation:
+            return
+        # The result and the deferred listeners read entities that can no longer load themselves.
+        # The session holds weak references, so only entities that are still in use are loaded.
+        expired = [state for state in map(inspect, session) if state.expired]
+        session.expire_on_commit = False
+        if session.in_transaction():
+            session.commit() if session is self._session else await_only(self._session.commit())
+        for state in expired if session.autobegin else ():
+            session.get(state.mapper, state.identity)
+        self._is_committed = True
+
+    def _replace(self, session: Session, name: str, method: Callable[..., Any]) -> None:
+        setattr(session, name, method)
+        self._cleanup.callback(vars(session).pop, name, None)
+
+    def _get_bind(self, get_bind: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        bind, connection = get_bind(*arguments, **options), self._transaction.handle
+        self._transaction.engines.add(bind.engine)
+        return connection if bind is connection.engine else bind
+
+    def check_discarded(self, session: Session) -> None:
+        """Forbid a successful answer if the handler's session is about to lose writes."""
+        is_open = session is self._sync and session.in_transaction()
+        if is_open and (self.has_written or _changed(session)):
+            self._transaction.note_violation(_DISCARDED)
+
+    def watch(self, session: Session, *, begins: bool) -> None:
+        """Note the use of a session. Any other than the handler's must not keep changes."""
+        if session is self._sync:
+            self.has_written &= not begins
+        elif session not in self._others and not others_allowed.get():
+            self._others.add(session)
+            before, expunge_all = {} if begins else _changed(session), session.expunge_all
+
+            def check_and_expunge() -> None:
+                self._check_other(session, before, roll_back=False)
+                expunge_all()
+
+            # `close()` begins with this method, and has no event before it forgets the changes.
+            self._replace(session, "expunge_all", check_and_expunge)
+            self._cleanup.callback(self._check_other, session, before, roll_back=begins)
+
+    def _check_other(self, session: Session, before: dict[int, Any], *, roll_back: bool) -> None:
+        for key, entity in _changed(session).items():
+            with suppress(UnboundExecutionError):
+                engine = session.get_bind(inspect(entity).mapper).engine
+                if key not in before and self._transaction.covers(engine):
+                    what = f"changed a {type(entity).__name__} in another session"
+                    self._transaction.note_other_write(what)
+                    # A retry on this thread would otherwise find the change, and its locks.
+                    if roll_back:
+                        session.rollback()
+                    elif entity in session:
+                        session.expunge(entity)
+
+
+def _changed(session: Session) -> dict[int, Any]:
+    """Return the entities that a flush would write, by their `id`."""
+    modified = filter(session.is_modified, session.dirty)
+    return {id(each): each for each in (*session.new, *modified, *session.deleted)}
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _on_transaction(session: Session, transaction: Any) -> None:
+    if sessions := running_sessions():
+        sessions.watch(session, begins=transaction.parent is None)
+
+
+@event.listens_for(Session, "before_attach", raw=True)
+@event.listens_for(Session, "loaded_as_persistent", raw=True)
+def _on_entity(session: Session, state: object) -> None:
+    # For a session whose transaction has begun before the handler.
+    if sessions := running_sessions():
+        sessions.watch(session, begins=False)
+
+
+@event.listens_for(Session, "after_rollback")
+def _on_rollback(session: Session) -> None:
+    if (sessions := running_sessions()) and not session.in_nested_transaction():
+        sessions.check_discarded(session)
