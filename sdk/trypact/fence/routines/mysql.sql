@@ -88,6 +88,9 @@ BEGIN
     CALL _trypact_delete(xid, branch_id);
     SET answer = '{"error": "try_too_late"}';
   END IF;
+  IF answer IS NULL THEN
+    SAVEPOINT trypact_handler;
+  END IF;
   CALL _trypact_return(answer);
 END $$
 
@@ -124,6 +127,7 @@ BEGIN
   DECLARE encoded MEDIUMBLOB;
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_end_handler();
   CALL _trypact_fail_rehearsal(body);
   CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
   CALL _trypact_return(answer);
@@ -138,6 +142,7 @@ BEGIN
   DECLARE encoded MEDIUMBLOB;
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
+  CALL _trypact_end_handler();
   CALL _trypact_fail_rehearsal(body);
   CALL _trypact_update(xid, branch_id, pending, NULL, '');
   CALL _trypact_return('{"pending": true}');
@@ -424,6 +429,16 @@ BEGIN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: trypact_enter has not returned NULL in this transaction, or it was rolled back';
   END IF;
+END $$
+
+-- Raises an error unless the transaction of trypact_enter is still open. The row does not show
+-- that, because after a commit, the handler's next statement can begin another transaction.
+DROP PROCEDURE IF EXISTS _trypact_end_handler $$
+CREATE PROCEDURE _trypact_end_handler() SQL SECURITY INVOKER
+BEGIN
+  DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+    'trypact: the handler has committed early; do not commit or change the schema in it';
+  RELEASE SAVEPOINT trypact_handler;
 END $$
 
 -- ---------------------------------------------------------------- inspection
