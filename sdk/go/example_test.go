@@ -13,7 +13,7 @@ import (
 var (
 	Reserve, Ship, Restock func(ctx context.Context, tx *sql.Tx, item struct{ SKU string }) error
 	ErrOutOfStock          = errors.New("out of stock")
-	stock                  *trypact.Participant
+	stock                  *trypact.Participant[*sql.Tx]
 )
 
 func ExampleTryOf() {

@@ -3,98 +3,124 @@ package trypact
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"fmt"
 	"runtime/debug"
 	"strings"
+	"sync/atomic"
 )
 
-// Dialect is the kind of a participant's database.
-type Dialect int
-
-// The dialects. MySQL includes MariaDB.
-const (
-	PostgreSQL Dialect = iota
-	MySQL
+var (
+	errDatabase  = errors.New("the database is unavailable")
+	errProbe     = errors.New("trypact checks that this error is returned")
+	errSwallowed = errors.New("Transactions must call work, and return its error after a rollback")
+	errNoCommit  = errors.New("Transactions has returned nil without a commit; commit after work")
 )
 
-var errDatabase = errors.New("the database is unavailable")
-
-// fence calls the routines that `trypact fence sql` prints.
-type fence struct {
-	db      *sql.DB
-	dialect Dialect
-}
-
-// call returns the text that a routine returns, or "" for NULL.
-func (f fence) call(ctx context.Context, tx *sql.Tx, routine string, args ...any) (string, error) {
+// call returns the text that a routine of `trypact fence sql` returns, or "" for NULL.
+func (c Conn) call(ctx context.Context, routine string, args ...any) (string, error) {
 	verb, marks := "SELECT", []string{"$1", "$2", "$3", "$4"}
-	if f.dialect == MySQL {
+	if c.dialect == MySQL {
 		verb, marks = "CALL", []string{"?", "?", "?", "?"}
 	}
 	query := fmt.Sprintf("%s %s(%s)", verb, routine, strings.Join(marks[:len(args)], ", "))
-	var text sql.NullString
-	if err := tx.QueryRowContext(ctx, query, args...).Scan(&text); err != nil {
+	text, err := c.query(ctx, query, args...)
+	if err != nil {
 		return "", fmt.Errorf("%s, a routine of `trypact fence sql`: %w", routine, err)
 	}
-	return text.String, nil
+	return text, nil
 }
 
-// transact runs work in a local transaction, and commits unless work fails or panics.
-func (f fence) transact(ctx context.Context, work func(*sql.Tx) error) error {
-	conn, err := f.db.Conn(ctx)
-	if err != nil {
-		return fmt.Errorf("%w: %w", errDatabase, err)
-	}
-	defer conn.Close()
-	if f.dialect == MySQL {
-		// A deadlock ends the transaction. If a handler ignores that error, autocommit would make
-		// its next statements permanent without the fence row.
-		_, err = conn.ExecContext(ctx, "SET @trypact_autocommit = @@autocommit, autocommit = 0")
-		if err != nil {
-			discard(conn)
-			return fmt.Errorf("%w: %w", errDatabase, err)
-		}
-		defer restoreAutocommit(ctx, conn)
-	}
-	tx, err := conn.BeginTx(ctx, nil)
-	if err != nil {
-		return fmt.Errorf("%w: %w", errDatabase, err)
-	}
-	defer tx.Rollback() // for runtime.Goexit
-	if err := recovering(work, tx); err != nil {
-		if failure := tx.Rollback(); failure != nil && !errors.Is(failure, sql.ErrTxDone) {
-			discard(conn)
-			// Not %w for err, because a refusal is valid only after its rollback.
-			return fmt.Errorf("%w: %w, after: %v", errDatabase, failure, err)
-		}
+func (c Conn) exec(ctx context.Context, statement string) error {
+	if _, err := c.query(ctx, statement); !errors.Is(err, sql.ErrNoRows) {
 		return err
-	}
-	if err := tx.Commit(); err != nil {
-		discard(conn)
-		return fmt.Errorf("%w, or has rejected the commit: %w", errDatabase, err)
 	}
 	return nil
 }
 
-func recovering(work func(*sql.Tx) error, tx *sql.Tx) (err error) {
+// unbroken runs work, and fails unless one transaction is open from its start to its end.
+func (c Conn) unbroken(ctx context.Context, work func() error) error {
+	if err := c.exec(ctx, "SAVEPOINT trypact_work"); err != nil {
+		return err
+	} else if err := work(); err != nil {
+		return err
+	} else if err := c.exec(ctx, "RELEASE SAVEPOINT trypact_work"); err != nil {
+		return fmt.Errorf("the transaction has ended early; "+
+			"do not commit, roll back, change the schema or ignore an SQL error in it: %w", err)
+	}
+	return nil
+}
+
+// fence runs the application's transactions, and checks that they keep their contract.
+type fence[Tx any] struct {
+	transactions Transactions[Tx]
+	isVerified   atomic.Bool // a call has passed checkRollback and checkCommit
+}
+
+// transact runs work in a local transaction, and returns nil only if work has succeeded.
+func (f *fence[Tx]) transact(ctx context.Context, call Envelope, work Work[Tx]) error {
+	var hasSucceeded bool
+	var failure error
+	err := f.transactions(ctx, call, func(tx Tx, conn Conn) error {
+		if failure = recovering(work, tx, conn); failure != nil {
+			failure = fmt.Errorf("%w", failure) // errors.Is needs a comparable value
+		}
+		hasSucceeded = failure == nil
+		return failure
+	})
+	switch {
+	case err == nil && !hasSucceeded:
+		return errSwallowed
+	case errors.Is(err, failure):
+		return errors.Unwrap(failure)
+	case failure != nil:
+		// Not %w for failure, because a refusal is valid only after its rollback.
+		return fmt.Errorf("%w, or Transactions has replaced the error of work: %w, after: %v",
+			errDatabase, err, failure)
+	}
+	return fmt.Errorf("%w, or has rejected the commit: %w", errDatabase, err)
+}
+
+// checkRollback fails unless work gets an open transaction, and its error is returned.
+func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
+	if f.isVerified.Load() {
+		return nil
+	}
+	err := f.transact(ctx, call, func(_ Tx, conn Conn) error {
+		if err := conn.unbroken(ctx, func() error { return nil }); err != nil {
+			return fmt.Errorf("Transactions must begin a transaction, "+
+				"and pass its method to ConnOf, not the pool's: %w", err)
+		}
+		return errProbe
+	})
+	if err == errProbe {
+		return nil
+	}
+	return err
+}
+
+// checkCommit fails unless a new transaction finds the answer that a handler has just stored.
+func (f *fence[Tx]) checkCommit(ctx context.Context, call Envelope, body string) error {
+	if f.isVerified.Load() {
+		return nil
+	}
+	return f.transact(ctx, call, func(_ Tx, conn Conn) error {
+		answer, err := conn.call(ctx, "trypact_enter", body)
+		if err != nil {
+			return fmt.Errorf("checking that Transactions has committed: %w", err)
+		} else if answer == "" {
+			return errNoCommit
+		}
+		f.isVerified.Store(true)
+		return nil
+	})
+}
+
+func recovering[Tx any](work Work[Tx], tx Tx, conn Conn) (err error) {
 	defer func() {
 		if value := recover(); value != nil {
 			err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
 		}
 	}()
-	return work(tx)
-}
-
-func restoreAutocommit(ctx context.Context, conn *sql.Conn) {
-	_, err := conn.ExecContext(ctx, "SET autocommit = IF(@trypact_autocommit, 1, 0)")
-	if err != nil {
-		discard(conn)
-	}
-}
-
-// discard closes a connection whose state is unknown, so that the pool does not reuse it.
-func discard(conn *sql.Conn) {
-	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+	return work(tx, conn)
 }

@@ -5,7 +5,6 @@ package trypact
 import (
 	"bytes"
 	"context"
-	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -36,6 +35,9 @@ type Call[P any] struct {
 
 // TryResult decodes the result of the branch's Try, in the handler of a Confirm or Cancel.
 func (c Call[P]) TryResult(into any) error {
+	if c.tryResult == nil {
+		return errors.New("trypact: only a handler can read the result of the Try")
+	}
 	result, err := c.tryResult()
 	if err != nil {
 		return err
@@ -46,10 +48,10 @@ func (c Call[P]) TryResult(into any) error {
 // A Handler writes the effect of an operation in tx, and must neither commit nor roll back. After
 // an error its writes are rolled back and the call is repeated; [Refusal], [RetryLater] and
 // [ErrPending] are the errors with another meaning.
-type Handler[P any] func(ctx context.Context, tx *sql.Tx, call Call[P]) error
+type Handler[Tx, P any] func(ctx context.Context, tx Tx, call Call[P]) error
 
 // A TryHandler is a [Handler] that also returns a result, of at most 64 KiB as JSON.
-type TryHandler[P any] func(ctx context.Context, tx *sql.Tx, call Call[P]) (any, error)
+type TryHandler[Tx, P any] func(ctx context.Context, tx Tx, call Call[P]) (any, error)
 
 // Refusal is the error of a handler that refuses its call. Refusing a Try cancels the transaction.
 type Refusal struct {
@@ -77,20 +79,20 @@ type Expiring struct {
 }
 
 // TryOf returns a Try without a result that calls existing business code with the payload.
-func TryOf[P any](business func(context.Context, *sql.Tx, P) error) TryHandler[P] {
+func TryOf[Tx, P any](business func(context.Context, Tx, P) error) TryHandler[Tx, P] {
 	return withoutResult(HandlerOf(business))
 }
 
 // HandlerOf returns a Confirm, Cancel or Deliver that calls existing code with the payload.
-func HandlerOf[P any](business func(context.Context, *sql.Tx, P) error) Handler[P] {
-	return func(ctx context.Context, tx *sql.Tx, call Call[P]) error {
+func HandlerOf[Tx, P any](business func(context.Context, Tx, P) error) Handler[Tx, P] {
+	return func(ctx context.Context, tx Tx, call Call[P]) error {
 		return business(ctx, tx, call.Payload)
 	}
 }
 
 // RefuseOn refuses a Try whose error matches target, as [errors.Is] defines it, so that business
 // code needs no [Refusal].
-func (p *Participant) RefuseOn(target error, reason string) {
+func (p *Participant[Tx]) RefuseOn(target error, reason string) {
 	p.refusals = append(p.refusals, refusalRule{target, reason})
 }
 
@@ -99,7 +101,7 @@ type refusalRule struct {
 	reason string
 }
 
-func (p *Participant) orRefusal(err error) error {
+func (p *Participant[Tx]) orRefusal(err error) error {
 	for _, rule := range p.refusals {
 		if err != nil && errors.Is(err, rule.target) {
 			return Refuse(rule.reason)
@@ -109,33 +111,35 @@ func (p *Participant) orRefusal(err error) error {
 }
 
 // TCC serves an action such as "limits.use": try reserves, confirm uses, and cancel releases.
-func TCC[P any](p *Participant, action string, try TryHandler[P], confirm, cancel Handler[P]) {
+func TCC[Tx, P any](
+	p *Participant[Tx], action string, try TryHandler[Tx, P], confirm, cancel Handler[Tx, P],
+) {
 	serve(p, route{action, "tcc", "try"}, try)
 	serve(p, route{action, "tcc", "confirm"}, withoutResult(confirm))
 	serve(p, route{action, "tcc", "cancel"}, withoutResult(cancel))
 }
 
 // Saga serves an action whose try has its effect at once, and whose cancel compensates the effect.
-func Saga[P any](p *Participant, action string, try TryHandler[P], cancel Handler[P]) {
+func Saga[Tx, P any](
+	p *Participant[Tx], action string, try TryHandler[Tx, P], cancel Handler[Tx, P],
+) {
 	serve(p, route{action, "saga", "try"}, try)
 	serve(p, route{action, "saga", "cancel"}, withoutResult(cancel))
 }
 
 // Message serves an action that receives messages or notices after the decision.
-func Message[P any](p *Participant, action string, deliver Handler[P]) {
+func Message[Tx, P any](p *Participant[Tx], action string, deliver Handler[Tx, P]) {
 	serve(p, route{action, "message", "deliver"}, withoutResult(deliver))
 	serve(p, route{action, "notice", "deliver"}, withoutResult(deliver))
 }
 
 type route struct{ action, kind, operation string }
 
-type rawCall = Call[json.RawMessage]
-
-func serve[P any](p *Participant, at route, handler TryHandler[P]) {
+func serve[Tx, P any](p *Participant[Tx], at route, handler TryHandler[Tx, P]) {
 	if p.handlers[at] != nil {
 		panic(fmt.Sprintf("trypact: %s has two %s handlers", at.action, at.kind))
 	}
-	p.handlers[at] = func(ctx context.Context, tx *sql.Tx, raw rawCall) (any, error) {
+	p.handlers[at] = func(ctx context.Context, tx Tx, raw Envelope) (any, error) {
 		var payload P
 		err := decode(raw.Payload, &payload)
 		// A Confirm or Cancel must finish even if an earlier release has accepted its Try.
@@ -153,8 +157,8 @@ func serve[P any](p *Participant, at route, handler TryHandler[P]) {
 	}
 }
 
-func withoutResult[P any](handler Handler[P]) TryHandler[P] {
-	return func(ctx context.Context, tx *sql.Tx, call Call[P]) (any, error) {
+func withoutResult[Tx, P any](handler Handler[Tx, P]) TryHandler[Tx, P] {
+	return func(ctx context.Context, tx Tx, call Call[P]) (any, error) {
 		return nil, handler(ctx, tx, call)
 	}
 }

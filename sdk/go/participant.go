@@ -23,31 +23,43 @@ const (
 )
 
 // Participant is the [http.Handler] for the calls of the coordinator. Add its actions with [TCC],
-// [Saga] and [Message], and set its fields, before it serves requests.
-type Participant struct {
+// [Saga] and [Message], and set its fields, before it serves requests. Handlers receive a Tx.
+type Participant[Tx any] struct {
 	Logger *slog.Logger // receives the cause of each failed call
 	Client *Client      // reports completed operations
 
-	fence    fence
+	fence    fence[Tx]
 	key      []byte
-	handlers map[route]TryHandler[json.RawMessage]
+	handlers map[route]TryHandler[Tx, json.RawMessage]
 	refusals []refusalRule
 }
 
 // NewParticipant returns a participant whose handlers run in transactions of db, which must have
 // the routines of `trypact fence sql`. It fails if the signing secret is malformed. With an empty
 // secret, it logs a warning and the participant rejects all calls.
-func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant, error) {
+func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant[*sql.Tx], error) {
+	return NewParticipantWith(SQLTransactions(db, dialect), secret)
+}
+
+// NewParticipantWith is [NewParticipant] for the transactions of another driver or an ORM.
+func NewParticipantWith[Tx any](
+	transactions Transactions[Tx], secret string,
+) (*Participant[Tx], error) {
 	key, err := keyOf(secret)
 	if err != nil {
 		return nil, err
 	}
-	handlers := map[route]TryHandler[json.RawMessage]{}
-	return &Participant{slog.Default(), NewClient(), fence{db, dialect}, key, handlers, nil}, nil
+	return &Participant[Tx]{
+		Logger:   slog.Default(),
+		Client:   NewClient(),
+		fence:    fence[Tx]{transactions: transactions},
+		key:      key,
+		handlers: map[route]TryHandler[Tx, json.RawMessage]{},
+	}, nil
 }
 
 // ServeHTTP verifies a call, runs its handler unless the fence has the answer, and responds.
-func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	reject := func(status int, err error) {
 		p.Logger.Warn("trypact: a request is rejected", "peer", r.RemoteAddr, "error", err)
 		http.Error(w, err.Error(), status)
@@ -58,7 +70,7 @@ func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	var envelope struct {
-		rawCall
+		Envelope
 		Participant string // of an inspection
 		Payload     json.RawMessage
 	}
@@ -74,7 +86,7 @@ func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else if json.Unmarshal(body, &envelope) != nil || envelope.Payload == nil {
 		reject(http.StatusBadRequest, errors.New("the body is not a call"))
 	} else {
-		call := envelope.rawCall
+		call := envelope.Envelope
 		call.Payload, call.TraceParent = envelope.Payload, r.Header.Get("traceparent")
 		answer, err := p.answer(r.Context(), call, envelope.Participant, string(body))
 		p.respond(w, call, answer, err)
@@ -83,7 +95,7 @@ func (p *Participant) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 var errNoHandler = errors.New("no handler serves this action, kind and operation")
 
-func (p *Participant) serves(participant string) bool {
+func (p *Participant[Tx]) serves(participant string) bool {
 	for at := range p.handlers {
 		if strings.HasPrefix(at.action, participant+".") {
 			return true
@@ -92,8 +104,8 @@ func (p *Participant) serves(participant string) bool {
 	return false
 }
 
-func (p *Participant) answer(
-	request context.Context, call rawCall, participant, body string,
+func (p *Participant[Tx]) answer(
+	request context.Context, call Envelope, participant, body string,
 ) (string, error) {
 	handler := p.handlers[route{call.Action, call.Kind, call.Operation}]
 	// trypact_enter answers an inspection, so that needs no handler.
@@ -106,46 +118,58 @@ func (p *Participant) answer(
 	defer cancel()
 	detach := context.AfterFunc(request, cancel)
 	defer detach()
+	if err := p.fence.checkRollback(ctx, call); err != nil {
+		return "", err
+	}
 	var answer string
-	err := p.fence.transact(ctx, func(tx *sql.Tx) (err error) {
-		if answer, err = p.fence.call(ctx, tx, "trypact_enter", body); answer != "" || err != nil {
+	var hasRun bool // Transactions may repeat its work, as after a deadlock
+	err := p.fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+		if answer, err = conn.call(ctx, "trypact_enter", body); answer != "" || err != nil {
 			return err
 		}
-		if !detach() {
+		if !hasRun && !detach() {
 			return request.Err()
 		}
-		call.tryResult = func() (string, error) {
-			return p.fence.call(ctx, tx, "trypact_try_result", body)
-		}
-		result, err := handler(ctx, tx, call)
-		if call.Operation == "try" {
-			err = p.orRefusal(err)
-		}
-		answer, err = p.store(ctx, tx, body, result, err)
+		hasRun = true
+		answer, err = p.run(ctx, tx, conn, handler, call, body)
 		return err
 	})
+	if hasRun && err == nil {
+		return answer, p.fence.checkCommit(ctx, call, body)
+	}
 	if refusal := (*Refusal)(nil); errors.As(err, &refusal) {
 		routine := "trypact_refuse"
 		if refusal.Failed {
 			routine = "trypact_fail"
 		}
-		err = p.fence.transact(ctx, func(tx *sql.Tx) (err error) {
-			answer, err = p.fence.call(ctx, tx, routine, body, refusal.Reason)
+		err = p.fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+			answer, err = conn.call(ctx, routine, body, refusal.Reason)
 			return err
 		})
 	}
 	return answer, err
 }
 
-// store writes what a handler has returned to the fence, and returns the answer.
-func (p *Participant) store(
-	ctx context.Context, tx *sql.Tx, body string, result any, err error,
+// run calls a handler after trypact_enter, and returns the answer.
+func (p *Participant[Tx]) run(
+	ctx context.Context, tx Tx, conn Conn,
+	handler TryHandler[Tx, json.RawMessage], call Envelope, body string,
 ) (string, error) {
+	call.tryResult = func() (string, error) { return conn.call(ctx, "trypact_try_result", body) }
+	result, err := handler(ctx, tx, call)
+	if call.Operation == "try" {
+		err = p.orRefusal(err)
+	}
+	return store(ctx, conn, body, result, err)
+}
+
+// store writes what a handler has returned to the fence, and returns the answer.
+func store(ctx context.Context, conn Conn, body string, result any, err error) (string, error) {
 	if misplaced, isError := result.(error); isError && err == nil {
 		err = misplaced // `return Refuse(...), nil` compiles, and must not become a success
 	}
 	if errors.Is(err, ErrPending) {
-		return p.fence.call(ctx, tx, "trypact_pending", body)
+		return conn.call(ctx, "trypact_pending", body)
 	} else if err != nil {
 		return "", err
 	}
@@ -156,9 +180,9 @@ func (p *Participant) store(
 	} else if isFalse(encoded) { // only the handler of a Try has a result
 		return "", errFalseResult
 	} else if expiresAt != "" {
-		return p.fence.call(ctx, tx, "trypact_ok_until", body, string(encoded), expiresAt)
+		return conn.call(ctx, "trypact_ok_until", body, string(encoded), expiresAt)
 	}
-	return p.fence.call(ctx, tx, "trypact_ok", body, string(encoded))
+	return conn.call(ctx, "trypact_ok", body, string(encoded))
 }
 
 var errFalseResult = errors.New(
@@ -181,7 +205,7 @@ func splitExpiry(result any) (any, string) {
 	return result, ""
 }
 
-func (p *Participant) respond(w http.ResponseWriter, call rawCall, answer string, err error) {
+func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer string, err error) {
 	if later := RetryLater(0); errors.As(err, &later) {
 		seconds := max(0, int(math.Ceil(time.Duration(later).Seconds())))
 		w.Header().Set("Retry-After", fmt.Sprint(seconds))
@@ -221,8 +245,8 @@ func (e *NotPendingError) Error() string { return "trypact: not pending, but " +
 // Complete ends a pending operation with a result or a [Refusal], and runs effect, unless it is
 // nil, in the same local transaction. It fails with a [NotPendingError] if the operation is not
 // pending. A failed report is only logged, because the coordinator's next call gets the answer too.
-func (p *Participant) Complete(
-	ctx context.Context, key Key, result any, effect func(*sql.Tx) error,
+func (p *Participant[Tx]) Complete(
+	ctx context.Context, key Key, result any, effect func(Tx) error,
 ) error {
 	result, expiresAt := splitExpiry(result)
 	if encoded, _ := json.Marshal(result); key.Operation == "try" && isFalse(encoded) {
@@ -242,22 +266,19 @@ func (p *Participant) Complete(
 	if err != nil {
 		return err
 	}
-	err = p.fence.transact(ctx, func(tx *sql.Tx) error {
-		status, err := p.fence.call(
-			ctx, tx, "trypact_complete", key.Xid, key.BranchID, key.Operation, string(encoded))
+	call := Envelope{Key: key}
+	if err := p.fence.checkRollback(ctx, call); err != nil {
+		return err
+	}
+	err = p.fence.transact(ctx, call, func(tx Tx, conn Conn) error {
+		status, err := conn.call(
+			ctx, "trypact_complete", key.Xid, key.BranchID, key.Operation, string(encoded))
 		if status != "" {
 			return &NotPendingError{status}
 		} else if err != nil || effect == nil {
 			return err
 		}
-		// The release fails if the transaction has ended within the effect, as after a deadlock.
-		if _, err := tx.ExecContext(ctx, "SAVEPOINT trypact"); err != nil {
-			return err
-		} else if err := effect(tx); err != nil {
-			return err
-		}
-		_, err = tx.ExecContext(ctx, "RELEASE SAVEPOINT trypact")
-		return err
+		return conn.unbroken(ctx, func() error { return effect(tx) })
 	})
 	if err != nil {
 		return err

@@ -31,7 +31,7 @@ type call = trypact.Call[amount]
 
 // bank is a participant with a pool of one connection. Its handlers add rows to `effects`.
 type bank struct {
-	*trypact.Participant
+	*trypact.Participant[*sql.Tx]
 	t       *testing.T
 	xid     string
 	db      *sql.DB

@@ -7,6 +7,7 @@ from tests.support.language_services import SECRET, Service, build_once, run_too
 from tests.support.repository import ROOT
 
 GO_LIBRARY, GO_EXAMPLE = ROOT / "sdk" / "go", ROOT / "examples" / "go"
+GO_RECIPES = GO_LIBRARY / "integration" / "recipes"
 TS_LIBRARY, TS_EXAMPLE = ROOT / "sdk" / "typescript", ROOT / "examples" / "typescript"
 TS_RECIPES = TS_LIBRARY / "recipes"
 
@@ -24,6 +25,13 @@ def npm(folder: Path, *arguments: str, **variables: str) -> str:
 def build_go() -> None:
     """Compile the example in Go. Needs the marker `go`."""
     build_once("go", lambda: go(GO_EXAMPLE, "build"))
+
+
+def go_recipes_command() -> list[Path]:
+    """Build the service with the recipes for Go, and return its command."""
+    program = ROOT / "build" / "go-recipes"
+    build_once("go-recipes", lambda: go(GO_RECIPES, "build", "-o", str(program)))
+    return [program]
 
 
 def start_limits(database_url: str, secret: str = SECRET, port: int = 0) -> Service:

@@ -10,6 +10,7 @@ import pytest
 from tests.integration.languages.builds import (
     GO_EXAMPLE,
     GO_LIBRARY,
+    GO_RECIPES,
     TS_EXAMPLE,
     TS_LIBRARY,
     TS_RECIPES,
@@ -119,7 +120,10 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
 @pytest.mark.parametrize(
     ("library", "programs"),
     [
-        (GO_LIBRARY, [GO_EXAMPLE / "main.go", GO_LIBRARY / "example_test.go"]),
+        (
+            GO_LIBRARY,
+            [GO_EXAMPLE / "main.go", GO_LIBRARY / "example_test.go", GO_RECIPES / "main.go"],
+        ),
         (
             TS_LIBRARY,
             [TS_EXAMPLE / "seats.ts", TS_LIBRARY / "test" / "example.ts", *TS_RECIPES.glob("*.ts")],

@@ -1,0 +1,2 @@
+-- name: Move :exec
+UPDATE stock SET free = free + @free, held = held + @held WHERE sku = @sku;

@@ -1,0 +1,96 @@
+package trypact
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"encoding/json"
+	"errors"
+)
+
+// Transactions runs work in a new local transaction, of which handlers receive a Tx. If work fails,
+// it rolls back and returns that error. Otherwise it commits, and returns the error of the commit.
+type Transactions[Tx any] func(ctx context.Context, call Envelope, work Work[Tx]) error
+
+// Work runs a handler with tx, and the fence's queries on conn. Both must be the same transaction.
+type Work[Tx any] func(tx Tx, conn Conn) error
+
+// Envelope is a call before its payload is decoded. For [Participant.Complete] it has only the Key,
+// and for an operation on the whole fence, such as inspect, only the Operation.
+type Envelope = Call[json.RawMessage]
+
+// Dialect is the kind of a participant's database.
+type Dialect int
+
+// The dialects. MySQL includes MariaDB.
+const (
+	PostgreSQL Dialect = iota
+	MySQL
+)
+
+// Conn sends the fence's queries through an open transaction.
+type Conn struct {
+	dialect Dialect
+	query   func(ctx context.Context, query string, args ...any) (string, error)
+}
+
+// ConnOf returns the [Conn] for a transaction's method, such as QueryRow of pgx or QueryRowContext
+// of database/sql. Without a row, the error of Scan must match [sql.ErrNoRows].
+func ConnOf[Row interface{ Scan(...any) error }](
+	dialect Dialect, queryRow func(context.Context, string, ...any) Row,
+) Conn {
+	return Conn{dialect, func(ctx context.Context, query string, args ...any) (string, error) {
+		var text sql.NullString
+		err := queryRow(ctx, query, args...).Scan(&text)
+		return text.String, err
+	}}
+}
+
+// SQLTransactions returns the transactions of database/sql, which [NewParticipant] uses.
+func SQLTransactions(db *sql.DB, dialect Dialect) Transactions[*sql.Tx] {
+	return func(ctx context.Context, _ Envelope, work Work[*sql.Tx]) error {
+		conn, err := db.Conn(ctx)
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		if dialect == MySQL {
+			// A deadlock ends the transaction. If a handler ignores that error, autocommit would
+			// make its next statements permanent without the fence row.
+			_, err = conn.ExecContext(ctx, "SET @trypact_autocommit = @@autocommit, autocommit = 0")
+			if err != nil {
+				discard(conn)
+				return err
+			}
+			defer restoreAutocommit(ctx, conn)
+		}
+		tx, err := conn.BeginTx(ctx, nil)
+		if err != nil {
+			return err
+		}
+		defer tx.Rollback() // for runtime.Goexit
+		if err := work(tx, ConnOf(dialect, tx.QueryRowContext)); err != nil {
+			if failure := tx.Rollback(); failure != nil && !errors.Is(failure, sql.ErrTxDone) {
+				discard(conn)
+				return failure
+			}
+			return err
+		}
+		if err = tx.Commit(); err != nil {
+			discard(conn)
+		}
+		return err
+	}
+}
+
+func restoreAutocommit(ctx context.Context, conn *sql.Conn) {
+	_, err := conn.ExecContext(ctx, "SET autocommit = IF(@trypact_autocommit, 1, 0)")
+	if err != nil {
+		discard(conn)
+	}
+}
+
+// discard closes a connection whose state is unknown, so that the pool does not reuse it.
+func discard(conn *sql.Conn) {
+	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+}
