@@ -5,21 +5,26 @@ import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.web.servlet.ServletRegistrationBean;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Import;
 import org.springframework.transaction.PlatformTransactionManager;
+import tools.jackson.databind.ObjectMapper;
 import trypact.Participant;
 import trypact.ParticipantServlet;
 import trypact.SpringTransactions;
+import trypact.TransactionGuard;
 
-/** The participant `wallet`. Only the bean below depends on trypact. */
+/** The participant `wallet`. Only this class depends on trypact. */
 @SpringBootApplication
+@Import(TransactionGuard.class)
 public class WalletApplication {
   public static void main(String[] arguments) {
     SpringApplication.run(WalletApplication.class, arguments);
   }
 
   @Bean
-  ServletRegistrationBean<?> trypact(PlatformTransactionManager tm, DataSource db, Wallet wallet) {
-    var participant = new Participant(new SpringTransactions(tm, db));
+  ServletRegistrationBean<?> trypact(
+      PlatformTransactionManager tm, DataSource db, ObjectMapper json, Wallet wallet) {
+    var participant = new Participant(new SpringTransactions(tm, db)).mapper(json);
     participant.refuseOn(Wallet.InsufficientFunds.class, "INSUFFICIENT_FUNDS");
     participant.tcc(
         "wallet.debit",

@@ -17,15 +17,17 @@ public final class Call<P> {
   private final JsonNode fields;
   private final P payload;
   private final Connection connection;
+  private final Payloads payloads;
   Object result;
   Instant expiresAt;
   boolean isPending;
 
-  Call(String body, JsonNode fields, P payload, Connection connection) {
+  Call(String body, JsonNode fields, P payload, Connection connection, Payloads payloads) {
     this.body = body;
     this.fields = fields;
     this.payload = payload;
     this.connection = connection;
+    this.payloads = payloads;
   }
 
   public P payload() {
@@ -52,7 +54,7 @@ public final class Call<P> {
 
   /** Returns the result of the branch's Try, in a Confirm or Cancel; null if it had none. */
   public <R> R tryResult(Class<R> type) throws SQLException, IOException {
-    return Json.MAPPER.readValue(Routines.call(connection, "try_result", body), type);
+    return payloads.read(Routines.call(connection, "try_result", body), type);
   }
 
   /** Returns the value of a Try that has succeeded. */

@@ -18,6 +18,8 @@ import java.util.UUID;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import trypact.TrypactException.Cancelled;
 
 /** Starts transactions. It is thread-safe, and repeats each request with the same xid. */
@@ -30,6 +32,7 @@ public final class Client {
   // Other rejections, such as that of an expired token, do not show what an earlier attempt did.
   private static final Set<String> FINAL =
       Set.of("XID_CONFLICT", "BRANCH_CONFLICT", "ALREADY_CONFIRMED");
+  private static final AtomicBoolean MAY_WARN = new AtomicBoolean(true);
 
   private final String url;
   private final String token;
@@ -74,6 +77,24 @@ public final class Client {
   /** Returns the current state of a transaction. */
   public Outcome get(String xid) {
     return new Outcome(repeat("GET", xid, "", null, "xid"));
+  }
+
+  /** Warns once in a process if a decision is requested inside an open transaction of Spring. */
+  static void warnInsideLocalTransaction() {
+    try {
+      if (MAY_WARN.get()
+          && TransactionSynchronizationManager.isActualTransactionActive()
+          && MAY_WARN.getAndSet(false)) {
+        System.getLogger("trypact")
+            .log(
+                System.Logger.Level.WARNING,
+                "a decision is requested inside an open transaction of Spring, whose rollback"
+                    + " would not undo it; commit your own rows first, as in docs/how-to/own-rows.md",
+                new Throwable("the decision is requested here"));
+      }
+    } catch (NoClassDefFoundError withoutSpring) {
+      MAY_WARN.set(false);
+    }
   }
 
   void report(String xid, String branchId, JsonNode answer) {

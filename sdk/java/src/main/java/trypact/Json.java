@@ -1,79 +1,165 @@
 package trypact;
 
 import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.databind.BeanDescription;
 import com.fasterxml.jackson.databind.DeserializationConfig;
 import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonDeserializer;
+import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
 import com.fasterxml.jackson.databind.cfg.JsonNodeFeature;
+import com.fasterxml.jackson.databind.deser.BeanDeserializerBase;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerModifier;
 import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
-import com.fasterxml.jackson.databind.json.JsonMapper;
+import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
 import com.fasterxml.jackson.databind.module.SimpleModule;
+import com.fasterxml.jackson.databind.util.NameTransformer;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
-import java.math.BigDecimal;
+import java.util.Set;
+import java.util.TreeSet;
+import java.util.stream.Stream;
 
-/** The JSON settings. Jackson's defaults would turn 5.9 cents into 5, and missing cents into 0. */
-final class Json {
+/** JSON with Jackson 2, whose defaults would turn 5.9 cents into 5, and missing cents into 0. */
+final class Json implements Payloads {
   static final ObjectMapper MAPPER =
-      JsonMapper.builder()
-          .addModule(new JavaTimeModule())
-          .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
-          .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
-          .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
-          .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
-          .disable(DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
-          .disable(JsonNodeFeature.STRIP_TRAILING_BIGDECIMAL_ZEROES)
-          .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
-          .build();
+      exact(
+          new ObjectMapper()
+              .registerModule(new JavaTimeModule())
+              .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
+              .disable(DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
+              .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS));
 
-  /** Also rejects NaN, infinity, and a decimal such as 1e999999999, whose sum fills the heap. */
-  static final ObjectMapper FINITE =
-      MAPPER.copy().registerModule(new SimpleModule().setDeserializerModifier(new Numbers()));
+  private final ObjectMapper mapper;
+  private final ObjectMapper checking;
+  private final ObjectMapper finishing;
 
-  // The exponent of the smallest double.
-  private static final int EXPONENT_MAX = 324;
+  Json(ObjectMapper original) {
+    mapper = exact(original.copy());
+    checking =
+        mapper
+            .copy()
+            .registerModule(new SimpleModule("trypact").setDeserializerModifier(new Checks()));
+    // A Confirm or Cancel must finish even if an earlier release has accepted its Try. But another
+    // mapper may expect other names than that Try has read, and must not read 0 instead.
+    finishing = original == MAPPER ? mapper : checking;
+  }
 
-  private Json() {}
+  private static ObjectMapper exact(ObjectMapper mapper) {
+    return mapper
+        .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
+        .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
+        .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
+        .configure(JsonNodeFeature.STRIP_TRAILING_BIGDECIMAL_ZEROES, false);
+  }
 
-  @SuppressWarnings("serial")
-  private static final class Numbers extends BeanDeserializerModifier {
-    @Override
-    public JsonDeserializer<?> modifyDeserializer(
-        DeserializationConfig config, BeanDescription bean, JsonDeserializer<?> reader) {
-      Class<?> type = bean.getBeanClass();
-      boolean isNumber =
-          type == double.class || type == float.class || Number.class.isAssignableFrom(type);
-      return isNumber ? new Finite(reader) : reader;
+  @Override
+  public <P> P payload(String body, String operation, Class<P> type) throws IOException {
+    try {
+      return (Set.of("try", "deliver").contains(operation) ? checking : finishing)
+          .readerFor(type)
+          .at("/payload")
+          .readValue(body);
+    } catch (InvalidDefinitionException error) {
+      throw error; // The fault is in the class, so a retry after a deployment can succeed.
+    } catch (JsonMappingException error) {
+      throw new Mismatch(
+          error.getPath().stream().map(at -> Mismatch.step(at.getIndex(), at.getFieldName())),
+          error);
+    } catch (JsonProcessingException | NumberFormatException error) {
+      throw new Mismatch(Stream.empty(), error);
     }
   }
 
+  @Override
+  public <R> R read(String result, Class<R> type) throws IOException {
+    return mapper.readValue(result, type);
+  }
+
+  @Override
+  public String write(Object result) throws IOException {
+    return mapper.writeValueAsString(result);
+  }
+
   @SuppressWarnings("serial")
-  private static final class Finite extends DelegatingDeserializer {
-    Finite(JsonDeserializer<?> reader) {
+  private static final class Checks extends BeanDeserializerModifier {
+    @Override
+    public JsonDeserializer<?> modifyDeserializer(
+        DeserializationConfig config, BeanDescription bean, JsonDeserializer<?> reader) {
+      boolean isChecked =
+          reader instanceof BeanDeserializerBase || Payloads.isNumber(bean.getBeanClass());
+      return isChecked ? new Checked(reader) : reader;
+    }
+  }
+
+  /** Rejects a number that is not finite, and an object that lacks a primitive number. */
+  @SuppressWarnings("serial")
+  private static final class Checked extends DelegatingDeserializer {
+    Checked(JsonDeserializer<?> reader) {
       super(reader);
     }
 
     @Override
     protected JsonDeserializer<?> newDelegatingInstance(JsonDeserializer<?> reader) {
-      return new Finite(reader);
+      return new Checked(reader);
+    }
+
+    @Override
+    public JsonDeserializer<Object> unwrappingDeserializer(NameTransformer names) {
+      return new Checked(getDelegatee().unwrappingDeserializer(names));
     }
 
     @Override
     public Object deserialize(JsonParser parser, DeserializationContext context)
         throws IOException {
-      // Jackson reads an empty string as null.
-      if (!(super.deserialize(parser, context) instanceof Number number)
-          || (number instanceof BigDecimal decimal
-              && Math.abs(decimal.precision() - 1L - decimal.scale()) > EXPONENT_MAX)
-          || !Double.isFinite(number.doubleValue())) {
+      if (getDelegatee() instanceof BeanDeserializerBase bean
+          && !bean.getValueInstantiator().canCreateUsingDelegate()
+          && !parser.currentToken().isScalarValue()
+          && !parser.isExpectedStartArrayToken()) {
+        return super.deserialize(completeObject(bean, parser, context), context);
+      }
+      Object value = super.deserialize(parser, context);
+      if (Payloads.isNumber(handledType()) && !Payloads.isFinite(value)) {
         return context.reportInputMismatch(this, "not a finite number in the range of a double");
       }
-      return number;
+      return value;
+    }
+
+    /** Checks the names of an object, and returns a parser that reads the object again. */
+    private static JsonParser completeObject(
+        BeanDeserializerBase bean, JsonParser parser, DeserializationContext context)
+        throws IOException {
+      Set<String> names =
+          new TreeSet<>(bean.isCaseInsensitive() ? String.CASE_INSENSITIVE_ORDER : null);
+      var copy = context.bufferForInputBuffering(parser);
+      copy.writeStartObject();
+      if (parser.isExpectedStartObjectToken()) {
+        parser.nextToken();
+      }
+      for (; parser.hasToken(JsonToken.FIELD_NAME); parser.nextToken()) {
+        String name = parser.currentName();
+        copy.copyCurrentStructure(parser);
+        if (!parser.hasToken(JsonToken.VALUE_NULL)) {
+          names.add(name);
+        }
+      }
+      copy.writeEndObject();
+      for (var properties = bean.properties(); properties.hasNext(); ) {
+        var property = properties.next();
+        var aliases = property.findAliases(context.getConfig()).stream();
+        if (Payloads.isPrimitiveNumber(property.getType().getRawClass())
+            && !names.contains(property.getName())
+            && aliases.noneMatch(alias -> names.contains(alias.getSimpleName()))) {
+          var error = JsonMappingException.from(parser, "a number is missing");
+          error.prependPath(bean.handledType(), property.getName());
+          throw error;
+        }
+      }
+      return copy.asParserOnFirstToken();
     }
   }
 }

@@ -5,9 +5,8 @@ import static java.lang.System.Logger.Level.WARNING;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.core.JsonProcessingException;
-import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
+import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.BooleanNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
@@ -20,7 +19,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.function.UnaryOperator;
-import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
 /**
@@ -40,9 +38,11 @@ public final class Participant {
   private static final byte[] PING = {'{', '}'};
 
   private final Transactions transactions;
+  private final Fence fence;
   private final Signatures signatures;
   private final Map<List<String>, Route<?>> routes = new LinkedHashMap<>();
   private final Map<Class<?>, String> reasons = new LinkedHashMap<>();
+  private Payloads payloads = new Json(Json.MAPPER);
 
   /** Reads TRYPACT_SIGNING_SECRET. Without it, logs a warning and rejects all calls. */
   public Participant(Transactions transactions) {
@@ -51,7 +51,19 @@ public final class Participant {
 
   public Participant(Transactions transactions, String signingSecret) {
     this.transactions = transactions;
+    this.fence = new Fence(transactions);
     this.signatures = new Signatures(signingSecret);
+  }
+
+  /**
+   * Converts payloads and results with a copy of the application's mapper, in which numbers stay
+   * exact and a missing number does not become 0.
+   *
+   * @param mapper an ObjectMapper of Jackson 2 or 3; overloads would need both to compile
+   */
+  public Participant mapper(Object mapper) {
+    payloads = mapper instanceof ObjectMapper second ? new Json(second) : new Json3(mapper);
+    return this;
   }
 
   /** Adds a tcc action, such as "wallet.debit". The type is Void if it has no payload. */
@@ -96,8 +108,7 @@ public final class Participant {
   }
 
   /** Throws if the result of a Try reads as a refusal, because it would be confirmed. */
-  private static void rejectFalse(String operation, Object result, String remedy) {
-    JsonNode json = Json.MAPPER.valueToTree(result);
+  private static void rejectFalse(String operation, JsonNode json, String remedy) {
     if (operation.equals("try")
         && BooleanNode.FALSE.equals(json.has("ok") ? json.get("ok") : json)) {
       throw new IllegalArgumentException(
@@ -179,8 +190,9 @@ public final class Participant {
       Object result,
       Handler<Connection> effect)
       throws Exception {
-    rejectFalse(operation, result, "call refuse instead of complete");
-    ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", Json.MAPPER.valueToTree(result));
+    JsonNode json = Json.MAPPER.readTree(payloads.write(result));
+    rejectFalse(operation, json, "call refuse instead of complete");
+    ObjectNode answer = Json.MAPPER.createObjectNode().set("ok", json);
     return finish(client, xid, branchId, operation, answer, effect);
   }
 
@@ -199,8 +211,11 @@ public final class Participant {
       ObjectNode answer,
       Handler<Connection> effect)
       throws Exception {
+    var call = new Envelope(xid, id, operation, "", Map.of());
+    fence.checkRollback(call);
     String status =
-        transactions.run(
+        fence.transact(
+            call,
             db -> {
               String found = Routines.call(db, "complete", xid, id, operation, answer.toString());
               if (found == null) {
@@ -258,28 +273,18 @@ public final class Participant {
     return fields;
   }
 
-  private static <P> P decode(String body, String operation, Class<P> type) throws IOException {
-    // A Confirm or Cancel must finish even if an earlier release has accepted its Try.
-    var mapper = List.of("try", "deliver").contains(operation) ? Json.FINITE : Json.MAPPER;
+  private <P> P decode(String body, String operation, Class<P> type) throws IOException {
     try {
-      P value = mapper.readerFor(type).at("/payload").readValue(body);
+      P value = payloads.payload(body, operation, type);
       if (value == null && type != Void.class && type != Object.class) {
         throw new Refusal("invalid payload: it is missing", true);
       }
       return value;
-    } catch (InvalidDefinitionException error) {
-      throw error; // The fault is in the class, so a retry after a deployment can succeed.
-    } catch (JsonProcessingException | NumberFormatException error) {
+    } catch (Payloads.Mismatch error) {
       // Jackson's message is only logged, because it quotes values and class names.
       LOG.log(WARNING, "a payload does not fit " + type.getName(), error);
-      String path =
-          error instanceof JsonMappingException mapping
-              ? mapping.getPath().stream()
-                  .map(
-                      at -> at.getIndex() < 0 ? "." + at.getFieldName() : "[" + at.getIndex() + "]")
-                  .collect(Collectors.joining())
-              : "";
-      throw new Refusal("invalid payload: $" + path + " is missing or does not fit", true);
+      throw new Refusal(
+          "invalid payload: " + error.getMessage() + " is missing or does not fit", true);
     }
   }
 
@@ -295,11 +300,17 @@ public final class Participant {
     }
 
     String answer(Route<?> route) throws Exception {
+      var call = Envelope.of(fields);
       try {
-        return transactions.run(db -> fenced(route, db));
+        fence.checkRollback(call);
+        String answer = fence.transact(call, db -> fenced(route, db));
+        if (hasEntered) {
+          fence.checkCommit(call, body);
+        }
+        return answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
-        return transactions.run(db -> Routines.call(db, routine, body, refusal.getMessage()));
+        return fence.transact(call, db -> Routines.call(db, routine, body, refusal.getMessage()));
       }
     }
 
@@ -310,7 +321,7 @@ public final class Participant {
       }
       hasEntered = true;
       P payload = decode(body, fields.path("operation").asText(), route.type);
-      var call = new Call<>(body, fields, payload, Routines.withoutCommit(db));
+      var call = new Call<>(body, fields, payload, Routines.withoutCommit(db), payloads);
       try {
         route.handler.run(call);
         transactions.flush();
@@ -318,13 +329,16 @@ public final class Participant {
         for (var reason : reasons.entrySet()) {
           if (reason.getKey().isInstance(error)
               && fields.path("operation").asText().equals("try")) {
-            throw new Refusal(reason.getValue());
+            throw (Refusal) new Refusal(reason.getValue()).initCause(error);
           }
         }
         throw error;
       }
-      rejectFalse(fields.path("operation").asText(), call.result, "throw new Refusal(reason)");
-      String result = Json.MAPPER.writeValueAsString(call.result);
+      String result = payloads.write(call.result);
+      rejectFalse(
+          fields.path("operation").asText(),
+          Json.MAPPER.readTree(result),
+          "throw new Refusal(reason)");
       return call.isPending
           ? Routines.call(db, "pending", body)
           : Routines.call(db, "ok_until", body, result, Objects.toString(call.expiresAt, null));

@@ -12,10 +12,14 @@ import java.util.Collections;
 final class Routines {
   private Routines() {}
 
+  static boolean isPostgres(Connection connection) throws SQLException {
+    return connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
+  }
+
   static String call(Connection connection, String name, String... values) throws SQLException {
-    boolean isPostgres = connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
     String marks = String.join(", ", Collections.nCopies(values.length, "?"));
-    String sql = (isPostgres ? "SELECT" : "CALL") + " trypact_" + name + "(" + marks + ")";
+    String sql =
+        (isPostgres(connection) ? "SELECT" : "CALL") + " trypact_" + name + "(" + marks + ")";
     try (PreparedStatement statement = connection.prepareStatement(sql)) {
       for (int i = 0; i < values.length; i++) {
         statement.setString(i + 1, values[i]);

@@ -1,5 +1,8 @@
 package trypact;
 
+import java.util.Objects;
+import java.util.concurrent.Callable;
+import java.util.function.Function;
 import javax.sql.DataSource;
 import org.springframework.jdbc.datasource.ConnectionHolder;
 import org.springframework.transaction.PlatformTransactionManager;
@@ -14,27 +17,54 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 public final class SpringTransactions implements Transactions {
   private final PlatformTransactionManager manager;
   private final DataSource database;
-  private final TransactionDefinition definition;
-  private final ThreadLocal<TransactionStatus> current = new ThreadLocal<>();
+  private final Function<Envelope, TransactionDefinition> definitions;
 
+  /** Throws IllegalArgumentException unless the application has the {@link TransactionGuard}. */
   public SpringTransactions(PlatformTransactionManager manager, DataSource database) {
-    this(manager, database, TransactionDefinition.withDefaults());
+    this(manager, database, call -> null);
   }
 
-  /** The definition sets isolation and timeout, which Spring ignores on a method that joins. */
+  /** The function returns the isolation level and the timeout of a call, or null for defaults. */
   public SpringTransactions(
-      PlatformTransactionManager manager, DataSource database, TransactionDefinition definition) {
+      PlatformTransactionManager manager,
+      DataSource database,
+      Function<Envelope, TransactionDefinition> definitions) {
+    if (!(manager instanceof TransactionGuard.Guarded)) {
+      throw new IllegalArgumentException(
+          "Spring would ignore the attributes of @Transactional in handlers; add"
+              + " @Import(TransactionGuard.class) to a configuration class");
+    }
     this.manager = manager;
     this.database = database;
-    this.definition = definition;
+    this.definitions = definitions;
+  }
+
+  /**
+   * Runs code that may use REQUIRES_NEW, NOT_SUPPORTED or another transaction manager in a handler.
+   * Such writes remain after a refusal, and happen again when the call is repeated.
+   */
+  public static <T> T outsideFence(Callable<T> code) throws Exception {
+    SpringScope scope = SpringScope.CURRENT.get();
+    if (scope == null || scope.permitsSeparate) {
+      return code.call();
+    }
+    scope.permitsSeparate = true;
+    try {
+      return code.call();
+    } finally {
+      scope.permitsSeparate = false;
+    }
   }
 
   @Override
-  public <T> T run(Work<T> work) throws Exception {
-    if (TransactionSynchronizationManager.isActualTransactionActive()) {
+  public <T> T run(Envelope call, Work<T> work) throws Exception {
+    if (TransactionSynchronizationManager.isActualTransactionActive()
+        || SpringScope.CURRENT.get() != null) {
       throw new IllegalStateException(
           "the fence must commit before it answers; call it outside of @Transactional methods");
     }
+    var definition =
+        Objects.requireNonNullElse(definitions.apply(call), TransactionDefinition.withDefaults());
     TransactionStatus status = manager.getTransaction(definition);
     T result;
     try {
@@ -45,8 +75,7 @@ public final class SpringTransactions implements Transactions {
         throw new IllegalStateException(
             "the transaction manager does not manage this DataSource; pass the one that it uses");
       }
-      current.set(status);
-      result = work.run(held.getConnection());
+      result = new SpringScope(manager, definition, status, held.getConnection()).run(work);
     } catch (Throwable error) {
       try {
         manager.rollback(status);
@@ -54,16 +83,13 @@ public final class SpringTransactions implements Transactions {
         error.addSuppressed(second);
       }
       throw error;
-    } finally {
-      current.remove();
     }
-    // Throws if an inner @Transactional method has failed, even if the handler caught its error.
     manager.commit(status);
     return result;
   }
 
   @Override
   public void flush() {
-    current.get().flush();
+    SpringScope.CURRENT.get().flush();
   }
 }

@@ -41,6 +41,7 @@ public final class Transaction implements AutoCloseable {
     if (branches.length == 0) {
       throw new IllegalArgumentException("a one-shot transaction needs at least one branch");
     }
+    Client.warnInsideLocalTransaction();
     ObjectNode body = options.deepCopy().set("branches", array(branches));
     return new Outcome(client.repeat("PUT", xid, "", body, "xid"));
   }
@@ -66,6 +67,7 @@ public final class Transaction implements AutoCloseable {
    * Confirms the interactive transaction with further messages; returns only if it is confirmed.
    */
   public Outcome commit(Branch... deliveries) {
+    Client.warnInsideLocalTransaction();
     start();
     isEnding = true;
     ObjectNode body = Json.MAPPER.createObjectNode().set("deliveries", array(deliveries));

@@ -11,8 +11,11 @@ public interface Transactions {
     T run(Connection connection) throws Exception;
   }
 
-  /** Runs the work in a new transaction. Returns only after the commit; rolls back otherwise. */
-  <T> T run(Work<T> work) throws Exception;
+  /**
+   * Runs the work in a new transaction. Returns only after the commit; otherwise rolls back, and
+   * throws the exception of the work.
+   */
+  <T> T run(Envelope call, Work<T> work) throws Exception;
 
   /** Sends the writes that an ORM has buffered in this thread's transaction. */
   default void flush() {}
@@ -21,7 +24,7 @@ public interface Transactions {
   static Transactions jdbc(DataSource database) {
     return new Transactions() {
       @Override
-      public <T> T run(Work<T> work) throws Exception {
+      public <T> T run(Envelope call, Work<T> work) throws Exception {
         try (Connection connection = database.getConnection()) {
           boolean autoCommit = connection.getAutoCommit();
           connection.setAutoCommit(false);

@@ -10,6 +10,8 @@ import static trypact.Database.call;
 import static trypact.Database.query;
 import static trypact.Database.write;
 
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.PropertyNamingStrategies;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.math.BigDecimal;
@@ -59,7 +61,9 @@ class ParticipantTest {
             db ->
                 Stream.of(
                         Transactions.jdbc(db.pool),
-                        new SpringTransactions(new DataSourceTransactionManager(db.pool), db.pool))
+                        new SpringTransactions(
+                            TransactionGuard.of(new DataSourceTransactionManager(db.pool)),
+                            db.pool))
                     .map(transactions -> Arguments.of(db, transactions)));
   }
 
@@ -102,6 +106,15 @@ class ParticipantTest {
     assertEquals(OK, call(participant, xid, "confirm", json));
     assertEquals(OK, call(participant, xid, "confirm", json));
     assertEquals("[" + json + "]", Json.MAPPER.writeValueAsString(seen));
+  }
+
+  @Test
+  void mapperOfTheApplicationReadsPayloadsAndWritesResults() throws Exception {
+    var mapper =
+        new ObjectMapper().setPropertyNamingStrategy(PropertyNamingStrategies.UPPER_CAMEL_CASE);
+    var participant = participant(Debit.class, call -> call.result(call.payload())).mapper(mapper);
+    assertEquals("200 {'ok':{'Cents':5}}", call(participant, xid, "try", "{\"Cents\": 5}"));
+    assertEquals(new Debit(0), mapper.readValue("{}", Debit.class), "the original is unchanged");
   }
 
   @Test
@@ -232,8 +245,9 @@ class ParticipantTest {
     Transactions dying =
         new Transactions() {
           @Override
-          public <T> T run(Work<T> work) throws Exception {
+          public <T> T run(Envelope call, Work<T> work) throws Exception {
             return transactions.run(
+                call,
                 connection -> {
                   T result = work.run(connection);
                   kill(connection);
@@ -277,7 +291,8 @@ class ParticipantTest {
         var source = new SingleConnectionDataSource(connection, true);
         var own =
             transactions instanceof SpringTransactions
-                ? new SpringTransactions(new DataSourceTransactionManager(source), source)
+                ? new SpringTransactions(
+                    TransactionGuard.of(new DataSourceTransactionManager(source)), source)
                 : Transactions.jdbc(source);
         String before = settings(connection);
         Map<String, Handler<Call<Void>>> handlers =

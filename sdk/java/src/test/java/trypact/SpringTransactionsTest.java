@@ -28,6 +28,7 @@ import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionManager;
 import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
 import org.springframework.transaction.annotation.Transactional;
@@ -56,7 +57,7 @@ class SpringTransactionsTest {
     void write(String xid, Exception error) throws Exception;
   }
 
-  record Setup(Database database, JpaTransactionManager manager, Service service) {}
+  record Setup(Database database, PlatformTransactionManager manager, Service service) {}
 
   private static final String FAILED = "500 {'error':'handler_failed'}";
   private final String xid = Database.id();
@@ -74,7 +75,7 @@ class SpringTransactionsTest {
       jpa.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
       jpa.setManagedTypes(PersistenceManagedTypes.of(Effect.class.getName()));
       jpa.afterPropertiesSet();
-      var manager = new JpaTransactionManager(jpa.getObject());
+      var manager = TransactionGuard.of(new JpaTransactionManager(jpa.getObject()));
       var proxy = new ProxyFactory(service(database, jpa));
       proxy.addAdvice(
           new TransactionInterceptor(
@@ -145,6 +146,13 @@ class SpringTransactionsTest {
   void violationThatJpaFindsAtTheFlushCanRefuse() throws Exception {
     setup.database.query("INSERT INTO effect VALUES ('" + xid + "', '')");
     check("200 {'refused':'DUPLICATE'}", "0 REFUSED", call -> setup.service.write(xid, null));
+  }
+
+  @Test
+  void managerWithoutTheGuardIsRejectedAtTheStart() {
+    assertThrows(
+        IllegalArgumentException.class,
+        () -> new SpringTransactions(new JpaTransactionManager(), setup.database.pool));
   }
 
   @Test

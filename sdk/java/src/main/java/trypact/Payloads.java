@@ -1,0 +1,51 @@
+package trypact;
+
+import java.io.IOException;
+import java.math.BigDecimal;
+import java.util.List;
+import java.util.stream.Stream;
+
+/** Converts payloads and results with a mapper of Jackson 2 or 3, and has their common rules. */
+interface Payloads {
+  // The exponent of the smallest double.
+  int EXPONENT_MAX = 324;
+
+  /** A value does not fit its type. The message is its path, such as "$.lines[0].cents". */
+  @SuppressWarnings("serial")
+  final class Mismatch extends IOException {
+    Mismatch(Stream<String> steps, Exception cause) {
+      super(steps.reduce("$", String::concat), cause);
+    }
+
+    static String step(int index, String name) {
+      return index < 0 ? "." + name : "[" + index + "]";
+    }
+  }
+
+  /** Decodes the payload in the body of a call. */
+  <P> P payload(String body, String operation, Class<P> type) throws IOException;
+
+  <R> R read(String result, Class<R> type) throws IOException;
+
+  String write(Object result) throws IOException;
+
+  static boolean isPrimitiveNumber(Class<?> type) {
+    return List.of(byte.class, short.class, int.class, long.class, float.class, double.class)
+        .contains(type);
+  }
+
+  static boolean isNumber(Class<?> type) {
+    return isPrimitiveNumber(type) || Number.class.isAssignableFrom(type);
+  }
+
+  /**
+   * Rejects NaN, infinity, a decimal such as 1e999999999, whose sum fills the heap, and the null
+   * that Jackson reads from an empty string.
+   */
+  static boolean isFinite(Object value) {
+    return value instanceof Number number
+        && !(number instanceof BigDecimal decimal
+            && Math.abs(decimal.precision() - 1L - decimal.scale()) > EXPONENT_MAX)
+        && Double.isFinite(number.doubleValue());
+  }
+}

@@ -1,0 +1,41 @@
+package trypact;
+
+import org.aopalliance.intercept.MethodInterceptor;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.core.PriorityOrdered;
+import org.springframework.transaction.PlatformTransactionManager;
+
+/**
+ * Shows {@link SpringTransactions} which transactions a handler requests, because Spring silently
+ * drops the attributes of a method that joins. Add it with {@code @Import(TransactionGuard.class)}.
+ *
+ * <p>Each transaction manager gets a proxy with its interfaces, which only delegates outside of
+ * handlers. Spring's own {@code validateExistingTransaction} would affect the whole application.
+ */
+public final class TransactionGuard implements BeanPostProcessor, PriorityOrdered {
+  /** Marks the proxies. */
+  public interface Guarded {}
+
+  /** Returns the proxy for a manager that is not a bean. All code must then use this proxy. */
+  public static PlatformTransactionManager of(PlatformTransactionManager manager) {
+    if (manager instanceof Guarded) {
+      return manager;
+    }
+    var proxy = new ProxyFactory(manager);
+    proxy.addInterface(Guarded.class);
+    proxy.addAdvice((MethodInterceptor) SpringScope::intercept);
+    return (PlatformTransactionManager) proxy.getProxy();
+  }
+
+  @Override
+  public Object postProcessAfterInitialization(Object bean, String name) {
+    return bean instanceof PlatformTransactionManager manager ? of(manager) : bean;
+  }
+
+  /** A priority, so that a manager on which another post-processor depends gets its proxy too. */
+  @Override
+  public int getOrder() {
+    return LOWEST_PRECEDENCE;
+  }
+}

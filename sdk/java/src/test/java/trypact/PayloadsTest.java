@@ -1,0 +1,113 @@
+package trypact;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import com.fasterxml.jackson.annotation.JsonAlias;
+import com.fasterxml.jackson.annotation.JsonSubTypes;
+import com.fasterxml.jackson.annotation.JsonTypeInfo;
+import com.fasterxml.jackson.annotation.JsonUnwrapped;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.PropertyNamingStrategies;
+import com.fasterxml.jackson.databind.module.SimpleModule;
+import java.io.IOException;
+import java.math.BigDecimal;
+import java.util.List;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.MethodSource;
+import tools.jackson.databind.json.JsonMapper;
+
+/** Runs with an application's mapper of Jackson 2 and 3, which has snake case and a module. */
+@ParameterizedClass
+@MethodSource("mappers")
+class PayloadsTest {
+  interface Priced {}
+
+  record Exact(long amountCents, BigDecimal taxRate, Double weight, Object any) implements Priced {}
+
+  static class Bean {
+    @JsonAlias("cents")
+    public long amountCents;
+
+    public Long tip;
+    public List<Bean> parts;
+  }
+
+  static class Flat {
+    @JsonUnwrapped(prefix = "net_")
+    public Bean net;
+  }
+
+  @JsonTypeInfo(use = JsonTypeInfo.Id.NAME, property = "type")
+  @JsonSubTypes(@JsonSubTypes.Type(value = Card.class, name = "card"))
+  interface Payment {}
+
+  static class Card extends Bean implements Payment {}
+
+  private final Payloads payloads;
+
+  PayloadsTest(Payloads payloads) {
+    this.payloads = payloads;
+  }
+
+  static List<Payloads> mappers() {
+    var second =
+        new ObjectMapper()
+            .setPropertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE)
+            .registerModule(new SimpleModule().addAbstractTypeMapping(Priced.class, Exact.class));
+    var third =
+        JsonMapper.builder()
+            .propertyNamingStrategy(tools.jackson.databind.PropertyNamingStrategies.SNAKE_CASE)
+            .addModule(
+                new tools.jackson.databind.module.SimpleModule()
+                    .addAbstractTypeMapping(Priced.class, Exact.class));
+    return List.of(new Json(second), new Json3(third.build()));
+  }
+
+  private <P> P read(String json, Class<P> type) throws IOException {
+    return payloads.payload(("{'payload': " + json + "}").replace('\'', '"'), "try", type);
+  }
+
+  private String mismatch(String json, Class<?> type) {
+    return assertThrows(Payloads.Mismatch.class, () -> read(json, type), json).getMessage();
+  }
+
+  @Test
+  void namesAndModulesApplyAndNumbersStayExact() throws IOException {
+    String json =
+        "{'amount_cents':9007199254740993,'tax_rate':0.10,'weight':-0.0,'any':0.1234567890123456789012}";
+    String result = payloads.write(read(json, Priced.class));
+    assertEquals(json, result.replace('"', '\''));
+    assertEquals(read(json, Exact.class), payloads.read(result, Exact.class));
+  }
+
+  @Test
+  void annotationsApply() throws IOException {
+    assertEquals(0, read("{'amount_cents': 0}", Bean.class).amountCents);
+    assertEquals(5, read("{'cents': 5}", Bean.class).amountCents);
+    assertEquals(5, read("{'net_amount_cents': 5}", Flat.class).net.amountCents);
+    assertEquals(5, ((Card) read("{'type': 'card', 'cents': 5}", Payment.class)).amountCents);
+    assertEquals(5, ((Card) read("{'cents': 5, 'type': 'card'}", Payment.class)).amountCents);
+  }
+
+  @Test
+  void missingNumberIsRejected() {
+    for (var type : List.of(Exact.class, Bean.class)) {
+      assertEquals("$.amount_cents", mismatch("{'amountCents': 5}", type));
+      for (String value : List.of("null", "''", "5.9")) {
+        assertEquals("$.amount_cents", mismatch("{'amount_cents': " + value + "}", type));
+      }
+    }
+    assertEquals("$.parts[0].amount_cents", mismatch("{'cents': 5, 'parts': [{}]}", Bean.class));
+    mismatch("{'type': 'card'}", Payment.class);
+    mismatch("{'net_tip': 1}", Flat.class);
+  }
+
+  @Test
+  void numberThatIsNotFiniteIsRejected() {
+    for (String field : List.of("'weight': 'NaN'", "'weight': 1e999", "'tax_rate': 1e999999999")) {
+      mismatch("{'amount_cents': 5, " + field + "}", Exact.class);
+    }
+  }
+}
