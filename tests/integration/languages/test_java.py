@@ -2,7 +2,6 @@
 
 import re
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -15,13 +14,6 @@ from tests.support.language_services import (
     install_fence,
     run_tool,
 )
-
-
-def _jdbc_url(server: str, database_url: str) -> str:
-    driver = "postgresql" if server == "postgres" else server
-    url = urlsplit(database_url)
-    account = f"user={url.username}&password={url.password or ''}"
-    return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
 
 
 @pytest.mark.maven
@@ -46,7 +38,7 @@ def test_java_library_passes_its_own_tests(
         output = wallet.maven(
             wallet.LIBRARY,
             "test",
-            TRYPACT_TEST_DATABASES=_jdbc_url(server, database_url),
+            TRYPACT_TEST_DATABASES=wallet.jdbc_url(server, database_url),
             TRYPACT_URL=f"http://{http}",
             TRYPACT_SIGNING_SECRET=SECRET,
             PORT=str(port),

@@ -1,6 +1,7 @@
 """Builds the library for Java and its example, the wallet."""
 
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from tests.servers.programs import require
 from tests.support.language_services import Service, build_once, run_tool
@@ -44,6 +45,33 @@ def source_command(source: Path) -> list[str | Path]:
     """Return the command that runs a source file with the library and the example's jars."""
     build()
     return [*_java(), "-cp", f"{LIBRARY}/target/classes:{_JAR.parent}/lib/*", source]
+
+
+def jdbc_url(server: str, database_url: str) -> str:
+    """Return the URL of a database for the server's own driver."""
+    driver = "postgresql" if server == "postgres" else server
+    url = urlsplit(database_url)
+    account = f"user={url.username}&password={url.password or ''}"
+    return f"jdbc:{driver}://{url.hostname}:{url.port}{url.path}?{account}"
+
+
+def recipes_command(database: str) -> list[str | Path]:
+    """Build the service with the recipes, and return its command for a JDBC URL."""
+    # Not in Maven's folders, which the library's own tests may be compiling into.
+    folder = ROOT / "build" / "java-recipes"
+
+    def class_path() -> str:
+        return f"{folder}:{(folder / 'jars').read_text()}"
+
+    def compile_all() -> None:
+        maven(LIBRARY, "dependency:build-classpath", f"-Dmdep.outputFile={folder}/jars")
+        sources = [*LIBRARY.glob("src/main/**/*.java"), *LIBRARY.glob("src/test/java/recipes/*")]
+        javac = [*_java(), "com.sun.tools.javac.Main", "-proc:none"]
+        run_tool([*javac, "-cp", class_path(), "-d", folder, *sources], LIBRARY)
+
+    build()  # Two runs of Maven must not download the same files at once.
+    build_once("java-recipes", compile_all)
+    return [*_java(), f"-Ddatabase={database}", "-cp", class_path(), "recipes.Shop"]
 
 
 def _java() -> list[str | Path]:
