@@ -47,7 +47,8 @@ class AsyncSqlAlchemyFence:
         table: the result of `fence_table`, if the service's migrations create it.
         now: returns microseconds since 1970-01-01T00:00Z.
 
-    Raises ValueError for another database, for SQLite in memory, and for an engine in AUTOCOMMIT.
+    Raises ValueError for another database, and for an engine in AUTOCOMMIT. With SQLite in memory,
+    each call fails.
 
     >>> engine = async_sqlite_engine("purse.db")
     >>> fence = AsyncSqlAlchemyFence(engine)

@@ -3,13 +3,14 @@
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 
 from sqlalchemy import MetaData, Table
 
 from trypact._database.errors import driver_message, is_lock_wait
-from trypact._database.handlers.guard import SqlDatabase
+from trypact._database.handlers.guard import SqlDatabase, SqlTransaction
 from trypact._database.handlers.sqlalchemy import AsyncSource, SqlAlchemyDatabase, SyncSource
-from trypact._database.time_limits import time_limits
+from trypact._database.time_limits import TimeLimits, time_limits
 from trypact.clock import now_us
 from trypact.fence import rules
 from trypact.fence.batch import run_batch
@@ -124,7 +125,8 @@ class SqlAlchemyFence(BatchingSqlFence):
         table: the result of `fence_table`, if the service's migrations create it.
         now: returns microseconds since 1970-01-01T00:00Z.
 
-    Raises ValueError for another database, for SQLite in memory, and for an engine in AUTOCOMMIT.
+    Raises ValueError for another database, and for an engine in AUTOCOMMIT. With SQLite in memory,
+    each call fails.
 
     >>> fence = SqlAlchemyFence(sqlite_engine("inventory.db"))
     >>> fence.create_tables()
@@ -144,11 +146,20 @@ class SqlAlchemyFence(BatchingSqlFence):
         super().__init__(database, table, now=now)
 
 
+class _DurableDatabase(SqlAlchemyDatabase):
+    """Rejects SQLite in memory only at a call, because an application's other tests may use it."""
+
+    def begin(  # type: ignore[override]
+        self, limits: TimeLimits, **options: bool
+    ) -> AbstractContextManager[SqlTransaction]:
+        if self.dialect.name == "sqlite":
+            require_file(self.engine.url)
+        return super().begin(limits, **options)
+
+
 def database_and_table(
     engine: "SyncSource | AsyncSource", table: Table | None
 ) -> tuple[SqlAlchemyDatabase, Table]:
     """Prepare an engine for a fence. Raises ValueError for one that a fence cannot use."""
-    database = SqlAlchemyDatabase(engine)
-    if database.dialect.name == "sqlite":
-        require_file(database.engine.url)
+    database = _DurableDatabase(engine)
     return database, fence_table(MetaData()) if table is None else table

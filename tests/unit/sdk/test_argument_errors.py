@@ -10,6 +10,8 @@ import trypact
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact import fence
+from trypact.call import FenceRequest
+from trypact.enums import Kind, Operation
 from trypact.outbox import RedisPublisher, RedisSubscription
 from trypact.testing import Environment
 
@@ -31,8 +33,6 @@ blocking: Any = redis.Redis()
         (lambda: participant("shop", fence=None), "fence: is a NoneType; allowed: a fence, "),
         (lambda: fences.SqlAlchemyFence("sqlite:///shop.db"), "is a str; allowed: an engine"),
         (lambda: fences.SqlAlchemyFence(async_engine), "engine: allowed: a sync Engine"),
-        (lambda: fence.SqlAlchemyFence(in_memory), "must be a file, not in memory"),
-        (lambda: fence.AsyncSqlAlchemyFence(async_in_memory), "must be a file, not in memory"),
         (
             lambda: fences.AsyncSqlAlchemyFence(engine),
             "engine: allowed: an engine from `create_async_engine`",
@@ -96,3 +96,10 @@ def test_participant_serve_rejects_invalid_addresses(
 def test_environment_rejects_anything_but_a_list_of_participants(given: Any, message: str) -> None:
     with pytest.raises(trypact.errors.InvalidRequest, match=f"participants: {message}"):
         Environment(given)
+
+
+async def test_fence_rejects_sqlite_in_memory_only_at_a_call() -> None:
+    call = FenceRequest("x", "b", "shop.hold", Kind.TCC, Operation.TRY)
+    for each in (fences.SqlAlchemyFence(in_memory), fences.AsyncSqlAlchemyFence(async_in_memory)):
+        with pytest.raises(ValueError, match="must be a file, not in memory"):
+            await each.run(call, lambda *_: b"")
