@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import trypact
+from aiohttp import test_utils, web
 from sqlalchemy import Connection, text
 from trypact.enums import Kind
 from trypact.errors import InvalidRequest
@@ -16,6 +17,7 @@ from trypact.fence import Effect, EffectState, ExternalFence, SqlAlchemyFence, s
 from trypact.testing import Environment, NotConformant, assert_atomic, conformance, simulate
 from trypact.testing.conformance_suite import ActionUnderTest, RemoteTarget, run_cases
 from trypact.testing.conformance_suite.cases import CASES
+from trypact.testing.conformance_suite.http_target import HttpTarget
 
 from tests.testing.warehouse import Warehouse
 
@@ -123,6 +125,45 @@ def test_tool_finds_writes_outside_of_the_fence(ledger: Ledger, tool: Tool, oper
 
     with pytest.raises(AssertionError, match="outside of the fence's local transaction"):
         tool(ledger)
+
+
+@pytest.mark.parametrize(
+    ("lost", "named"), [(("confirm",), "Confirm"), (("try", "cancel"), "Try and Cancel")]
+)
+async def test_conformance_names_the_operations_without_a_visible_write(
+    ledger: Ledger, lost: tuple[str, ...], named: str
+) -> None:
+    ledger.broken, ledger.commits = lost, False
+
+    report = await conformance(ledger.participant, "ledger.book", probe=ledger.total)
+
+    assert f"; atomicity was partly checked ({named} did not change the probe" in report.summary
+
+
+async def test_conformance_fails_if_a_rehearsal_is_rejected_before_its_handler() -> None:
+    unfenced: list[str] = []
+
+    async def handle(request: web.Request) -> web.Response:
+        call = await request.json()
+        if "rehearsal" in call or call["operation"] == "inspect":
+            return web.Response(status=400)
+        unfenced.append(call["xid"])
+        return web.json_response({"ok": None})
+
+    async def probe() -> int:
+        return len(unfenced)
+
+    application = web.Application()
+    application.router.add_post("/", handle)
+    subject = ActionUnderTest("ledger.note", Kind.MESSAGE, lambda _: b"{}", probe=probe)
+    async with contextlib.AsyncExitStack() as stack:
+        server = await stack.enter_async_context(test_utils.TestServer(application))
+        target = HttpTarget(str(server.make_url("/")), b"key")
+        stack.push_async_callback(target.close)
+        report = await run_cases(target, subject, CASES[:1])
+
+    assert report.failed == ("atomicity",)
+    assert "HTTP 400" in str(report)
 
 
 async def test_assert_atomic_fails_when_a_probe_raises(ledger: Ledger) -> None:

@@ -49,8 +49,8 @@ async def assert_atomic(env: Environment, *checks: Check, hours: float = 24) -> 
 
     Requires that the effects of confirmed branches are complete, that cancelled branches are
     undone, and that no participant answered OK where the protocol forbids it. With the `probes` of
-    the environment, it also finds writes that are never committed, or committed outside of the
-    fence. Raises NotAtomic.
+    the environment, it also finds writes outside of the fence, and actions that commit nothing.
+    Only `checks` find a single handler whose writes are lost. Raises NotAtomic.
 
     >>> async with Environment([inventory]) as env:
     ...     _ = await env.execute("order", [tcc("inventory.reserve", {"pieces": 1})])

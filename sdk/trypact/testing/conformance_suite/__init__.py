@@ -152,7 +152,7 @@ async def _run(case: Case, target: Target, subject: ActionUnderTest) -> CaseResu
             str(failure),
             tuple(map(str, run.trace)),
         )
-    return CaseResult(case.name, subject.kind, case.description, CaseStatus.PASSED)
+    return CaseResult(case.name, subject.kind, case.description, CaseStatus.PASSED, run.unchecked)
 
 
 def _skipped(case: Case, subject: ActionUnderTest, reason: str) -> CaseResult:

@@ -26,6 +26,8 @@ RETRY_DELAY_S = 0.05
 RETRY_DELAY_S_MAX = 1.0
 # Attempts of a call that must not succeed.
 REFUSAL_ATTEMPTS = 3
+# The failures with which a participant can report an error of its fence after the handler.
+_ROLLED_BACK = (Failure.PARTICIPANT_ERROR, Failure.HANDLER_FAILED, Failure.DATABASE_UNAVAILABLE)
 _NOT_IDEMPOTENT = "The handler repeated its external effect. Use `effect.key` or `effect.state`."
 
 
@@ -92,6 +94,8 @@ class CaseRun:
         self.target = target
         # Whether a rehearsal has found a fence for effects that no rollback can undo.
         self.has_external_effects = False
+        # What the case could not check, although it has passed.
+        self.unchecked = ""
 
     def branch(self, branch_id: str = "b") -> Branch:
         """Return a branch of a new transaction."""
@@ -163,8 +167,8 @@ class CaseRun:
             attempt = len(answers) + 1
             is_rehearsed = rehearse and Pending() not in answers
             answer = await self.rehearse(operation, branch, attempt) if is_rehearsed else None
-            # A postponed or refused rehearsal shows nothing, so it counts as the attempt.
-            if not isinstance(answer, Retry | Refused):
+            # A postponed, refused or rejected rehearsal shows nothing, so it counts as the attempt.
+            if answer is None or (isinstance(answer, Unknown) and answer.failure in _ROLLED_BACK):
                 answer = await self.call(operation, branch, attempt=attempt)
             answers.append(answer)
             repeated = answers[-EQUAL_FAILURES_MAX:] == [answer] * EQUAL_FAILURES_MAX

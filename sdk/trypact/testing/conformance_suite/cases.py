@@ -84,11 +84,13 @@ async def atomicity(case: CaseRun) -> None:
         steps = [(TRY, first, TRY_MUST), (CANCEL, first, CANCEL_MUST)]
     if case.subject.kind is Kind.TCC:
         steps += [(TRY, second, TRY_MUST), (CONFIRM, second, CONFIRM_MUST)]
-    states = []
-    for step in steps:
-        await case.expect_ok(*step, rehearse=True)
-        states.append(await case.business_state())
-    if all(state == before for state in states):
+    state, effective = before, set()
+    for operation, branch, reason in steps:
+        await case.expect_ok(operation, branch, reason, rehearse=True)
+        previous, state = state, await case.business_state()
+        if state != previous:
+            effective.add(operation)
+    if not effective:
         case.trace.append(f"the business state was always {before!r}")
         raise Failed(NEVER_CHANGED)
     if case.has_external_effects:
@@ -96,8 +98,12 @@ async def atomicity(case: CaseRun) -> None:
             interrupted = case.branch()
             await case.rehearse(TRY, interrupted)
             await case.expect_ok(CANCEL, interrupted, CANCEL_MUST)
-            await case.expect_state(states[-1], "Cancel did not undo an interrupted Try.")
+            await case.expect_state(state, "Cancel did not undo an interrupted Try.")
         raise Skipped("external effects cannot be rolled back, but retries did not repeat them")
+    # A handler whose writes are lost looks like an empty one, which is permitted.
+    if others := dict.fromkeys(each for each, _, _ in steps if each not in effective):
+        names = " and ".join(each.value.capitalize() for each in others)
+        case.unchecked = f"{names} did not change the probe; any writes there are lost or not read"
 
 
 # ---------------------------------------------------------------- the usual order

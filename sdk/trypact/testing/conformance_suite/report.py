@@ -32,7 +32,7 @@ class CaseResult:
     kind: Kind
     description: str
     status: CaseStatus
-    # Why the case failed or was skipped.
+    # Why the case failed or was skipped, or what a passed case could not check.
     message: str = ""
     # The calls and answers of a failed case, in order.
     trace: tuple[str, ...] = ()
@@ -86,8 +86,9 @@ class Report:
         counts = [f"{statuses.count(each)} {each}" for each in CaseStatus if each in statuses]
         summary = f"{self.action}: {', '.join(counts)}"
         for each in self.results:
-            if each.name == "atomicity" and each.status is CaseStatus.SKIPPED:
-                return f"{summary}; atomicity was not checked ({each.message})"
+            if each.name == "atomicity" and each.message and each.status is not CaseStatus.FAILED:
+                extent = "not" if each.status is CaseStatus.SKIPPED else "partly"
+                return f"{summary}; atomicity was {extent} checked ({each.message})"
         return summary
 
 
