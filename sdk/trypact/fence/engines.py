@@ -9,6 +9,7 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import InvalidatePoolError
 
+from trypact._database.handlers.running import running_transaction
 from trypact._database.handlers.sqlalchemy import IS_PREPARED, READ_ONLY
 from trypact._database.poolers import adapt_psycopg
 from trypact._database.sqlite_file import LOG, watch_file
@@ -113,7 +114,9 @@ def _set_up_sqlite(engine: Engine) -> None:
 
     @event.listens_for(engine, "begin")
     def _begun(connection: Connection) -> None:
-        if connection.get_execution_options().get(READ_ONLY):
+        # A handler of this engine holds the write lock, so its other connections can only read.
+        in_handler = (running := running_transaction()) and running.dialect is connection.dialect
+        if in_handler or connection.get_execution_options().get(READ_ONLY):
             connection.exec_driver_sql("BEGIN")
         else:
             begin_immediate(connection)

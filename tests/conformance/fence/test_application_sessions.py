@@ -340,7 +340,61 @@ async def test_async_scoped_session_joins_in_tasks_until_handler_returns(engine:
     assert free(engine) == 8
 
 
+async def test_task_that_starts_after_handler_has_its_own_session(engine: sa.Engine) -> None:
+    scoped = async_scoped_session(async_sessionmaker(asynchronous(engine)), asyncio.current_task)
+    later = []
+
+    async def background() -> None:
+        await scoped.execute(sa.text("UPDATE stock SET free = free - 1"))
+        await scoped.commit()
+
+    async def handler(call: Any, session: Any) -> None:
+        await session.run_sync(sell)
+        later.append(asyncio.create_task(background()))
+
+    assert await shop_of(scoped, handler, AsyncSqlAlchemyFence).answer_async(TRY) == Ok()
+    await later[0]
+    assert free(engine) == 8
+
+
+def test_closed_session_forgets_its_entities(engine: sa.Engine, scoped: Any) -> None:
+    def handler(call: Any, session: Any) -> None:
+        sa.event.listen(session, "after_commit", lambda _: seen.append(item.free))
+        with scoped() as reader:
+            preview = reader.get(Item, "pen")
+        preview.free = 0
+        with scoped() as writer, writer.begin():
+            item = sell(writer)
+
+    seen: list[int] = []
+    assert shop_of(scoped, handler).answer(TRY) == Ok()
+    assert (free(engine), seen) == (9, [9])
+
+
+def test_nested_application_context_keeps_entities(engine: sa.Engine, scoped: Any) -> None:
+    def handler(call: Any, session: Any) -> None:
+        item = session.get(Item, "pen")
+        with current_app.app_context():
+            scoped.get(Item, "ink")
+        item.free -= 1
+
+    assert shop_of(scoped, handler).answer(TRY) == Ok()
+    assert free(engine) == 9
+
+
 # ---------------------------------------------------------------- mistakes
+
+
+async def test_fence_rejects_forgotten_await_of_scoped_session(engine: sa.Engine) -> None:
+    scoped: Any = async_scoped_session(
+        async_sessionmaker(asynchronous(engine)), asyncio.current_task
+    )
+
+    async def handler(call: Any, session: Any) -> None:
+        scoped.execute(sa.text("UPDATE stock SET free = 9"))
+
+    with pytest.raises(ParticipantError, match="never awaited"):
+        await shop_of(scoped, handler, AsyncSqlAlchemyFence).answer_async(TRY)
 
 
 @pytest.mark.parametrize("end", ["in_transaction", "flush", "commit", "close"])

@@ -250,6 +250,40 @@ def test_guard_accepts_reads_and_allowed_writes_on_another_connection(runner: Ru
         assert (connection.scalar(text("SELECT * FROM log")), runner.shop.stock) == (1, SOLD)
 
 
+@on(("psycopg pool",), "try")
+def test_guard_keeps_instrumentation_of_pool(runner: Runner) -> None:
+    pools, taken = [], []
+
+    def getconn(timeout: float | None = None) -> Any:
+        taken.append(connection := type(pools[0]).getconn(pools[0], timeout))
+        return connection
+
+    def instrument(handle: Any) -> None:
+        pools.append(handle._pool)
+        handle._pool.getconn = getconn
+        raise LookupError
+
+    def read(handle: Any) -> None:
+        with another_connection(handle) as other:
+            assert other in taken
+
+    with pytest.raises(LookupError):
+        runner.run(instrument)
+    runner.run(read)
+    assert pools[0].getconn is getconn
+    assert "putconn" not in vars(pools[0])
+
+
+@on(("sqlite", "aiosqlite"), "try")
+def test_guard_accepts_read_on_another_connection_of_sqlite(runner: Runner) -> None:
+    def read(handle: Any) -> None:
+        with another_connection(handle) as other:
+            assert other.scalar(text("SELECT sold FROM stock")) == 0
+
+    runner.run(read)
+    assert runner.shop.stock == SOLD
+
+
 @on(("sqlite", "aiosqlite"), "try")
 def test_guard_names_remedy_when_another_connection_needs_lock_of_sqlite(runner: Runner) -> None:
     def write(handle: Any) -> None:

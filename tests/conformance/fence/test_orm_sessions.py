@@ -130,7 +130,10 @@ def test_session_of_handler_rolls_back_only_its_call(hall: Participant, engine: 
 
 
 @pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"], indirect=True)
-def test_fence_retries_handler_with_session_after_deadlock(engine: Engine) -> None:
+@pytest.mark.parametrize("only_locks", [False, True])
+def test_fence_retries_handler_with_session_after_deadlock(
+    engine: Engine, only_locks: bool
+) -> None:
     fence = SqlAlchemyFence(engine)
     fence.create_tables()
     hall = Participant("hall", fence=fence)
@@ -140,10 +143,17 @@ def test_fence_retries_handler_with_session_after_deadlock(engine: Engine) -> No
     @hall.message("swap")
     def swap(call: Call[list[int]], session: Session) -> None:
         runs.append(call.request[0])
+        if only_locks:
+            with session:
+                for number in call.request:
+                    session.get_one(Seat, number, with_for_update=True)
+                    if len(runs) <= 2 and number == call.request[0]:
+                        both_locked.wait(SECONDS_MAX)
+                session.commit()
         for number in call.request:
             session.get_one(Seat, number).guest += call.xid
             session.flush()
-            if len(runs) <= 2 and number == call.request[0]:
+            if not only_locks and len(runs) <= 2 and number == call.request[0]:
                 both_locked.wait(SECONDS_MAX)
 
     with Session(engine) as session:

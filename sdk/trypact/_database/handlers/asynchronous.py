@@ -14,6 +14,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import await_only
 
+from trypact._database.handlers.running import running_transaction
 from trypact.call import NEVER_AWAITED
 from trypact.errors import ParticipantError
 
@@ -68,7 +69,8 @@ def _recording(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
         coroutine = method(*arguments, **options)
-        _created.get([]).append(coroutine)
+        if running_transaction():
+            _created.get([]).append(coroutine)
         return coroutine
 
     return call

@@ -19,7 +19,7 @@ from sqlalchemy import Dialect, Table
 
 from trypact._database.compiled import Parameters, Schemas, compiled, table_name
 from trypact._database.errors import ErrorClass, driver_message, error_code
-from trypact._database.handlers.running import handler_transaction, others_allowed
+from trypact._database.handlers.running import others_allowed, running_handler
 from trypact._database.handlers.sql_text import find_transaction_end, is_write
 from trypact._database.queries import Result, result_of
 from trypact._database.time_limits import TimeLimits
@@ -109,7 +109,6 @@ class SqlTransaction(SqlConnection):
         self._subject = ""
         self._violation: ParticipantError | None = None
         self._other_write: ParticipantError | None = None
-        self.runs_handler = False
         # Each with the name of its handler.
         self._hooks: list[tuple[Callable[[bool], object], str]] = []
         self._hooks_before_handler = 0
@@ -155,18 +154,14 @@ class SqlTransaction(SqlConnection):
         if not self._has_status:
             self.send(_SAVEPOINT)
             self._has_savepoint = True
-        token, self.runs_handler = handler_transaction.set(self), True
         try:
-            with self._watched_driver(), self._watched():
+            with running_handler(self), self._watched_driver(), self._watched():
                 result = handler(self.handle)
         except HandlerAnswer:
             # A handler that refuses after any error would hide the remedy.
             if self._other_write is None:
                 raise
             raise self._other_write from None
-        finally:
-            self.runs_handler = False
-            handler_transaction.reset(token)
         require_finished(result, subject)
         if self._violation is not None:
             # The handler has caught the error and continued.

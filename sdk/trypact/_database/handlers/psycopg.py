@@ -43,8 +43,8 @@ _SQL_ASCII = (
     "UTF8, for example with `psycopg.connect(url, client_encoding='UTF8')`"
 )
 
-# The pool of each running handler.
-_pools: list[Any] = []
+# The pools of the running handlers.
+_pools: dict[Any, "_PoolWatch"] = {}
 _pools_lock = threading.Lock()
 
 
@@ -199,30 +199,53 @@ def watched(connection: "Connection[Any]", transaction: SqlTransaction) -> Itera
         del attributes["commit"], attributes["rollback"], attributes["trypact"]
 
 
-@contextmanager
-def _watched_pool(pool: Any) -> Iterator[None]:
-    """Check the statements on the further connections that handlers take from a fence's pool."""
+class _PoolWatch:
+    """Checks the statements on the further connections that handlers take from a fence's pool.
 
-    def getconn(*arguments: Any, **options: Any) -> Any:
-        connection = type(pool).getconn(pool, *arguments, **options)
+    A pool has no hook for this, so its methods are wrapped while any handler runs.
+    """
+
+    def __init__(self, pool: Any) -> None:
+        self.handlers = 0
+        self._getconn, self._putconn = pool.getconn, pool.putconn
+        self._attributes = vars(pool)
+        # The application may have wrapped the methods too.
+        self._before = {name: self._attributes.get(name) for name in ("getconn", "putconn")}
+        pool.getconn, pool.putconn = self.getconn, self.putconn
+
+    def getconn(self, *arguments: Any, **options: Any) -> Any:
+        connection = self._getconn(*arguments, **options)
         if running_transaction():
             connection.cursor_factory = _checked(connection.cursor_factory)
         return connection
 
-    def putconn(conn: Any) -> None:
+    def putconn(self, conn: Any) -> None:
         conn.cursor_factory = getattr(conn.cursor_factory, "unchecked", conn.cursor_factory)
-        type(pool).putconn(pool, conn)
+        self._putconn(conn)
 
+    def remove(self) -> None:
+        """Restore each method, unless the application has replaced it in the meantime."""
+        for name, before in self._before.items():
+            if self._attributes.get(name) != getattr(self, name):
+                continue
+            if before is None:
+                del self._attributes[name]
+            else:
+                self._attributes[name] = before
+
+
+@contextmanager
+def _watched_pool(pool: Any) -> Iterator[None]:
     with _pools_lock:
-        _pools.append(pool)
-        pool.getconn, pool.putconn = getconn, putconn
+        watch = _pools[pool] = _pools.get(pool) or _PoolWatch(pool)
+        watch.handlers += 1
     try:
         yield
     finally:
         with _pools_lock:
-            _pools.remove(pool)
-            if pool not in _pools:
-                del pool.getconn, pool.putconn
+            watch.handlers -= 1
+            if not watch.handlers:
+                _pools.pop(pool).remove()
 
 
 class _CheckedCursor(psycopg.Cursor[Any]):

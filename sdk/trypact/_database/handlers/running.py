@@ -6,14 +6,30 @@ from contextvars import ContextVar
 from typing import Any
 
 # A task that a handler starts inherits both, and may outlive the handler.
-handler_transaction: ContextVar[Any] = ContextVar("trypact_handler_transaction", default=None)
+# The list holds the transaction, and is emptied to release such tasks.
+_running: ContextVar[list[Any]] = ContextVar("trypact_handler_transaction")
 others_allowed = ContextVar("trypact_others_allowed", default=False)
+
+
+@contextmanager
+def running_handler(transaction: Any) -> Iterator[None]:
+    """Mark a block, and the tasks that it starts, as the handler of a SqlTransaction."""
+    token = _running.set([transaction])
+    try:
+        yield
+    finally:
+        _running.get().clear()
+        _running.reset(token)
+
+
+def release_tasks() -> None:
+    """Stop regarding the tasks that the running handler has started as part of it."""
+    _running.set([_running.get().pop()])
 
 
 def running_transaction() -> Any:
     """Return the SqlTransaction of the handler that has called this code, if it still runs."""
-    transaction = handler_transaction.get()
-    return transaction if transaction is not None and transaction.runs_handler else None
+    return next(iter(_running.get(())), None)
 
 
 def running_sessions() -> Any:

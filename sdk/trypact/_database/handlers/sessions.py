@@ -6,6 +6,7 @@ has committed in the meantime.
 """
 
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from copy import copy
@@ -20,7 +21,7 @@ from sqlalchemy.util import await_only
 
 from trypact._database.handlers.asynchronous import with_checked_awaits
 from trypact._database.handlers.guard import savepoint_problem
-from trypact._database.handlers.running import others_allowed, running_sessions
+from trypact._database.handlers.running import others_allowed, release_tasks, running_sessions
 from trypact._database.handlers.session_events import defer_commit_events
 from trypact._database.loaded_types import is_loaded_type
 
@@ -62,6 +63,10 @@ class SessionFactory:
             self.context = sys.modules["flask"].current_app.app_context
         if is_scoped and not isinstance(source.registry, _Registry):
             source.registry = _Registry(source.registry)
+            if isinstance(source, async_scoped_session):
+                # Its methods reach the session only when they are awaited.
+                unchecked: Any = type(source)
+                source.__class__ = with_checked_awaits(unchecked)
         self.registry = source.registry if is_scoped else None
 
 
@@ -90,6 +95,12 @@ class _Registry:
         if not self._joined():
             self._original.clear()
 
+    def scope(self) -> object:
+        """Return the application's current scope; None if that fails outside of its requests."""
+        with suppress(Exception):
+            return getattr(self._original, "scopefunc", threading.get_ident)()
+        return None
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)
 
@@ -109,6 +120,8 @@ class HandlerSessions:
         self._session: Any = None
         self._sync: Any = None
         self._is_committed = False
+        # The application's scopes that share the session, such as tasks or application contexts.
+        self._scopes: set[object] = set()
         self._others: set[Session] = set()
         self._cleanup = ExitStack()
         # Whether a statement has written since the session's last commit.
@@ -126,13 +139,18 @@ class HandlerSessions:
         except Exception as last:
             # MySQL removes all savepoints after a deadlock. The session then fails to roll back,
             # and this error would hide the deadlock, after which the fence must retry.
-            if savepoint_problem(last) and isinstance(last.__context__, Exception):
-                raise last.__context__ from None
-            raise
+            first = last
+            while savepoint_problem(first) and isinstance(first.__context__, Exception):
+                first = first.__context__
+            if first is last:
+                raise
+            raise first from None
 
     def open(self, session_type: Any = None, connection: Any = None) -> Any:
         """Return the handler's session. Without a factory, it has this type and connection."""
         self._is_committed = False
+        if self.factory and self.factory.registry:
+            self._scopes.add(self.factory.registry.scope())
         if self._session is not None:
             return self._session
         if self.factory:
@@ -147,13 +165,14 @@ class HandlerSessions:
         self._cleanup.callback(session.close)
         # A class such as Flask-SQLAlchemy's chooses its engine without regard to `bind`.
         self._replace(session, "get_bind", partial(self._get_bind, session.get_bind))
-        # Closing would detach the objects of all functions that share a scoped session.
         for name in ("close", "reset"):
-            self._replace(session, name, partial(self.check_discarded, session))
+            self._replace(session, name, self._close)
         return self._session
 
     def commit(self) -> None:
         """Write the changes of the handler's session. An async session needs a greenlet."""
+        # The handler has returned, and its background tasks start while the commit waits.
+        release_tasks()
         if (session := self._sync) is None or self._is_committed or self._transaction.has_violation:
             return
         # The result and the deferred listeners read entities that can no longer load themselves.
@@ -165,6 +184,22 @@ class HandlerSessions:
         for state in expired if session.autobegin else ():
             session.get(state.mapper, state.identity)
         self._is_committed = True
+
+    def _close(self) -> None:
+        """End the session's savepoint and detach its entities, but keep it usable."""
+        self.check_discarded(session := self._sync)
+        # Each scope expects a session of its own, so it must not detach the entities of the others.
+        if len(self._scopes) > 1 or self._transaction.has_violation:
+            return
+        expired = [entity for entity in session if inspect(entity).expired]
+        Session.reset(session)
+        if expired:
+            # The deferred listeners may read them, as in `commit`.
+            session.begin()
+            session.add_all(expired)
+            for state in map(inspect, expired):
+                session.get(state.mapper, state.identity)
+            Session.reset(session)
 
     def _replace(self, session: Session, name: str, method: Callable[..., Any]) -> None:
         setattr(session, name, method)
