@@ -47,7 +47,8 @@ def validate(document: Any, name: str, value: object) -> None:
     """Validate a value that has exactly the fields of a schema."""
     jsonschema.validate(value, {**document, "$ref": f"#/components/schemas/{name}"})
     assert isinstance(value, dict)
-    assert set(value) == set(document["components"]["schemas"][name]["properties"])
+    # Only the conformance suite sends a rehearsal.
+    assert set(value) == set(document["components"]["schemas"][name]["properties"]) - {"rehearsal"}
 
 
 @pytest.mark.processes
