@@ -17,7 +17,7 @@ var (
 	errNoCommit  = errors.New("Transactions has returned nil without a commit; commit after work")
 )
 
-// call returns the text that a routine of `trypact fence sql` returns, or "" for NULL.
+// call returns the text that a routine of the fence returns, or "" for NULL.
 func (c Conn) call(ctx context.Context, routine string, args ...any) (string, error) {
 	verb, marks := "SELECT", []string{"$1", "$2", "$3", "$4"}
 	if c.dialect == MySQL {
@@ -26,7 +26,7 @@ func (c Conn) call(ctx context.Context, routine string, args ...any) (string, er
 	query := fmt.Sprintf("%s %s(%s)", verb, routine, strings.Join(marks[:len(args)], ", "))
 	text, err := c.query(ctx, query, args...)
 	if err != nil {
-		return "", fmt.Errorf("%s, a routine of `trypact fence sql`: %w", routine, err)
+		return "", fmt.Errorf("%s, a routine of the scripts in trypact.SQL: %w", routine, err)
 	}
 	return text, nil
 }

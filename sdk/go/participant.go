@@ -35,7 +35,7 @@ type Participant[Tx any] struct {
 }
 
 // NewParticipant returns a participant whose handlers run in transactions of db, which must have
-// the routines of `trypact fence sql`. It fails if the signing secret is malformed. With an empty
+// the routines of the fence. It fails if the signing secret is malformed. With an empty
 // secret, it logs a warning and the participant rejects all calls.
 func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant[*sql.Tx], error) {
 	return NewParticipantWith(SQLTransactions(db, dialect), secret)

@@ -1,4 +1,4 @@
-// Calls the routines of `trypact fence sql` in the application's local transactions.
+// Calls the routines of the fence in the application's local transactions.
 
 /**
  * Opens local transactions in the database that has the fence and the business tables. C is the

@@ -106,7 +106,7 @@ export class Participant<C> {
   readonly #log: (message: string, cause: unknown) => void;
   readonly #handlers = new Map<string, Handler<C, unknown>>();
 
-  /** The database must have the routines of `trypact fence sql`. */
+  /** The database must have the routines of the fence. */
   constructor(
     database: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
     options: ParticipantOptions = {},
