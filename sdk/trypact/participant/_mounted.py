@@ -10,6 +10,7 @@ context variables of any request, and a cancelled request interrupts no handler.
 
 import asyncio
 import logging
+import math
 import os
 import sys
 import threading
@@ -189,7 +190,8 @@ class MountedParticipant:
         """Close the executor when the ending loop cancels its tasks."""
         loop = asyncio.get_running_loop()
         try:
-            await loop.create_future()
+            # The timer lets the loop hold this task, even after a test has dropped its application.
+            await asyncio.sleep(math.inf)
         except asyncio.CancelledError:
             await executor.close()
             await self._inspectors[loop].close()
