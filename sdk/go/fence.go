@@ -14,7 +14,8 @@ var (
 	errDatabase  = errors.New("the database is unavailable")
 	errProbe     = errors.New("trypact checks that this error is returned")
 	errSwallowed = errors.New("Transactions must call work, and return its error after a rollback")
-	errNoCommit  = errors.New("Transactions has returned nil without a commit; commit after work")
+	errNoCommit  = errors.New("Transactions has returned nil without a commit; commit after work, " +
+		"and return the error of the commit")
 )
 
 // call returns the text that a routine of the fence returns, or "" for NULL.
@@ -54,7 +55,8 @@ func (c Conn) unbroken(ctx context.Context, work func() error) error {
 // fence runs the application's transactions, and checks that they keep their contract.
 type fence[Tx any] struct {
 	transactions Transactions[Tx]
-	isVerified   atomic.Bool // a call has passed checkRollback and checkCommit
+	isBuiltIn    bool        // transactions is known to report a failed commit
+	isVerified   atomic.Bool // a call has passed checkRollback
 }
 
 // transact runs work in a local transaction, and returns nil only if work has succeeded.
@@ -94,26 +96,26 @@ func (f *fence[Tx]) checkRollback(ctx context.Context, call Envelope) error {
 		return errProbe
 	})
 	if err == errProbe {
+		f.isVerified.Store(true)
 		return nil
 	}
 	return err
 }
 
-// checkCommit fails unless a new transaction finds the answer that a handler has just stored.
-func (f *fence[Tx]) checkCommit(ctx context.Context, call Envelope, body string) error {
-	if f.isVerified.Load() {
-		return nil
-	}
-	return f.transact(ctx, call, func(_ Tx, conn Conn) error {
-		answer, err := conn.call(ctx, "trypact_enter", body)
-		if err != nil {
+// checkCommit repeats a routine in a new transaction, and returns what it finds stored. Each commit
+// needs this, because a function that drops the commit's error works until a commit fails.
+func (f *fence[Tx]) checkCommit(
+	ctx context.Context, call Envelope, routine string, args ...any,
+) (stored string, err error) {
+	err = f.transact(ctx, call, func(_ Tx, conn Conn) (err error) {
+		if stored, err = conn.call(ctx, routine, args...); err != nil {
 			return fmt.Errorf("checking that Transactions has committed: %w", err)
-		} else if answer == "" {
+		} else if stored == "" {
 			return errNoCommit
 		}
-		f.isVerified.Store(true)
 		return nil
 	})
+	return stored, err
 }
 
 func recovering[Tx any](work Work[Tx], tx Tx, conn Conn) (err error) {

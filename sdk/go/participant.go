@@ -38,7 +38,11 @@ type Participant[Tx any] struct {
 // the routines of the fence. It fails if the signing secret is malformed. With an empty
 // secret, it logs a warning and the participant rejects all calls.
 func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant[*sql.Tx], error) {
-	return NewParticipantWith(SQLTransactions(db, dialect), secret)
+	p, err := NewParticipantWith(SQLTransactions(db, dialect), secret)
+	if err == nil {
+		p.fence.isBuiltIn = true
+	}
+	return p, err
 }
 
 // NewParticipantWith is [NewParticipant] for the transactions of another driver or an ORM.
@@ -134,8 +138,8 @@ func (p *Participant[Tx]) answer(
 		answer, err = p.run(ctx, tx, conn, handler, call, body)
 		return err
 	})
-	if hasRun && err == nil {
-		return answer, p.fence.checkCommit(ctx, call, body)
+	if hasRun && err == nil && !p.fence.isBuiltIn {
+		return p.fence.checkCommit(ctx, call, "trypact_enter", body)
 	}
 	if refusal := (*Refusal)(nil); errors.As(err, &refusal) {
 		routine := "trypact_refuse"
@@ -270,9 +274,9 @@ func (p *Participant[Tx]) Complete(
 	if err := p.fence.checkRollback(ctx, call); err != nil {
 		return err
 	}
+	args := []any{key.Xid, key.BranchID, key.Operation, string(encoded)}
 	err = p.fence.transact(ctx, call, func(tx Tx, conn Conn) error {
-		status, err := conn.call(
-			ctx, "trypact_complete", key.Xid, key.BranchID, key.Operation, string(encoded))
+		status, err := conn.call(ctx, "trypact_complete", args...)
 		if status != "" {
 			return &NotPendingError{status}
 		} else if err != nil || effect == nil {
@@ -280,6 +284,9 @@ func (p *Participant[Tx]) Complete(
 		}
 		return conn.unbroken(ctx, func() error { return effect(tx) })
 	})
+	if err == nil && !p.fence.isBuiltIn {
+		_, err = p.fence.checkCommit(ctx, call, "trypact_complete", args...)
+	}
 	if err != nil {
 		return err
 	}

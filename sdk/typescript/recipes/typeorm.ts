@@ -41,6 +41,24 @@ const variants: Record<string, Partial<Transactions<EntityManager>>> = {
     run: (work) =>
       source.transaction((tx) => work(tx).then(() => Promise.reject())).catch(ignore) as never,
   },
+  no_commit: {
+    async run(work) {
+      const runner = source.createQueryRunner();
+      await runner.startTransaction();
+      return work(runner.manager).finally(() =>
+        runner.rollbackTransaction().finally(() => runner.release()),
+      );
+    },
+  },
+  // As when a statement that the handler has not awaited fails just before the commit.
+  late_failure: {
+    run: (work, { metadata }) =>
+      source.transaction(async (tx) => {
+        const done = await work(tx);
+        if (metadata?.late) await tx.query(metadata.late).catch(ignore);
+        return done;
+      }),
+  },
   logs_call: {
     run(work, { operation, xid, metadata }) {
       console.log("run", operation, xid, metadata?.tenant);

@@ -17,7 +17,7 @@ export interface Transactions<C> {
 /** The statements of the fence and of the handler. */
 export type Work = <C>(transaction: C) => Promise<Done<C>>;
 
-/** The result of `work`. A `run` that ignores a failed commit cannot return it. */
+/** The result of `work`, which `run` returns after the commit. */
 export interface Done<C> {
   readonly transaction: C;
 }
@@ -164,6 +164,21 @@ export class Fence<C> {
     if (outcome && "error" in outcome) throw outcome.error;
     if (!outcome || returned !== outcome.done) throw new TypeError(WRONG_RUN);
     return outcome.result;
+  }
+
+  /**
+   * Repeats a routine in a new transaction, and returns what it finds stored. After a failed
+   * statement, PostgreSQL's COMMIT rolls back without an error, and ORMs report a success.
+   */
+  checkCommit(occasion: Occasion, routine: (session: Session<C>) => Promise<string | null>) {
+    return this.transact(occasion, async (session) => {
+      const stored = await routine(session);
+      if (stored !== null) return stored;
+      throw new Error(
+        "trypact: run has returned without a commit. It must await the commit and throw its " +
+          "error, and a handler must await each statement",
+      );
+    });
   }
 
   /**

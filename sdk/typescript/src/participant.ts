@@ -101,6 +101,7 @@ type Chunks = AsyncIterable<Uint8Array> | Uint8Array[];
 /** Serves the calls of the coordinator. C is the type of a connection or an ORM's transaction. */
 export class Participant<C> {
   readonly #fence: Fence<C>;
+  readonly #isPool: boolean;
   readonly #key: Buffer;
   readonly #client: Client;
   readonly #log: (message: string, cause: unknown) => void;
@@ -111,7 +112,9 @@ export class Participant<C> {
     database: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
     options: ParticipantOptions = {},
   ) {
-    this.#fence = new Fence(transactionsOf(database));
+    const transactions = transactionsOf(database);
+    this.#fence = new Fence(transactions);
+    this.#isPool = transactions !== database;
     this.#key = keyOf(options.secret ?? process.env.TRYPACT_SIGNING_SECRET);
     this.#client = options.client ?? new Client();
     this.#log = options.log ?? ((message, cause) => console.error("%s:", message, cause));
@@ -171,11 +174,14 @@ export class Participant<C> {
     else if (result instanceof Expiring) {
       answer = { ok: result.result ?? null, expires_at: result.at.toISOString() };
     }
-    await this.#fence.transact(key, async ({ call, transaction }) => {
-      const status = await call("trypact_complete", xid, branch_id, operation, stringify(answer));
+    const finish = (session: Session<C>) =>
+      session.call("trypact_complete", xid, branch_id, operation, stringify(answer));
+    await this.#fence.transact(key, async (session) => {
+      const status = await finish(session);
       if (status !== null) throw new NotPending(status);
-      if (effect) await lend(transaction, effect);
+      if (effect) await lend(session.transaction, effect);
     });
+    if (!this.#isPool) await this.#fence.checkCommit(key, finish);
     await this.#client
       .report(key, answer, { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS) })
       .catch((error) => this.#log(`trypact: a report for ${xid} has failed`, error));
@@ -270,11 +276,12 @@ export class Participant<C> {
     };
     const enter = (session: Session<C>) => session.call("trypact_enter", body);
     try {
-      return await this.#fence.transact(
+      const answer = await this.#fence.transact(
         call,
         async (session) => (await enter(session)) ?? run(session),
         closed,
       );
+      return handling && !this.#isPool ? await this.#fence.checkCommit(call, enter) : answer;
     } catch (error) {
       if (handling && error instanceof TransactionEnded && error.mayBeDeadlock) {
         const hasThrown = await handling.then(

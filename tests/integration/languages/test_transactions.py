@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlencode
 
 import pytest
 from trypact.enums import Kind
@@ -44,6 +45,10 @@ REJECTED_METHODS = {
     "no-rollback": "noRollbackFor.*throw a Refusal",
 }
 JOINING_METHODS = ("declared-isolation", "inner-isolation", "reads", "flush", "nested")
+FAILS_AT_COMMIT = (
+    "CREATE TEMP TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+    "INSERT INTO once VALUES (1), (1)",
+)
 
 
 def database(server: str, request: pytest.FixtureRequest) -> str:
@@ -93,6 +98,16 @@ def check_ended_transaction_fails(shop: Service, *routes: str) -> None:
             assert stock.row(sku) == (UNCHANGED if is_undone else HELD), (route, ending)
 
 
+def check_lost_commit_fails(shop: Service, statements: tuple[str, ...], *routes: str) -> None:
+    for route in routes:
+        stock = action(shop, route)
+        assert stock.call("try", stock.add_item()) == {"ok": None}, route
+        line = {"sku": (sku := stock.add_item()), "n": 2, "then": "", "ignored": statements}
+        answer = stock.send("try", sku, line)
+        assert stock.row(sku) == UNCHANGED, route
+        assert "error" in answer, route
+
+
 def check_runner_receives_call(shop: Service, route: str) -> None:
     action(shop, route).send("cancel", "x-1", None, metadata={"tenant": "acme"})
     shop.process.wait_for("transaction for x-1 shop.reserve cancel acme")
@@ -120,6 +135,9 @@ def check_completion(shop: Service, route: str) -> None:
     stock = action(shop, route)
     sku = stock.add_item()
     assert stock.call("try", sku, "pend") == {"pending": True}
+    if shop.database_url.startswith("postgresql") and route != "sqlc":
+        query = urlencode({"sku": sku, "ignored": FAILS_AT_COMMIT}, doseq=True)
+        assert shop.get(f"/{route}/complete?{query}") is False
     for then, succeeds, row in [("raise", False, UNCHANGED), ("", True, HELD), ("", False, HELD)]:
         assert shop.get(f"/{route}/complete?sku={sku}&then={then}") is succeeds
         assert stock.row(sku) == row
@@ -142,7 +160,9 @@ async def test_go_handler_joins_the_transaction_or_fails(
         if server == "postgres":
             check_sequences(shop, "sqlc", "pgx")
             check_ended_transaction_fails(shop, "pgx")
+            check_lost_commit_fails(shop, FAILS_AT_COMMIT, *routes, "pgx", "ignored-commit")
             check_completion(shop, "sqlc")
+            check_completion(shop, "ignored-commit")
             assert await atomicity(shop, "sqlc") is CaseStatus.PASSED
             assert await atomicity(shop, "handler-on-pool") is CaseStatus.FAILED
 
@@ -187,6 +207,9 @@ async def test_java_handler_joins_the_transaction_or_fails(
         check_sequences(shop, "jdbc", "template", "jpa", "mybatis", "own", *JOINING_METHODS)
         check_ended_transaction_fails(shop, "jdbc", "jpa", "own")
         check_first_call_fails(shop, WRONG_RUNNERS | REJECTED_METHODS)
+        if server == "postgres":
+            check_lost_commit_fails(shop, ("DROP TABLE stock",), "before-commit")
+            check_lost_commit_fails(shop, FAILS_AT_COMMIT, "jdbc", "jpa", "ignored-commit")
         check_runner_receives_call(shop, "own")
         check_serializable_loses_no_update(shop)
         check_separate_writes(shop)

@@ -148,6 +148,21 @@ def test_only_deadlocks_and_outages_are_temporary(service: Service, name: str) -
     assert action.row(sku) == HELD
 
 
+def test_commit_that_silently_rolls_back_is_not_ok(service: Service) -> None:
+    action = action_of(service, "late_failure")
+    late = {"late": "SELECT 1 / 0" if is_postgres(service) else "ROLLBACK"}
+    line = {"sku": (sku := action.add_item()), "n": 2, "then": ""}
+    assert action.call("try", action.add_item()) == OK
+
+    assert (action.send("try", sku, line, metadata=late), action.row(sku)) == (FAILED, UNCHANGED)
+
+    assert action.call("try", sku, "pend") == {"pending": True}
+    action.send("try", f"{sku}-e", line, action="late_failure.complete", kind="saga", metadata=late)
+    service.process.wait_for(f"{sku}-e.*without a commit")
+    assert f"a report for {sku}" not in service.process.output
+    assert (action.call("try", sku), action.row(sku)) == ({"pending": True}, UNCHANGED)
+
+
 def test_transaction_timeout_of_prisma_is_temporary(service: Service) -> None:
     action = action_of(service, "prisma_timeout")
     sku = action.add_item()
@@ -169,6 +184,7 @@ def test_runner_may_catch_the_error_of_the_work(service: Service, name: str) -> 
         ("work_not_awaited", "run must"),
         ("run_not_awaited", "run must call work once and return its result"),
         ("ignores_rollback", "run must call work once and return its result"),
+        ("no_commit", "run has returned without a commit"),
         ("wrapped", "With an ORM, pass"),
     ],
 )

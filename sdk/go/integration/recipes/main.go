@@ -118,6 +118,7 @@ func serve[Tx any](name string, shop *trypact.Participant[Tx], write func(Tx, mo
 	http.Handle("/"+name, shop)
 	http.HandleFunc("/"+name+"/complete", func(w http.ResponseWriter, r *http.Request) {
 		l := line{Sku: r.FormValue("sku"), Then: r.FormValue("then"), N: 2}
+		l.Ignored = r.Form["ignored"]
 		key := trypact.Key{Xid: l.Sku, BranchID: "b", Operation: "try"}
 		effect := func(tx Tx) error { return step(-1, 1)(background, tx, l) }
 		fmt.Fprint(w, shop.Complete(background, key, nil, effect) == nil)
@@ -183,6 +184,15 @@ func main() {
 		work(first, trypact.ConnOf(dialect, first.QueryRowContext))
 		first.Rollback()
 		return trypact.SQLTransactions(db, dialect)(background, trypact.Envelope{}, work)
+	})
+	serveWith("ignored-commit", moveGorm, func(work trypact.Work[*gorm.DB]) error {
+		tx := orm.Begin()
+		if err := work(tx, trypact.ConnOf(dialect, tx.Statement.ConnPool.QueryRowContext)); err != nil {
+			tx.Rollback()
+			return err
+		}
+		tx.Commit()
+		return nil
 	})
 	serveWrongWays(db, dialect)
 	listener := must(net.Listen("tcp", "127.0.0.1:"+os.Getenv("PORT")))

@@ -10,11 +10,14 @@ final class Fence {
   private record Success(String text) {}
 
   private final Transactions transactions;
-  // Whether a call has passed checkRollback and checkCommit.
+  // This library's own Transactions report each failed commit.
+  final boolean isBuiltIn;
+  // Whether a call has passed checkRollback.
   private volatile boolean isVerified;
 
   Fence(Transactions transactions) {
     this.transactions = transactions;
+    isBuiltIn = transactions.getClass().getPackage() == Fence.class.getPackage();
   }
 
   /** Runs the work in a local transaction, and returns only if the work has succeeded. */
@@ -54,22 +57,24 @@ final class Fence {
         throw refusal;
       }
     }
+    isVerified = true;
   }
 
-  /** Throws unless a new transaction finds the answer that a handler has just stored. */
-  void checkCommit(Envelope call, String body) throws Exception {
-    if (isVerified) {
-      return;
-    }
-    transact(
+  /**
+   * Repeats a routine in a new transaction, and returns what it finds stored. Each commit needs
+   * this, because code that drops the commit's exception works until a commit fails.
+   */
+  String checkCommit(Envelope call, String routine, String... values) throws Exception {
+    return transact(
         call,
         db -> {
-          if (Routines.call(db, "enter", body) == null) {
+          String stored = Routines.call(db, routine, values);
+          if (stored == null) {
             throw new IllegalStateException(
-                "Transactions has returned without a commit; commit after the work");
+                "Transactions has returned without a commit; commit after the work,"
+                    + " and throw the exception of the commit");
           }
-          return null;
+          return stored;
         });
-    isVerified = true;
   }
 }

@@ -223,6 +223,9 @@ public final class Participant {
               }
               return found;
             });
+    if (status == null && !fence.isBuiltIn) {
+      fence.checkCommit(call, "complete", xid, id, operation, answer.toString());
+    }
     try {
       if (status == null) {
         client.report(xid, id, answer.put("operation", operation));
@@ -304,10 +307,7 @@ public final class Participant {
       try {
         fence.checkRollback(call);
         String answer = fence.transact(call, db -> fenced(route, db));
-        if (hasEntered) {
-          fence.checkCommit(call, body);
-        }
-        return answer;
+        return hasEntered && !fence.isBuiltIn ? fence.checkCommit(call, "enter", body) : answer;
       } catch (Refusal refusal) {
         String routine = refusal.failed ? "fail" : "refuse";
         return fence.transact(call, db -> Routines.call(db, routine, body, refusal.getMessage()));

@@ -1,5 +1,8 @@
 package trypact;
 
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
 import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.function.Function;
@@ -8,6 +11,7 @@ import org.springframework.jdbc.datasource.ConnectionHolder;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
+import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
@@ -76,6 +80,7 @@ public final class SpringTransactions implements Transactions {
             "the transaction manager does not manage this DataSource; pass the one that it uses");
       }
       result = new SpringScope(manager, definition, status, held.getConnection()).run(work);
+      guardListeners(held.getConnection());
     } catch (Throwable error) {
       try {
         manager.rollback(status);
@@ -86,6 +91,35 @@ public final class SpringTransactions implements Transactions {
     }
     manager.commit(status);
     return result;
+  }
+
+  /**
+   * Fails the commit if a BEFORE_COMMIT listener ends the transaction. Such listeners run after the
+   * fence's last statement, and after an ignored error the commit would silently store nothing.
+   */
+  private static void guardListeners(Connection connection) {
+    if (!TransactionSynchronizationManager.isSynchronizationActive()
+        || TransactionSynchronizationManager.getSynchronizations().isEmpty()) {
+      return;
+    }
+    execute(connection, "SAVEPOINT trypact_listeners");
+    // It runs last, because it has the lowest precedence and is added last.
+    TransactionSynchronizationManager.registerSynchronization(
+        new TransactionSynchronization() {
+          @Override
+          public void beforeCommit(boolean isReadOnly) {
+            execute(connection, "RELEASE SAVEPOINT trypact_listeners");
+          }
+        });
+  }
+
+  private static void execute(Connection connection, String sql) {
+    try (Statement statement = connection.createStatement()) {
+      statement.execute(sql);
+    } catch (SQLException error) {
+      throw new IllegalStateException(
+          "the transaction has ended early; a listener must not ignore an SQL error", error);
+    }
   }
 
   @Override

@@ -31,6 +31,8 @@ import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.support.DefaultTransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import recipes.Stocks.Move;
 import trypact.Branch;
@@ -122,6 +124,7 @@ public final class Shop {
     for (String way : List.of("no-transaction", "no-work", "no-commit", "swallowed-error", "own")) {
       shop.serve(way, new Participant(shop.handwritten(way)), Shop::update);
     }
+    shop.serve("ignored-commit", new Participant(shop.handwritten("ignored-commit")), Shop::update);
     shop.server.setExecutor(Executors.newCachedThreadPool());
     shop.server.start();
     System.out.println("listening on " + address);
@@ -172,6 +175,7 @@ public final class Shop {
     serve("second-manager", m -> stocks.second(() -> jdbc.update(m.sql())));
     serve("rollback-only", m -> ignore(() -> stocks.required(() -> writeAndThrow(m))));
     serve("no-rollback", m -> stocks.noRollback(() -> writeAndThrow(m)));
+    serve("before-commit", this::writeAndListen);
     serve("after-commit", beans::publishEvent);
     serve(
         "outside-fence",
@@ -241,12 +245,30 @@ public final class Shop {
             }
           }
           if (!way.equals("no-commit")) {
-            connection.commit();
+            try {
+              connection.commit();
+            } catch (SQLException error) {
+              if (!way.equals("ignored-commit")) {
+                throw error;
+              }
+            }
           }
           return result;
         }
       }
     };
+  }
+
+  /** Adds a listener that ignores a failed statement, as an optional audit would. */
+  private void writeAndListen(Move move) {
+    stocks.template(move);
+    TransactionSynchronizationManager.registerSynchronization(
+        new TransactionSynchronization() {
+          @Override
+          public void beforeCommit(boolean isReadOnly) {
+            ignore(() -> jdbc.queryForList("SELECT free FROM stock"));
+          }
+        });
   }
 
   private void writeAndThrow(Move move) {
