@@ -43,6 +43,7 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
       .nest(tx, (inner) => write(inner, change).then(() => Promise.reject(undone)))
       .catch((error) => error === undone || Promise.reject(error));
   };
+  let kept: C;
   const step =
     (free: number, held: number) =>
     async (tx: C, { payload: { sku, n, then } }: Call<Order>) => {
@@ -54,6 +55,8 @@ export function serve<C>(name: string, shop: Participant<C>, layer: DataLayer<No
       else if (then === "raise") throw new Error("late");
       else if (then === "deadlock") await deadlock(sku, lock);
       else if (then === "retry deadlock") await deadlock(sku, lock).catch(() => write(tx, change));
+      else if (then === "keep") await layer.nest?.(tx, async (inner) => void (kept = inner));
+      else if (then === "use kept") await raw(kept, update(change));
       else if (then === "outlast") while (await raw(tx, "SELECT 1").catch(ignore));
       else if (then.startsWith("ignore ")) await raw(tx, then.slice(7)).catch(ignore);
       else if (then) await raw(tx, then);

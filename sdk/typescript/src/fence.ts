@@ -218,12 +218,19 @@ export class Fence<C> {
  */
 export async function lend<C, T>(transaction: C, business: (db: C) => Promise<T>): Promise<T> {
   let hasEnded = false;
-  const db = intercept(transaction, (proceed) => {
-    if (hasEnded) throw new Error("trypact: the handler has ended, so its connection is gone");
-    return proceed();
-  });
+  const guard = (lent: C): C =>
+    intercept(lent, (proceed, name, values) => {
+      if (hasEnded) throw new Error("trypact: the handler has ended, so its connection is gone");
+      if (name === "transaction" || name === "$transaction") {
+        // The function of a nested transaction gets another object for the same connection.
+        values.forEach((value, index) => {
+          if (typeof value === "function") values[index] = (inner: C) => value(guard(inner));
+        });
+      }
+      return proceed();
+    });
   try {
-    return await business(db);
+    return await business(guard(transaction));
   } finally {
     hasEnded = true;
   }

@@ -163,6 +163,17 @@ def test_commit_that_silently_rolls_back_is_not_ok(service: Service) -> None:
     assert (action.call("try", sku), action.row(sku)) == ({"pending": True}, UNCHANGED)
 
 
+@pytest.mark.parametrize("name", ["prisma", "drizzle", "typeorm"])
+def test_nested_transaction_cannot_write_after_its_handler(service: Service, name: str) -> None:
+    action = action_of(service, name)
+    sku = action.add_item()
+    assert action.call("try", action.add_item(), "keep") == OK
+
+    assert (action.call("try", sku, "use kept"), action.row(sku)) == (FAILED, UNCHANGED)
+
+    service.process.wait_for(f"{sku}.*the handler has ended")
+
+
 def test_transaction_timeout_of_prisma_is_temporary(service: Service) -> None:
     action = action_of(service, "prisma_timeout")
     sku = action.add_item()
