@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import sqlite3
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from trypact.clock import now_us
 from trypact.fence import (
     AsyncSqlAlchemyFence,
+    DjangoFence,
     SqlAlchemyFence,
     async_sqlite_engine,
     fence_table,
@@ -29,6 +30,7 @@ from trypact_coordinator.runtime.jobs import Stage
 from tests.integration.languages.builds import start_limits, start_seats
 from tests.integration.languages.wallet import start_wallet
 from tests.servers.process import free_port
+from tests.support.django_stock import add_database
 from tests.support.http_participant import Deployment, Service, deployed, response
 from tests.support.language_services import SECRET, execute, install_fence
 from tests.support.metrics_client import scrape
@@ -183,16 +185,20 @@ async def test_coordinator_cleans_the_fence_of_a_library(
 
 
 @contextlib.asynccontextmanager
-async def mounted(file: Path, *, is_async: bool, **options: Any) -> AsyncIterator[str]:
+async def mounted(file: Path, kind: str, **options: Any) -> AsyncIterator[str]:
     """Serve the participant `fees`; yield its URL."""
     engine, async_engine = sqlite_engine(file), async_sqlite_engine(file)
     TABLE.create(engine)
-    fence: Any = AsyncSqlAlchemyFence(async_engine) if is_async else SqlAlchemyFence(engine)
+    fences: dict[str, Callable[[], Any]] = {
+        "engine": lambda: SqlAlchemyFence(engine),
+        "async": lambda: AsyncSqlAlchemyFence(async_engine),
+        "django": lambda: DjangoFence(add_database(engine.url)),
+    }
 
     async def note(call: Any, connection: Any) -> None: ...
 
-    fees, port = trypact.Participant("fees", fence=fence, **options), free_port()
-    fees.message("note")(note if is_async else lambda call, connection: None)
+    fees, port = trypact.Participant("fees", fence=fences[kind](), **options), free_port()
+    fees.message("note")(note if kind == "async" else lambda call, connection: None)
     config = uvicorn.Config(fees.asgi(secret=SECRET), port=port, ws="none", log_config=None)
     server = uvicorn.Server(config)
     serving = asyncio.create_task(server.serve())
@@ -206,9 +212,9 @@ async def mounted(file: Path, *, is_async: bool, **options: Any) -> AsyncIterato
         await async_engine.dispose()
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-async def test_coordinator_cleans_a_mounted_fence(tmp_path: Path, is_async: bool) -> None:
-    async with mounted(tmp_path / "fees.db", is_async=is_async) as url:
+@pytest.mark.parametrize("kind", ["engine", "async", "django"])
+async def test_coordinator_cleans_a_mounted_fence(tmp_path: Path, kind: str) -> None:
+    async with mounted(tmp_path / "fees.db", kind) as url:
         await check_cleanup(tmp_path, Fence("fees", f"sqlite:///{tmp_path}/fees.db"), url)
 
 
@@ -217,7 +223,7 @@ async def test_mounted_participant_has_its_own_retention(
     tmp_path: Path, retention: int | None, stays: bool
 ) -> None:
     fence = Fence("fees", f"sqlite:///{tmp_path}/fees.db")
-    async with mounted(tmp_path / "fees.db", is_async=False, fence_retention=retention) as url:
+    async with mounted(tmp_path / "fees.db", "engine", fence_retention=retention) as url:
         row = fence.row("confirmed", "use", "tcc", "CONFIRMED")
         keys = fence.insert(
             [row._replace(updated_at=now_us() - DAY_US // 12) if retention else row]
