@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 from trypact import Call, Refuse, statement
 from trypact.call import Ok, Refused
+from trypact.fence import allow_other_connections
 
 from tests.conformance.fence.inventory import Inventory, Pieces, call, on
 from tests.conformance.fence.stock import LOCKING, MYSQL_FAMILY, POSTGRES, SQLITE
@@ -288,7 +289,8 @@ def test_check_of_columns_starts_no_snapshot(server: str, request: pytest.Fixtur
     inventory.sql("CREATE TABLE account (id INT PRIMARY KEY, free NUMERIC(12, 2))")
 
     def try_(call: Call[Money], connection: sa.Connection) -> Any:
-        inventory.sql("INSERT INTO account VALUES (1, 0)")
+        with allow_other_connections():
+            inventory.sql("INSERT INTO account VALUES (1, 0)")
         return connection.scalar(sa.text("SELECT count(*) FROM account"))
 
     add = declare(inventory, "add", Money, try_, statement("UPDATE account SET free = :price"))
