@@ -83,6 +83,12 @@ class FenceRequest(NamedTuple):
     on_lock_wait: "Callable[[FenceRequest], object] | None" = None
     # Whether the handler is a statement, so that no code of the user delays its transaction.
     is_statement: bool = False
+    # The branch's database, if the participant has several.
+    database: str = ""
+    # The id that the fence must have; empty for no check.
+    fence_id: str = ""
+    # For a Cancel: whether the Try has answered OK, so that its row must exist.
+    tried: bool = False
 
     def report_lock_wait(self, *, of_batch: bool = False) -> None:
         """Report that a timeout or a deadlock has ended a wait of this call for a lock.
