@@ -201,3 +201,15 @@ def _run(command: Sequence[str]) -> None:
     result = subprocess.run(command, capture_output=True, text=True)
     if result.returncode:
         raise RuntimeError(f"the data folder was not created:\n{result.stdout}{result.stderr}")
+
+
+def copy_data(source: MariaDbServer, target: MariaDbServer) -> None:
+    """Kill a server, and restart another one on its data, like a replica without lag."""
+    for server in (source, target):
+        server.kill()
+    owner = (target._folder / "data").owner()
+    shutil.rmtree(target._folder / "data")
+    copied = shutil.copytree(source._folder / "data", target._folder / "data")
+    for path in (copied, *copied.rglob("*")):
+        shutil.chown(path, owner)
+    target.start()

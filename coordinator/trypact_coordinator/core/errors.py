@@ -332,7 +332,7 @@ class OwnershipLost(JournalError):
     reason = "OWNERSHIP_LOST"
 
     def __init__(self, message: str = "", *, after_loss: bool = False) -> None:
-        # Whether a loss of history has ended all leases, so that a new term can begin at once.
+        # Whether a known or suspected loss of history is the cause, so that a new term can begin.
         self.after_loss = after_loss
         super().__init__(message)
 

@@ -101,6 +101,8 @@ REGISTRATIONS_BURST_MAX = 2 * INSTANCES_MAX
 REGISTRATIONS_PER_SECOND_MAX = 10
 # A command waits so long until the other coordinators have loaded its change of a registration.
 REGISTRY_WAIT_MS_MAX = 6_000
+# The last commits of a coordinator count as lost if it has not confirmed a failover in this time.
+FAILOVER_SILENCE_MS_MAX = 120_000
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
 # The branches that one Inspect names, and the rows and the cursor of its answer.

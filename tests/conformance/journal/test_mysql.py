@@ -1,7 +1,6 @@
 """What only the journal on MySQL and MariaDB has: its URL, its lock, its settings, and Galera."""
 
 import asyncio
-import shutil
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import closing
@@ -44,7 +43,7 @@ from trypact_coordinator.journal_conformance.sample_transactions import (
 from trypact_coordinator.ports import Alert, Heartbeat, Instance, PruneScope, Query, WriteStatus
 
 from tests.conformance.journal.cases import ROWS, SEARCHES
-from tests.servers.mysql import MariaDbServer
+from tests.servers.mysql import MariaDbServer, copy_data
 from tests.servers.proxy import Proxy
 from tests.servers.sql import connect, execute, run
 
@@ -387,7 +386,7 @@ async def test_journal_follows_its_address_to_a_promoted_replica(has_other: bool
             replica.execute("SET GLOBAL read_only = 0")
 
             if has_other:
-                with pytest.raises(OwnershipLost, match="'stopped' has stopped together with"):
+                with pytest.raises(OwnershipLost, match="'stopped' has not confirmed"):
                     await journal.append([write(created("x"))])
             else:
                 assert (await journal.append([write(created("x"))])).statuses == APPLIED
@@ -396,18 +395,6 @@ async def test_journal_follows_its_address_to_a_promoted_replica(has_other: bool
     finally:
         primary.remove()
         replica.remove()
-
-
-def copy_data(source: MariaDbServer, target: MariaDbServer) -> None:
-    """Kill a server, and restart another one on its data, like a replica without lag."""
-    for server in (source, target):
-        server.kill()
-    owner = (target._folder / "data").owner()
-    shutil.rmtree(target._folder / "data")
-    copied = shutil.copytree(source._folder / "data", target._folder / "data")
-    for path in (copied, *copied.rglob("*")):
-        shutil.chown(path, owner)
-    target.start()
 
 
 # ---------------------------------------------------------------- a large journal

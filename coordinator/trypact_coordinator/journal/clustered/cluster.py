@@ -33,6 +33,9 @@ class SqlCluster(ABC):
         """Delete the shards that were taken over and have no open transaction; return them."""
 
     async def renew(self, health: Health | None = None) -> Sequence[Member]:
+        if self._writer.suspects_loss:
+            async with self._connected_writer() as writer:
+                await writer.check_suspicion()
         last, number = self._writer.batch, self._writer.latest_batch + 1
         parameters = {"number": number, "health": msgpack.encode(health or Health())}
         rows = await self._run_with_lease("renew", parameters)
@@ -52,10 +55,14 @@ class SqlCluster(ABC):
         await self._run_with_lease("confirm_history", {})
 
     async def end_lease(self, member: Member) -> bool:
+        if self._writer.suspects_loss:
+            return False
         parameters = {"member": member.epoch, "heartbeat": member.heartbeat}
         return bool(await self._run_with_lease("end_lease", parameters))
 
     async def take_over(self, limit: int) -> Sequence[int]:
+        if self._writer.suspects_loss:
+            return []
         async with self._connected_writer() as writer:
             await writer.take_over_shards(limit)
             held = [shard for (shard,) in await writer.run_named("held_shards")]

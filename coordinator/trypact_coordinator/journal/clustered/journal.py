@@ -66,7 +66,7 @@ class ClusteredJournal(SqlJournal):
         """Repeat the batches that a crash of the server may have lost."""
 
     async def open(self, owner: str, address: str = "", term_id: str = "") -> Term:
-        term = await self._writer.open(owner, address, term_id, self._require_last_flushed)
+        term = await self._writer.open(owner, address, term_id, self._require_own_writes)
         self._held_shards[:] = term.shards
         self._last_flushed = (), {}
         self._must_check = False
@@ -137,11 +137,21 @@ class ClusteredJournal(SqlJournal):
         """Restore a lost connection, and check that the database has all earlier writes."""
         self._must_check = await self._writer.reconnect_if_lost() or self._must_check
         if self._must_check:
-            await self._require_held_shards()
-            await self._require_last_flushed()
+            await self._require_own_writes(True)
             await self._writer.confirm_history()
             await self._rewrite_unflushed()
             self._must_check = False
+
+    async def _require_own_writes(self, has_lease: bool) -> None:
+        """Report a loss if the database lacks a write of this term. Raises OwnershipLost."""
+        await self._require_last_flushed()
+        if has_lease:
+            await self._require_held_shards()
+            # The heartbeats of other coordinators may have passed a lost one since a failover.
+            last = self._writer.batch
+            for epoch, _, _, _, heartbeat, *_ in await self._writer.run_named("read_members"):
+                if epoch == self._writer.epoch and heartbeat < last:
+                    await self._writer.report_loss(f"it lacks the durable batch {last}")
 
     async def _require_held_shards(self) -> None:
         """Report a loss if the database lacks a takeover. Raises OwnershipLost.
@@ -171,6 +181,11 @@ class ClusteredJournal(SqlJournal):
                 await self._writer.report_loss(
                     f"transaction {row.xid} had version {row.version} and has {version}"
                 )
+            if version and self._writer.has_failed_over:
+                # A repeated request may have begun a lost transaction at another coordinator.
+                for *columns, _, _ in await self._writer.run_named("load", xid=row.xid):
+                    if decode(*columns).created_at != row.created_at:
+                        await self._writer.report_loss(f"transaction {row.xid} has begun again")
 
     async def last_batch(self) -> int:
         return self._writer.batch

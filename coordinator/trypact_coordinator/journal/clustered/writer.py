@@ -11,10 +11,12 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from importlib.metadata import version
 from itertools import cycle
+from time import monotonic
 from typing import Any, ClassVar, NoReturn, TypeVar
 
 import structlog
 from msgspec.structs import asdict
+from trypact.protocol import limits
 
 from trypact_coordinator.core.errors import JournalUnavailable, OwnershipLost
 from trypact_coordinator.journal.clustered.database import Connection, Database, InvalidRecord, Row
@@ -23,7 +25,8 @@ from trypact_coordinator.journal.sql_journal import loss_parameters
 from trypact_coordinator.ports import Member, Term
 
 _CONFIRMATION_POLL_SECONDS = 0.1
-_CONFIRMATION_POLLS_MAX = 30
+# After a failover, a coordinator writes nothing for this time unless all others have confirmed it.
+_CONFIRMATION_WAIT_S = 3
 _LOSS_REPORTED = "another coordinator has detected that the journal has lost history"
 # For a new connection that only ends the lease. Other coordinators end it after about this time.
 _LEAVE_CONNECT_TIMEOUT_S = 3
@@ -64,6 +67,11 @@ class Writer(ABC):
         self.latest_batch = 0
         # The database's timeline. A promoted standby begins a new one.
         self._timeline = ""
+        # Whether this term began while a coordinator had not confirmed the timeline. It then ends
+        # no lease and takes over no shard, so that the earlier transactions stay as they are.
+        self.suspects_loss = False
+        # When this coordinator first used the timeline, and last missed a confirmation of it.
+        self._timeline_since = self._unconfirmed_at = 0.0
         # The shards for new transactions, and the one of the next batch.
         self.new_shards: list[int] = []
         self.next_shard = cycle(self.new_shards)
@@ -103,16 +111,24 @@ class Writer(ABC):
 
     @abstractmethod
     async def _join(self, member: Mapping[str, Any], shards: Sequence[int]) -> None:
-        """Insert the lease with its new shards, and take over all free shards, in this commit."""
+        """Insert the lease with its new shards, in this commit.
+
+        It also takes over all free shards, unless `suspects_loss` is set.
+        """
 
     async def open(
-        self, owner: str, address: str, term_id: str, check_records: Callable[[], Awaitable[None]]
+        self,
+        owner: str,
+        address: str,
+        term_id: str,
+        check_records: Callable[[bool], Awaitable[None]],
     ) -> Term:
         """Take the lock, create or check the schema and begin a lease.
 
-        `check_records` calls `report_loss` if the journal lacks records of the previous term.
+        `check_records` calls `report_loss` if the journal lacks records of the previous term. Its
+        argument is whether the lease of that term has outlasted a failover.
         """
-        self._owner, self._id = owner, term_id
+        self._owner = owner
         try:
             self._connection = connection = await self._connect()
             async with self._starting(connection) as current:
@@ -123,12 +139,16 @@ class Writer(ABC):
                 ((self._database.journal_id,),) = await connection.run_named("read_journal_id")
                 # The new term has nothing in memory, so it can begin after a loss, and shows it.
                 with suppress(OwnershipLost):
-                    await self._check_history()
-                    await check_records()
-                self._timeline = connection.server.timeline
+                    is_late = await self._check_history() and self.has_failed_over
+                    await check_records(is_late)
+                    if is_late:
+                        await self._confirm_timeline()
+                if self.has_failed_over:
+                    self._follow_timeline()
+                self._id, self.suspects_loss = term_id, False
                 # Before the lease begins, because no heartbeats are sent meanwhile.
                 with suppress(OwnershipLost):
-                    await self._wait_for_confirmations()
+                    self.suspects_loss = bool(await self._wait_for_confirmations())
                 return await connection.atomically(partial(self._begin_term, address))
         except BaseException:
             await self.close()
@@ -161,36 +181,70 @@ class Writer(ABC):
         self.batch = batch
         self.latest_batch = max(batch, *(member.heartbeat for member in members))
 
+    @property
+    def has_failed_over(self) -> bool:
+        """Whether the session has a timeline that this coordinator has not confirmed."""
+        return self._current().server.timeline != self._timeline
+
     async def confirm_history(self) -> None:
         """Wait after a failover until all coordinators have compared their history with it.
 
         Call it after the checks that the journal contains this coordinator's last durable writes. A
-        failover can lose a takeover of its shards by another coordinator.
+        failover can lose a takeover of its shards by another coordinator. If one is silent, this
+        raises OwnershipLost, and the next term serves only new transactions.
         """
+        if self.has_failed_over:
+            await self._confirm_timeline()
+        if not self.suspects_loss and (silent := await self._wait_for_confirmations()):
+            raise OwnershipLost(f"{silent[0]!r} has not confirmed a failover", after_loss=True)
+
+    async def _confirm_timeline(self) -> None:
         timeline = self._current().server.timeline
-        if timeline != self._timeline:
-            await self.run_named("confirm_timeline", timeline=timeline)
-            log.warning("the database has failed over", timeline=timeline)
-            self._timeline = timeline
-        await self._wait_for_confirmations()
+        await self.run_named("confirm_timeline", timeline=timeline)
+        log.warning("the database has failed over", timeline=timeline)
+        self._follow_timeline()
 
-    async def _wait_for_confirmations(self) -> None:
-        """Wait for a limited time, because a coordinator may have failed with the database.
+    def _follow_timeline(self) -> None:
+        self._timeline, self._timeline_since = self._current().server.timeline, monotonic()
+        self.suspects_loss = False
 
-        Only that coordinator could show that the new primary has all its commits, so they count as
-        lost unless they have waited for a standby. Raises OwnershipLost then.
-        """
-        for _ in range(_CONFIRMATION_POLLS_MAX):
-            others = await self.run_named("unconfirmed", timeline=self._timeline)
-            if not others:
-                return
+    async def _wait_for_confirmations(self) -> list[str]:
+        """Wait briefly for the other coordinators; return the result of `_silent_coordinators`."""
+        while monotonic() - self._timeline_since < _CONFIRMATION_WAIT_S:
+            if not await self.run_named("unconfirmed", timeline=self._timeline):
+                return []
             await asyncio.sleep(_CONFIRMATION_POLL_SECONDS)
-        for name, is_synchronous in others:
-            if not is_synchronous:
+        if silent := await self._silent_coordinators():
+            log.warning(
+                "earlier transactions wait until all coordinators have confirmed the failover",
+                silent=", ".join(silent),
+                remedy="connect them to the new primary; see docs/how-to/postgresql-standby.md",
+            )
+        return silent
+
+    async def _silent_coordinators(self) -> list[str]:
+        """Return the coordinators that have yet to show that the new primary has their commits.
+
+        Commits that have waited for a standby need no proof. The others count as lost if their
+        coordinator has stopped or stays silent for too long. Raises OwnershipLost then.
+        """
+        rows = await self.run_named("unconfirmed", timeline=self._timeline)
+        silent = [name for name, is_synchronous in rows if not is_synchronous]
+        is_overdue = (monotonic() - self._timeline_since) * 1000 > limits.FAILOVER_SILENCE_MS_MAX
+        for name in silent:
+            self._unconfirmed_at = monotonic()
+            if is_overdue or self._exclusive or name == self._owner:
                 await self.report_loss(
                     f"coordinator {name!r} has stopped together with a primary whose commits did "
                     "not wait for a standby"
                 )
+        return silent
+
+    async def check_suspicion(self) -> None:
+        """Clear `suspects_loss` once all coordinators have confirmed. Raises OwnershipLost."""
+        if not await self._silent_coordinators():
+            # The late coordinator needs time for a heartbeat, or its lease would be ended.
+            self.suspects_loss = monotonic() - self._unconfirmed_at < _CONFIRMATION_WAIT_S
 
     async def lease_error(self) -> OwnershipLost:
         """Return the error for a lease that has ended, with the probable cause."""
@@ -230,7 +284,9 @@ class Writer(ABC):
                     # Stopping cancels tasks, and a cancelled statement closes its connection.
                     async with asyncio.timeout(_LEAVE_CONNECT_TIMEOUT_S):
                         connection = await self._connect(connection)
-                await connection.run_named("leave", lease_epoch=self.epoch, id=self._id)
+                # Otherwise the lease remains to show that its commits were not compared.
+                if connection.server.timeline == self._timeline:
+                    await connection.run_named("leave", lease_epoch=self.epoch, id=self._id)
                 await self._unlock(connection)
             await connection.close()
         await self._database.close()

@@ -103,7 +103,8 @@ class MysqlWriter(Writer):
         self._acknowledged = 0
         held = [(shard, self.epoch) for shard in shards]
         await self.run_named("join", **member, ended=ended, shards=held)
-        await self._take_free_shards(None)
+        if not self.suspects_loss:
+            await self._take_free_shards(None)
 
     async def _end_session(self, connection: Connection, lost: Connection) -> None:
         # Otherwise its commit would keep the lease locked until `wait_timeout`.

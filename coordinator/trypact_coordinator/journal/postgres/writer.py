@@ -103,7 +103,8 @@ class PostgresWriter(Writer):
 
     async def _join(self, member: Mapping[str, Any], shards: Sequence[int]) -> None:
         await self.run_named("join", **member, shards=shards)
-        await self.take_over_shards(None)
+        if not self.suspects_loss:
+            await self.take_over_shards(None)
 
     async def _lock_again(self, connection: Connection) -> None:
         if not await acquire_lock(connection, exclusive=self._exclusive):
