@@ -18,6 +18,7 @@ from trypact.enums import Decision, Kind, Operation
 from trypact.errors import ParticipantError, ResultTooLarge
 from trypact.payload import JSON_SYNTAX, decode, encode
 from trypact.protocol.limits import RESULT_BYTES_MAX
+from trypact.replays import derived_id
 
 RequestT = TypeVar("RequestT")
 ResultT = TypeVar("ResultT")
@@ -52,6 +53,16 @@ class Call(Generic[RequestT]):
     # The name of the token that started the transaction, even if a joined service has added this
     # branch; empty if it was started without a token. The coordinator has authenticated it.
     initiator: str = ""
+    # Whether `trypact reconcile` repeats the call, because a restore has removed its effect.
+    is_replay: bool = False
+
+    def derived_id(self, name: str) -> str:
+        """Return a UUID that is the same in each attempt and replay of this operation.
+
+        Use it instead of a random id or a sequence, with another `name` for each purpose. It is
+        no secret, because it is computed from the xid.
+        """
+        return derived_id("named", self.xid, self.branch_id, self.operation, name)
 
     @overload
     def try_result(self, as_type: type[ResultT]) -> ResultT: ...
@@ -83,6 +94,8 @@ class FenceRequest(NamedTuple):
     on_lock_wait: "Callable[[FenceRequest], object] | None" = None
     # Whether the handler is a statement, so that no code of the user delays its transaction.
     is_statement: bool = False
+    # Whether the operation has run before, although the fence has lost its row.
+    is_replay: bool = False
     # The branch's database, if the participant has several.
     database: str = ""
     # The id that the fence must have; empty for no check.

@@ -1,6 +1,7 @@
 """Transaction ids."""
 
 from trypact.protocol.ids import uuid7
+from trypact.replays import forbid_replay
 
 
 def new_xid() -> str:
@@ -9,8 +10,11 @@ def new_xid() -> str:
     Store it before the first call, so that a retry after a crash is the same transaction. You do
     not need it if your data already has a suitable id, such as an order number.
 
+    Raises ParticipantError in a replayed handler; use `Call.derived_id` in handlers.
+
     >>> xid = new_xid()
     >>> (await client.execute("order", [tcc("inventory.reserve", {"pieces": 2})], xid=xid)).state
     <State.CONFIRMED: 'confirmed'>
     """
+    forbid_replay("draws a random xid")
     return uuid7()

@@ -9,6 +9,7 @@ from sqlalchemy import Connection
 from trypact import Call, Participant, batch_handler
 from trypact.fence import Fence
 from trypact.outbox import Message
+from trypact.replays import derived_id
 
 from trypact_shop.contracts import topics
 from trypact_shop.contracts.dispatch import SHIP, DispatchRequest, PutBackRequest, ShippedRequest
@@ -57,5 +58,6 @@ def ship(call: Call[ShippedRequest], connection: Connection) -> None:
 
 
 def _message(topic: str, calls: Sequence[Call[DispatchRequest]]) -> Message:
-    """Return one message for all orders of a batch."""
-    return Message(topic, {"order_ids": [call.request.order_id for call in calls]})
+    """Return one message for all orders of a batch. The warehouse ignores a repeated order."""
+    orders = {"order_ids": [call.request.order_id for call in calls]}
+    return Message(topic, orders, id=derived_id(*(call.derived_id(topic) for call in calls)))

@@ -54,7 +54,11 @@ def send(calls: Sequence[Call[SendRequest]], connection: Connection) -> None:
     # Both ids may have slashes. Without escaping, an initiator could use the reference of a text of
     # another transaction, which the provider would then drop as a repetition.
     messages = [
-        Message("sms", text | {"reference": f"{quote(call.xid, safe='')}/{call.branch_id}"})
+        Message(
+            "sms",
+            text | {"reference": f"{quote(call.xid, safe='')}/{call.branch_id}"},
+            id=call.derived_id("sms"),
+        )
         for call, text in zip(calls, texts, strict=True)
     ]
     outbox.add_many(connection, messages)

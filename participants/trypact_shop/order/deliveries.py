@@ -12,9 +12,12 @@
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
 
 from sqlalchemy import Connection, select, update
+from trypact import Call
 from trypact.outbox import Message
+from trypact.replays import forbid_replay
 
 from trypact_shop.contracts.business import Delivery
 from trypact_shop.contracts.validation import ID_MAX
@@ -48,15 +51,21 @@ RULES = {
 }
 
 
-def complete_payment(connection: Connection, order_id: int, delivery: Delivery) -> None:
+def complete_payment(connection: Connection, call: Call[Any]) -> None:
     """Deliver goods that need no shipment, and start the period in which they are refunded."""
+    order_id, delivery = call.request.order_id, call.request.delivery
     if delivery in (Delivery.CODE, Delivery.VOUCHER):
         query = select(orders.c.order_id).where(
             by_order(orders.c.payment_order_id, order_id), orders.c.level == 2
         )
         issue_codes(connection, connection.scalars(query).all())
     if RULES[delivery].paid is Status.RECEIVED:
-        timer = Message("order.settle_timer", {"order_id": order_id}, key=str(order_id))
+        timer = Message(
+            "order.settle_timer",
+            {"order_id": order_id},
+            key=str(order_id),
+            id=call.derived_id("settle"),
+        )
         outbox.add(connection, timer)
 
 
@@ -82,6 +91,7 @@ def issue_codes(connection: Connection, shop_order_ids: Iterable[int]) -> None:
 
 def _code(shop_order_id: int) -> str:
     """Return a code that starts with the number of its order and cannot be guessed."""
+    forbid_replay("draws a code that the buyer may have received")
     secret = "".join(secrets.choice(_ALPHABET) for _ in range(_SECRET_CHARACTERS))
     return f"{shop_order_id}-{secret}"
 

@@ -156,7 +156,7 @@ def logged(
         for change in changes
     )
     insert_all(connection, order_operate_log, logs)
-    changed_orders = ((old[order_id], new[order_id]) for order_id in order_ids)
+    changed_orders = ((old[order_id], new[order_id], xid) for order_id, xid in changes)
     events.write(
         connection, [event for change in changed_orders for event in events.of_change(*change)]
     )

@@ -15,7 +15,7 @@ from weakref import WeakSet
 from sqlalchemy import Dialect, Engine, event
 from sqlalchemy.exc import DisconnectionError
 
-from trypact.ids import new_xid
+from trypact.protocol.ids import uuid7
 
 # In the `info` of SQLAlchemy's record of a connection that has the following options.
 _IS_ADAPTED = "trypact.is_adapted_to_pooler"
@@ -67,4 +67,4 @@ def _set_asyncpg_options(
         record.info[_IS_ADAPTED] = True
     else:
         # The driver's names are unique in one process only.
-        options.setdefault("prepared_statement_name_func", new_xid)
+        options.setdefault("prepared_statement_name_func", uuid7)

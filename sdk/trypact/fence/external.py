@@ -139,6 +139,8 @@ class ExternalFence:
 
     def _state_before(self, call: FenceRequest, handle: Any) -> EffectState:
         """Return the state of the effect, read in the transaction that commits the intent."""
+        if call.is_replay:
+            return EffectState.UNKNOWN
         if call.operation in (Operation.TRY, Operation.DELIVER):
             return EffectState.NOTHING
         row = self.local.store.join(handle).read((call.xid, call.branch_id))

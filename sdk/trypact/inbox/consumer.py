@@ -23,6 +23,7 @@ from trypact.inbox.inbox import PAGE_MAX, Inbox
 from trypact.inbox.tables import SOURCE_BYTES_MAX, State
 from trypact.outbox.message import Message, validate_text
 from trypact.participant._sessions import with_session
+from trypact.replays import handling
 
 logger = logging.getLogger("trypact.inbox")
 
@@ -254,7 +255,8 @@ class Consumer:
                 state, is_key_stored = await self._database.run(begin)
             if state is State.PROCESSING:
                 deadline = time.monotonic() + self._limits.deadline_ms / 1_000
-                failure = await self._process(message)
+                with handling(self._inbox.group, message.id):
+                    failure = await self._process(message)
                 state = State.DONE
         except Exception as error:
             # A handler that is too slow loses its connection, but must not delay other keys.

@@ -85,6 +85,9 @@ class BranchPublisher:
             return Failed(f"its transaction was cancelled: {error.reason}")
         except TrypactError as error:
             return Failed(f"{type(error).__name__}: {error}")
+        if not outcome.branches:
+            # The journal has only the outcome, which it keeps of closed transactions.
+            return Delivered()
         branch = outcome.branch(_BRANCH_ID)
         if branch.state in (BranchState.DELIVERED, BranchState.SKIPPED):
             return Delivered()

@@ -20,6 +20,8 @@ from trypact.clock import now_us
 from trypact.outbox.keys import Keys
 from trypact.outbox.message import OPEN_STATES, Message, State
 from trypact.outbox.tables import CLOCKS, Statements, outbox_table
+from trypact.protocol.ids import uuid7
+from trypact.replays import is_derived
 
 # Key in `Connection.info`: the outboxes to notify when the connection returns to its pool.
 _WRITTEN = "trypact.outbox"
@@ -117,25 +119,34 @@ class Outbox:
         Raises TypeError if `connection` is not a connection, InvalidRequest if it is in autocommit
         mode, and the errors of the database.
         """
-        run_queries(connection, self._insert(message))
+        id_ = run_queries(connection, self._insert(message))
         self._notify_after_commit(connection)
-        return message.id
+        return id_
 
     async def add_async(self, connection: Any, message: Message) -> str:
         """Like `add`, for an AsyncConnection, an AsyncSession or an async psycopg connection."""
-        await run_queries_async(connection, self._insert(message))
+        id_ = await run_queries_async(connection, self._insert(message))
         self._notify_after_commit(getattr(connection, "sync_session", connection))
-        return message.id
+        return id_
 
     def add_many(self, connection: Connection, messages: Sequence[Message]) -> None:
         """Like `add`, for several messages in one statement. Batch handlers use it."""
-        if messages:
+        if any(is_derived(each.id) for each in messages):
+            for each in messages:
+                self.add(connection, each)
+        elif messages:
             connection.execute(self.statements.add, [self._values(each) for each in messages])
             self._notify_after_commit(connection)
 
-    def _insert(self, message: Message) -> QueryPlan[None]:
-        def queries(dialect: str) -> Queries[None]:
-            yield Query(self.statements.add, self._values(message))
+    def _insert(self, message: Message) -> QueryPlan[str]:
+        def queries(dialect: str) -> Queries[str]:
+            id_ = message.id
+            if is_derived(id_) and (yield Query(self.statements.with_id, {"id": id_})).rows:
+                # An earlier run of the handler has committed too, so this is a further message.
+                # That happens when a pending operation is refused and then retried.
+                id_ = uuid7()
+            yield Query(self.statements.add, self._values(message) | {"id": id_})
+            return id_
 
         return queries
 

@@ -115,6 +115,7 @@ class Statements:
         columns = table.c
         # `inline` does not fetch the generated `seq`, which saves a round trip.
         self.add = insert(table).inline()
+        self.with_id = select(columns.seq).where(columns.id == bindparam("id"))
         due = (
             select(columns.seq, columns.due_at, columns.message_key)
             .where(

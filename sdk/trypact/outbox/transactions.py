@@ -12,6 +12,7 @@ from trypact.client.async_client import Client
 from trypact.client.branches import Branch, from_wire, with_ids, write_branch
 from trypact.errors import AlreadyCancelled, TransactionCancelled
 from trypact.outbox.message import ID_BYTES_MAX, TRANSACTION_TOPIC, Message, validate_text
+from trypact.replays import message_id
 from trypact.v1 import initiator_pb2
 
 
@@ -33,7 +34,7 @@ def transaction_message(
     Args:
         name: the kind of transaction, for operators: "order.submit".
         branches: the values returned by `tcc`, `saga`, `message` and `notice`.
-        xid: the transaction's id, at most 64 bytes; generated if not given.
+        xid: the transaction's id, at most 64 bytes; by default generated like the id of a Message.
         timeout: seconds from the start until an undecided transaction is cancelled.
         labels: keys and values by which operators can search for the transaction.
         metadata: values for all participants; see `Client.execute`.
@@ -51,8 +52,8 @@ def transaction_message(
         >>> str((await client.wait(xid)).state)
         'confirmed'
     """
-    if xid is not None:
-        validate_text("xid", xid, ID_BYTES_MAX, required=True)
+    xid = message_id(TRANSACTION_TOPIC, key) if xid is None else xid
+    validate_text("xid", xid, ID_BYTES_MAX, required=True)
     begin = build_begin(name, xid, timeout, labels, "", metadata=metadata)
     request = initiator_pb2.ExecuteRequest(begin=begin)
     for branch in with_ids(branches):
@@ -69,7 +70,7 @@ async def start_transaction(client: Client, message: Message) -> None:
         await client.execute(
             begin.name,
             [from_wire(branch) for branch in request.branches],
-            xid=begin.xid,
+            xid=message.id,
             timeout=begin.timeout_ms / 1000 if begin.timeout_ms else None,
             labels=begin.labels,
             metadata=begin.metadata,

@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeGuard, TypeVar
 
+from trypact._database.handlers.running import running_transaction
 from trypact._database.loaded_types import is_loaded_type
 from trypact._numbers import after_try
 from trypact.call import (
@@ -48,6 +49,7 @@ from trypact.instrumentation import (
 )
 from trypact.payload import decode
 from trypact.protocol.text import shorten
+from trypact.replays import forbid_replay, handling
 
 if TYPE_CHECKING:
     from trypact.participant.statements import Statement, TryChecks
@@ -199,6 +201,11 @@ class RunningHandlers:
                 )
 
 
+def _handling(calls: Sequence[Call[Any]]) -> AbstractContextManager[None]:
+    origin = (calls[0].xid, calls[0].branch_id, calls[0].operation) if len(calls) == 1 else ()
+    return handling(*origin, is_replay=any(call.is_replay for call in calls))
+
+
 def _name(call: Call[Any] | FenceRequest) -> str:
     return f"{call.action} {call.operation}"
 
@@ -271,7 +278,9 @@ class BoundHandler:
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
         return call.fenced._replace(
-            on_lock_wait=self._running.report_lock_wait, is_statement=self.statement is not None
+            on_lock_wait=self._running.report_lock_wait,
+            is_statement=self.statement is not None,
+            is_replay=call.replay is not None,
         )
 
     def _rehearse(self, incoming: IncomingCall, connection: Any, try_result: bytes) -> NoReturn:
@@ -291,7 +300,7 @@ class BoundHandler:
     ) -> bytes | PendingType:
         read = partial(self._decode, incoming, try_result)
         call = read(None) if self._checks is None else await connection.run_sync(read)
-        with self._running.context((call,), incoming.fenced.timeout_ms):
+        with self._running.context((call,), incoming.fenced.timeout_ms), _handling([call]):
             if self.statement is None:
                 result = await self._handler(call, connection)
             else:
@@ -308,7 +317,7 @@ class BoundHandler:
                 raise result
             return result
         call = self._decode(incoming, try_result, connection)
-        with self._running.context((call,), incoming.fenced.timeout_ms):
+        with self._running.context((call,), incoming.fenced.timeout_ms), _handling([call]):
             return self._encode(call, self._handler(call, connection), incoming, connection)
 
     def _run_many(
@@ -318,13 +327,14 @@ class BoundHandler:
         decoded = [self._decode_or_refuse(*one, connection) for one in calls]
         valid = [one for one in decoded if isinstance(one, Call)]
         timeout_ms = max(incoming.fenced.timeout_ms for incoming, _ in calls)
-        results = iter(self._call_batch_handler(valid, connection, timeout_ms))
-        return [
-            one
-            if isinstance(one, Refuse)
-            else self._encode_item(one, next(results), incoming, connection)
-            for one, (incoming, _) in zip(decoded, calls, strict=True)
-        ]
+        with _handling(valid):
+            results = iter(self._call_batch_handler(valid, connection, timeout_ms))
+            return [
+                one
+                if isinstance(one, Refuse)
+                else self._encode_item(one, next(results), incoming, connection)
+                for one, (incoming, _) in zip(decoded, calls, strict=True)
+            ]
 
     def _call_batch_handler(
         self, calls: list[Call[Any]], connection: Any, timeout_ms: int
@@ -373,6 +383,7 @@ class BoundHandler:
             trace_parent=incoming.trace_parent,
             metadata=incoming.metadata,
             initiator=incoming.initiator,
+            is_replay=incoming.replay is not None,
             encoded_try_result=try_result and decode_result(try_result).result,
         )
         if self._checks is not None:
@@ -400,9 +411,12 @@ class BoundHandler:
 def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:
     """Return a handler's result for the fence. Raises a returned Refuse or RetryLater."""
     if isinstance(result, PendingType):
+        forbid_replay("starts pending work")
         return result
     if isinstance(result, HandlerAnswer):
         raise result
+    if call.is_replay and getattr(running_transaction(), "has_commit_hooks", False):
+        forbid_replay("registers an `on_commit` callback")
     subject = f"{call.action} {call.operation}"
     write = partial(
         encode_checked,

@@ -33,6 +33,7 @@ from trypact.errors import (
 from trypact.fence.protocols import CompletableFence
 from trypact.participant._sessions import with_session
 from trypact.participant._signatures import is_async
+from trypact.replays import handling
 
 if TYPE_CHECKING:
     from trypact.client.async_client import Client
@@ -112,7 +113,7 @@ class PendingCompleter:
                 stays PENDING.
         """
         operation = Operation(operation)
-        encoded = _encoded_effect(effect, operation)
+        encoded = _encoded_effect(effect, xid, branch_id, operation)
         outcome = self._fence.run_and_complete(xid, branch_id, operation, encoded)
         try:
             reported = self._client.report(xid, branch_id, operation, **_report_of(outcome))
@@ -182,15 +183,16 @@ class AsyncPendingCompleter:
         outcome: Ok | Refused
         complete = self._fence.run_and_complete
         if not is_async(complete):
-            encoded = _encoded_effect(effect, operation)
+            encoded = _encoded_effect(effect, xid, branch_id, operation)
             outcome = await asyncio.to_thread(complete, xid, branch_id, operation, encoded)
             return outcome
 
         run = with_session("the completer", effect, position=0)
 
         async def encoded_async(connection: Any) -> bytes:
-            result = run(connection)
-            return _encode(await result if isawaitable(result) else result, operation)
+            with handling("completion", xid, branch_id, operation):
+                result = run(connection)
+                return _encode(await result if isawaitable(result) else result, operation)
 
         outcome = await complete(xid, branch_id, operation, encoded_async)
         return outcome
@@ -203,12 +205,19 @@ def _refusing(refusal: Refuse) -> Effect:
     return refuse
 
 
-def _encoded_effect(effect: Effect, operation: Operation) -> Callable[[Any], bytes]:
+def _encoded_effect(
+    effect: Effect, xid: str, branch_id: str, operation: Operation
+) -> Callable[[Any], bytes]:
     """Return an effect that encodes its result. Raises TypeError for an async effect."""
     if is_async(effect):
         raise TypeError("the effect is async, but its fence is not; allowed: a plain function")
     run = with_session("the completer", effect, position=0)
-    return lambda connection: _encode(run(connection), operation)
+
+    def encoded(connection: Any) -> bytes:
+        with handling("completion", xid, branch_id, operation):
+            return _encode(run(connection), operation)
+
+    return encoded
 
 
 def _encode(result: Any, operation: Operation) -> bytes:

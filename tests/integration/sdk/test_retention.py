@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 import trypact
+from trypact.outbox import BranchPublisher, Delivered, Message
 from trypact import tcc
 
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, until
 from tests.support.world import World
 
 
@@ -34,3 +35,21 @@ async def test_xid_is_not_executed_again_after_retention(world: World) -> None:
         assert (status.decision, status.settled, status.closed) == ("confirm", True, True)
     assert world.bank.calls == calls
     assert world.bank.account == (70, 0)
+
+
+async def test_message_is_not_delivered_again_after_retention(world: World) -> None:
+    message = Message("bank.ACTION", {"amount": 30})
+    await world.stop()
+    world.settings["retention_ms"] = 1
+    await world.start()
+    async with trypact.Client(world.endpoint) as client:
+
+        async def is_pruned() -> bool:
+            return not (await client.get(message.id)).branches
+
+        await BranchPublisher(client).publish([message])
+        await until(is_pruned)
+        calls = list(world.bank.calls)
+
+        assert await BranchPublisher(client).publish([message]) == [Delivered()]
+    assert world.bank.calls == calls

@@ -105,8 +105,9 @@ class Create:
             changes[_new_status(call.request)].append(Change(call.request.order_id, call.xid))
         for status, created in changes.items():
             settle(connection, "create", created, _CONFIRM[status])
-        for request in (call.request for call in calls if call.request.is_paid):
-            deliveries.complete_payment(connection, request.order_id, request.delivery)
+        for call in calls:
+            if call.request.is_paid:
+                deliveries.complete_payment(connection, call)
 
     def cancel(self, call: Call[CreateRequest], connection: Connection) -> None:
         """Cancel the order, which stays hidden."""

@@ -88,7 +88,7 @@ class Pay(_Move):
     def confirm(self, call: Call[PayRequest], connection: Connection) -> None:
         """Change the status, and deliver goods that need no shipment."""
         super().confirm(call, connection)
-        deliveries.complete_payment(connection, call.request.order_id, call.request.delivery)
+        deliveries.complete_payment(connection, call)
 
 
 class CancelOrder(_Move):

@@ -211,6 +211,12 @@ class DjangoTransaction(SqlTransaction):
     def _cursor(self) -> Any:
         return self.handle.cursor()
 
+    @property
+    def has_commit_hooks(self) -> bool:
+        """Whether the handler has registered `on_commit` callbacks, apart from the outbox's."""
+        hooks = (hook for _, hook, *_ in self.handle.run_on_commit[self._callbacks :])
+        return any(getattr(hook, "__module__", "") != "trypact.outbox.outbox" for hook in hooks)
+
     @contextmanager
     def _watched(self) -> Iterator[None]:
         self._callbacks = len(self.handle.run_on_commit)

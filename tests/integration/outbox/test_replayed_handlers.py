@@ -1,0 +1,222 @@
+"""A handler that runs again on a restored database repeats its message ids, or commits nothing."""
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trypact
+from sqlalchemy import NullPool, select
+from sqlalchemy.ext.asyncio import create_async_engine
+from trypact import PENDING, Decision, Kind, Operation, Participant, batch_handler
+from trypact.call import FenceRequest, IncomingCall, Ok, Replay
+from trypact.errors import ParticipantError
+from trypact.fence import AsyncSqlAlchemyFence, ExternalFence, SqlAlchemyFence, sqlite_engine
+from trypact.fence.django import DjangoFence
+from trypact.fence.protocols import RUN_INDIVIDUALLY
+from trypact.inbox import Consumer, Inbox
+from trypact.outbox import BranchPublisher, Message, Outbox, transaction_message
+from trypact.testing import Environment
+from trypact_shop.order.deliveries import issue_codes
+
+from tests.support.django_stock import add_database
+from tests.support.inbox import Delivery
+
+OUTBOX, INBOX = Outbox(), Inbox("bank")
+
+
+class Bank:
+    """A database with a fence, an outbox and an inbox, whose backup has no rows."""
+
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self.engine = sqlite_engine(file)
+        self.async_engine = create_async_engine(f"sqlite+aiosqlite:///{file}", poolclass=NullPool)
+        self.fence = SqlAlchemyFence(self.engine)
+        self.fence.create_tables()
+        with self.engine.begin() as connection:
+            OUTBOX.create_tables(connection)
+            INBOX.create_tables(connection)
+
+    def participant(self, handler: Callable[..., Any], fence: Any = None) -> Participant:
+        participant = Participant("bank", fence=fence or self.fence)
+        participant.message("pay")(handler)
+        return participant
+
+    def django(self) -> DjangoFence:
+        return DjangoFence(add_database(self.engine.url.set(database=str(self.file))))
+
+    def restore(self) -> list[Message]:
+        """Return the messages that the restore has removed."""
+        with self.engine.begin() as connection:
+            rows = connection.execute(select(OUTBOX.table).order_by("seq")).all()
+            for table in ("trypact_fence", OUTBOX.table.name, INBOX.table.name):
+                connection.exec_driver_sql(f"DELETE FROM {table}")
+        return [Message(row.topic, row.payload, id=row.id) for row in rows]
+
+
+@pytest.fixture
+async def bank(tmp_path: Path) -> AsyncIterator[Bank]:
+    bank = Bank(tmp_path / "bank.db")
+    yield bank
+    bank.engine.dispose()
+
+
+def delivery(xid: str, *, replay: bool = False) -> IncomingCall:
+    fenced = FenceRequest(xid, "pay", "bank.pay", Kind.MESSAGE, Operation.DELIVER)
+    return IncomingCall(fenced, b"", 1, Decision.CONFIRM, "", replay=Replay() if replay else None)
+
+
+def send(_: Any, connection: Any) -> None:
+    OUTBOX.add(connection, Message("other.credit", 1))
+    OUTBOX.add(connection, Message("other.credit", 1))
+    OUTBOX.add(connection, transaction_message("credit", [trypact.message("other.credit", 1)]))
+
+
+async def send_async(_: Any, connection: Any) -> None:
+    await connection.run_sync(lambda sync: send(None, sync))
+
+
+@batch_handler
+def send_each(calls: Any, connection: Any) -> None:
+    for call in calls:
+        send(call, connection)
+
+
+def pend(call: Any, connection: Any) -> Any:
+    return PENDING
+
+
+async def run(kind: str, bank: Bank, env: Environment, call: IncomingCall) -> None:
+    """Send three messages from a handler of the given kind."""
+    xid, is_async = call.fenced.xid, kind.startswith("async")
+    handler: Any = send_async if is_async else send_each if kind == "batch" else send
+    fence = AsyncSqlAlchemyFence(bank.async_engine) if is_async else None
+    participant = bank.participant(handler, bank.django() if kind == "django" else fence)
+    if kind.endswith("inbox"):
+        consumer = Consumer(bank.async_engine if is_async else bank.engine, INBOX, handler)
+        assert await consumer.handle(Delivery(Message("pay", id=xid)))
+    elif kind.endswith("completer"):
+        bank.participant(pend).answer(delivery(xid))
+        with pytest.raises(trypact.errors.UnknownTransaction):
+            await participant.completer(env).run(xid, "pay", "deliver", lambda c: handler(None, c))
+    elif is_async:
+        await participant.answer_async(call)
+    else:
+        await asyncio.to_thread(participant.answer, call)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["plain", "batch", "async", "django", "completer", "async completer", "inbox", "async inbox"],
+)
+async def test_replayed_handler_sends_no_second_message(
+    bank: Bank, tmp_path: Path, kind: str
+) -> None:
+    receiver, credited = Bank(tmp_path / "other.db"), []
+    other = Participant("other", fence=receiver.fence)
+    other.message("credit")(lambda call, connection: credited.append(call.request))
+    async with Environment([other]) as env:
+        for replay, xids in ((False, "xy"), (True, "yx")):
+            for xid in xids:
+                await run(kind, bank, env, delivery(xid, replay=replay))
+            assert len(await BranchPublisher(env).publish(bank.restore())) == 6
+            await env.run_until_idle()
+
+            assert sum(credited) == 6
+    receiver.engine.dispose()
+
+
+def test_message_id_is_the_same_in_all_versions(bank: Bank) -> None:
+    bank.participant(send).answer(delivery("x"))
+
+    assert bank.restore()[0].id == "90193c8f-1801-4657-b6da-39a909a4d1c4"
+
+
+def test_message_ids_are_repeated_after_a_lock_conflict(bank: Bank) -> None:
+    runs = []
+
+    def conflict_once(call: Any, connection: Any) -> None:
+        runs.append(OUTBOX.add(connection, Message("other.credit")))
+        if len(runs) == 1:
+            with closing(sqlite3.connect(bank.file, timeout=0)) as blocked:
+                blocked.execute("BEGIN IMMEDIATE")
+
+    bank.participant(conflict_once).answer(delivery("x"))
+
+    assert runs == [message.id for message in bank.restore()] * 2
+
+
+def test_batch_needs_an_id_for_each_message_or_runs_individually(bank: Bank) -> None:
+    @batch_handler
+    def with_ids(calls: Any, connection: Any) -> None:
+        OUTBOX.add_many(connection, [Message("t", id=call.derived_id("t")) for call in calls])
+
+    calls = [delivery("x"), delivery("y")]
+    assert bank.participant(send_each).answer_many(calls) == [RUN_INDIVIDUALLY] * 2
+    assert bank.participant(with_ids).answer_many(calls) == [Ok()] * 2
+    first = bank.restore()
+    for xid in "xy":
+        bank.participant(with_ids).answer(delivery(xid, replay=True))
+
+    assert bank.restore() == first
+
+
+def test_handler_sends_again_when_its_pending_work_was_refused(bank: Bank) -> None:
+    def request(call: Any, connection: Any) -> Any:
+        OUTBOX.add_many(connection, [Message("gateway.pay")])
+        return PENDING
+
+    def refuse(connection: Any) -> bytes:
+        raise trypact.Refuse("closed")
+
+    for _ in range(2):
+        bank.participant(request).answer(delivery("x"))
+        bank.fence.run_and_complete("x", "pay", "deliver", refuse)
+
+    assert len(bank.restore()) == 2
+
+
+def start_transaction(connection: Any) -> None:
+    with trypact.SyncClient("127.0.0.1:1") as client:
+        client.execute("credit", [trypact.message("other.credit")])
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [
+        (start_transaction, "random xid"),
+        (lambda connection: trypact.new_xid(), "random xid"),
+        (lambda connection: PENDING, "pending work"),
+        (lambda connection: connection.on_commit(pytest.fail), "on_commit"),
+        (lambda connection: issue_codes(connection, [17]), "draws a code"),
+    ],
+)
+async def test_replay_commits_nothing_when_a_step_cannot_be_repeated(
+    bank: Bank, step: Callable[[Any], Any], error: str
+) -> None:
+    def handler(call: Any, connection: Any) -> Any:
+        send(call, connection)
+        return step(connection)
+
+    participant = bank.participant(handler, bank.django() if error == "on_commit" else None)
+    with pytest.raises(ParticipantError, match=error):
+        await asyncio.to_thread(participant.answer, delivery("x", replay=True))
+
+    assert bank.restore() == []
+
+
+def test_external_effect_is_unknown_in_a_replay(bank: Bank) -> None:
+    seen = []
+    participant = bank.participant(
+        lambda call, effect: seen.append((call.is_replay, effect.state, effect.key)),
+        ExternalFence(bank.fence),
+    )
+    for replay in (False, True):
+        participant.answer(delivery("x", replay=replay))
+        bank.restore()
+
+    assert seen == [(False, "nothing", "x/pay/deliver"), (True, "unknown", "x/pay/deliver")]
