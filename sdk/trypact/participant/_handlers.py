@@ -278,9 +278,7 @@ class BoundHandler:
 
     def _observed(self, call: IncomingCall) -> FenceRequest:
         return call.fenced._replace(
-            on_lock_wait=self._running.report_lock_wait,
-            is_statement=self.statement is not None,
-            is_replay=call.replay is not None,
+            on_lock_wait=self._running.report_lock_wait, is_statement=self.statement is not None
         )
 
     def _rehearse(self, incoming: IncomingCall, connection: Any, try_result: bytes) -> NoReturn:
@@ -383,7 +381,7 @@ class BoundHandler:
             trace_parent=incoming.trace_parent,
             metadata=incoming.metadata,
             initiator=incoming.initiator,
-            is_replay=incoming.replay is not None,
+            is_replay=call.is_replay,
             encoded_try_result=try_result and decode_result(try_result).result,
         )
         if self._checks is not None:

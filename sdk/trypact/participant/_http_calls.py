@@ -163,6 +163,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
             Operation(field("operation", str)),
             _microseconds(not_after) if not_after else 0,
             max(0, field("timeout_ms", int, 0)),
+            is_replay=members.get("replay", "null") != "null",
         ),
         payload=b"" if payload == "null" else payload.encode(),
         attempt=field("attempt", int, 1),

@@ -476,6 +476,7 @@ def _from_wire(
             operation,
             clock.to_local(call.not_after_us),
             timeout_ms,
+            is_replay=call.HasField("replay"),
         ),
         payload=call.payload,
         attempt=call.attempt,

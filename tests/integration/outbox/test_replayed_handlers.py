@@ -12,7 +12,7 @@ import trypact
 from sqlalchemy import NullPool, select
 from sqlalchemy.ext.asyncio import create_async_engine
 from trypact import PENDING, Decision, Kind, Operation, Participant, batch_handler
-from trypact.call import FenceRequest, IncomingCall, Ok, Replay
+from trypact.call import FenceRequest, IncomingCall, Ok
 from trypact.errors import ParticipantError
 from trypact.fence import AsyncSqlAlchemyFence, ExternalFence, SqlAlchemyFence, sqlite_engine
 from trypact.fence.django import DjangoFence
@@ -66,8 +66,8 @@ async def bank(tmp_path: Path) -> AsyncIterator[Bank]:
 
 
 def delivery(xid: str, *, replay: bool = False) -> IncomingCall:
-    fenced = FenceRequest(xid, "pay", "bank.pay", Kind.MESSAGE, Operation.DELIVER)
-    return IncomingCall(fenced, b"", 1, Decision.CONFIRM, "", replay=Replay() if replay else None)
+    fenced = FenceRequest(xid, "pay", "bank.pay", Kind.MESSAGE, Operation.DELIVER, is_replay=replay)
+    return IncomingCall(fenced, b"", 1, Decision.CONFIRM, "")
 
 
 def send(_: Any, connection: Any) -> None:

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 import trypact
-from trypact.outbox import BranchPublisher, Delivered, Message
 from trypact import tcc
+from trypact.outbox import BranchPublisher, Delivered, Message
 
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.world import World
@@ -38,7 +38,7 @@ async def test_xid_is_not_executed_again_after_retention(world: World) -> None:
 
 
 async def test_message_is_not_delivered_again_after_retention(world: World) -> None:
-    message = Message("bank.ACTION", {"amount": 30})
+    message = Message("bank.mail", {"amount": 30})
     await world.stop()
     world.settings["retention_ms"] = 1
     await world.start()
