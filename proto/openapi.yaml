@@ -541,6 +541,13 @@ components:
           enum: [confirm, cancel, null]
           description: For a Deliver.
         initiator: {type: string}
+        replay:
+          type: object
+          description: Present if `trypact reconcile` repeats an operation that the fence has lost.
+          properties:
+            result:
+              type: string
+              description: The JSON text of the first result. Commit nothing if yours differs.
         rehearsal:
           type: boolean
           description: >-

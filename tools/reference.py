@@ -93,6 +93,7 @@ LIMIT_DESCRIPTIONS = {
     "REGISTRATIONS_BURST_MAX": "Registrations and deregistrations with one token, "
     "at one coordinator in quick succession",
     "REGISTRATIONS_PER_SECOND_MAX": "Further ones in a second",
+    "REPLAYS_MAX": "Operations in one request of `trypact reconcile --apply`",
     "FAILOVER_SILENCE_MS_MAX": "Wait for a coordinator after a failover of the journal, before its "
     "last commits count as lost",
     "REGISTRY_WAIT_MS_MAX": "Wait of a command until all coordinators have loaded its change "

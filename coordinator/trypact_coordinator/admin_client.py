@@ -30,6 +30,9 @@ _RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 _HEALTH_TIMEOUT_S = 2.0
 # Further asynchronous calls wait for a thread. The console's overview needs seven.
 _THREADS_MAX = 64
+# Commands with many requests repeat each one after transient errors, as during a failover.
+ATTEMPTS_MAX = 10
+RETRY_AFTER_S = 1.0
 
 
 class AdminApiError(Exception):

@@ -449,8 +449,8 @@ ObjectT = TypeVar("ObjectT", bound=StoredObject)
 class AuditStorage(Protocol):
     """Durable storage of the audit log. Rows are never changed."""
 
-    async def write(self, entry: AuditEntry) -> None:
-        """Append an entry that belongs to no other write."""
+    async def write(self, *entries: AuditEntry) -> None:
+        """Append entries that belong to no other write, in one commit."""
         ...
 
     async def find(

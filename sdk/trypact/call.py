@@ -96,10 +96,6 @@ class FenceRequest(NamedTuple):
     is_statement: bool = False
     # Whether the operation has run before, although the fence has lost its row.
     is_replay: bool = False
-    # The branch's database, if the participant has several.
-    database: str = ""
-    # The id that the fence must have; empty for no check.
-    fence_id: str = ""
     # For a Cancel: whether the Try has answered OK, so that its row must exist.
     tried: bool = False
 
@@ -128,6 +124,8 @@ class IncomingCall(NamedTuple):
     needs_json: bool = False
     # Whether the fence must fail after the handler, for a test of atomicity.
     rehearsal: bool = False
+    # The result that the handler of a replay must return again; None for any result.
+    first_result: bytes | None = None
 
 
 class PendingType(Enum):

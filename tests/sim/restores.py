@@ -8,7 +8,7 @@ from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.reconciliation import Difference, DifferenceKind
 from trypact_coordinator.core.transaction import BranchState, Kind
 from trypact_coordinator.ports import Query
-from trypact_coordinator.runtime.reconciliation.repair import Outcome
+from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired, Repairer, Step
 
 from tests.sim.chaos import BUSY_US
 from tests.sim.participants import Site
@@ -28,21 +28,25 @@ async def reconcile(run: Simulation) -> Counter[Outcome]:
     found = [each for each in found if each.kind is not DifferenceKind.SKIPPED_BRANCH]
     outcomes: Counter[Outcome] = Counter()
 
-    async def repair(method: str, xid: str, *arguments: object) -> None:
+    def repairer_of(xid: str) -> Repairer:
         address = run.store.shards.get(run.store.shard_of.get(xid, -1))
         alive = (each for each in run.processes if each.alive)
         holder = next((p for p in alive if p.journal.epoch == address), process)
-        repairer = holder.coordinator.reconciler.repairer
-        outcome, reason = await getattr(repairer, method)(xid, *arguments, _AUDIT)
-        run.note(f"operator: {method} {xid} {arguments}: {outcome.name} {reason}")
-        outcomes[outcome] += 1
+        return holder.coordinator.reconciler.repairer
+
+    def record(subject: object, repaired: Repaired) -> None:
+        run.note(f"operator: repair {subject}: {repaired.outcome.name} {repaired.reason}")
+        outcomes[repaired.outcome] += 1
 
     for xid in sorted({each.xid for each in found if not each.replays}):
         lost = [each.branch for each in found if each.xid == xid and each.state is None]
-        await repair("resolve", xid, [(branch.participant, branch.id) for branch in lost])
-    replays = [(replay, each) for each in found for replay in each.replays]
-    for replay, each in sorted(replays, key=lambda pair: pair[0].at):
-        await repair("replay", each.xid, each.branch.id, replay.operation)
+        keys = [(branch.participant, branch.id) for branch in lost]
+        record(xid, await repairer_of(xid).resolve(xid, keys, _AUDIT))
+    replays = sorted(((r, each) for each in found for r in each.replays), key=lambda p: p[0].at)
+    steps = [Step(each.xid, each.branch.id, replay.operation, _AUDIT) for replay, each in replays]
+    while steps:
+        for repaired in await repairer_of(steps[0].xid).replay(steps):
+            record(steps.pop(0)[:3], repaired)
     return outcomes
 
 

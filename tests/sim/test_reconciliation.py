@@ -41,7 +41,7 @@ from trypact_coordinator.core.transaction import (
 )
 from trypact_coordinator.journal.memory import MemoryStore
 from trypact_coordinator.ports import FencePage, FenceQuery, FenceRow, Instance, Query
-from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired
+from trypact_coordinator.runtime.reconciliation.repair import Outcome, Repaired, Step
 from trypact_coordinator.runtime.settings import RuntimeSettings
 from trypact_coordinator.runtime.transactions.wait_conditions import WaitUntil
 from trypact_coordinator.server.explain.allowed_commands import allowed_commands
@@ -65,6 +65,7 @@ class Site:
         # The branch ids whose rows are those of messages.
         self.messages: set[str] = set()
         self.errors: dict[str, Unknown] = {}
+        self.cleaned_until = 0
         self.hung: set[str] = set()
         self.calls: list[str] = []
         # By branch id; the default is OK.
@@ -104,13 +105,17 @@ class Site:
             for key, status in self.rows.items()
             if key[1][0] == name and (key in query.branches or not query.branches)
         )
-        return self.errors.get(name) or FencePage(rows, self.store.now_us())
+        return self.errors.get(name) or FencePage(rows, self.store.now_us(), self.cleaned_until)
 
     async def execute(self, xid: str) -> None:
         await self.coordinator.initiators.execute(
             Spec(xid, "n", 60_000, b"1"), BRANCHES, WaitUntil.SETTLED
         )
         await self.coordinator.writer.flush()
+
+    async def replay(self, branch_id: str, operation: Operation) -> Repaired:
+        step = Step("x", branch_id, operation, AUDIT)
+        return (await self.coordinator.reconciler.repairer.replay([step]))[0]
 
     async def lose_decision(self, **rows: FenceStatus) -> Transaction:
         """Restart after a loss, with the undecided transaction "x" and these fence rows."""
@@ -387,15 +392,15 @@ async def test_advice_warns_of_a_lost_skip_when_an_operator_had_paused(site: Sit
 @on_virtual_time
 async def test_replay_goes_only_to_an_instance_with_its_action(site: Site) -> None:
     await site.execute("x")
-    registry, repairer = site.coordinator.registry, site.coordinator.reconciler.repairer
+    registry = site.coordinator.registry
     other = Instance("a", "2", "nowhere", (("other", (Kind.SAGA,)),), 0)
     await registry.register(other)
     for _ in range(2):
-        assert (await repairer.replay("x", "a", Operation.TRY, AUDIT)).outcome is Outcome.REPAIRED
+        assert (await site.replay("a", Operation.TRY)).outcome is Outcome.REPAIRED
 
     await registry.register(replace(other, instance="1", endpoint="a"))
 
-    repaired = await repairer.replay("x", "a", Operation.TRY, AUDIT)
+    repaired = await site.replay("a", Operation.TRY)
     assert repaired == Repaired(Outcome.FAILED, "no live instance serves a.do (saga)")
 
 
@@ -405,7 +410,7 @@ async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
     await site.coordinator.initiators.try_branch("x", None, BRANCHES[0])
     await site.coordinator.operators.run_command("x", PauseCommand("ada", "to book by hand"))
 
-    repaired = await site.coordinator.reconciler.repairer.replay("x", "a", Operation.TRY, AUDIT)
+    repaired = await site.replay("a", Operation.TRY)
 
     assert (repaired.outcome, site.calls) == (Outcome.PENDING, ["TRY a"])
 
@@ -430,7 +435,7 @@ async def test_refused_replay_cancels_an_undecided_transaction(site: Site) -> No
     await site.coordinator.initiators.try_branch("x", None, BRANCHES[0])
     site.answers["a"] = Refused("too little")
 
-    repaired = await site.coordinator.reconciler.repairer.replay("x", "a", Operation.TRY, AUDIT)
+    repaired = await site.replay("a", Operation.TRY)
 
     assert repaired.outcome is Outcome.REPAIRED
     assert (await site.after(0)).decision is Decision.CANCEL
@@ -446,8 +451,7 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
 
     async def replay(answer: Answer) -> Outcome:
         site.answers["b"] = answer
-        repairer = site.coordinator.reconciler.repairer
-        return (await repairer.replay("x", "b", Operation.DELIVER, AUDIT)).outcome
+        return (await site.replay("b", Operation.DELIVER)).outcome
 
     assert await replay(Refused("unknown field", failed=True)) is Outcome.FAILED
     assert await replay(Refused("the account is closed")) is Outcome.STUCK
@@ -457,6 +461,47 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
     assert await replay(Ok()) is Outcome.UNCHANGED
     skip = SkipCommand("ada", "booked by hand", "b")
     assert not (await site.coordinator.operators.run_command("x", skip)).stuck
+
+
+@on_virtual_time
+async def test_committed_replay_with_another_result_goes_to_an_operator(site: Site) -> None:
+    """These participants ignore the first result, like those of release 0.1.0."""
+    site.answers["a"] = Ok(b'{"seat": 1, "row": 2}')
+    await site.execute("x")
+    site.answers["a"] = Ok(b'{"row":2,"seat":1}')
+    assert await site.replay("a", Operation.TRY) == Repaired(Outcome.REPAIRED)
+    site.answers["a"], site.rows["x", "a"] = Ok(b"7"), F.TRIED
+    site.calls.clear()
+
+    steps = [Step("x", branch_id, Operation.TRY, AUDIT) for branch_id in "ab"]
+    (repaired,) = await site.coordinator.reconciler.repairer.replay(steps)
+
+    assert (repaired.outcome, site.calls) == (Outcome.STUCK, ["TRY a"])
+    assert 'returned {"seat": 1, "row": 2}, but the replay 7' in repaired.reason
+    assert "TRIED at a; its replay has committed another" in stuck_reason(await site.after(0))
+    found = await site.coordinator.reconciler.comparer.from_journal(Query(), "", ())
+    assert found.differences[0].kind is DifferenceKind.CONTRADICTION
+
+
+@on_virtual_time
+async def test_late_delivery_is_lost_unless_cleanup_can_have_deleted_its_row(site: Site) -> None:
+    site.answers["a-failed"] = Unknown("a bug", Failure.HANDLER_FAILED)
+    # Its first call may have been committed, so its row can be much older than its answer.
+    site.answers["a-unanswered"] = Unknown("no answer", Failure.TIMED_OUT)
+    messages = [BranchSpec(name, Kind.MESSAGE, "a.do") for name in ("a-early", *site.answers)]
+    messages.append(BranchSpec("b-timer", Kind.MESSAGE, "b.do", delay_ms=1_000_000))
+    await site.coordinator.initiators.execute(
+        Spec("x", "n", 60_000, b"1"), tuple(messages), WaitUntil.SETTLED
+    )
+    await site.after(1_000)
+    site.answers.clear()
+    await site.after(400)
+    site.cleaned_until = since = T0 + 100_000_000
+
+    found = await site.coordinator.reconciler.comparer.from_journal(Query(), "", (), since)
+
+    assert [each.branch.id for each in found.differences] == ["a-failed", "b-timer"]
+    assert found.cleaned == {"a": 1}
 
 
 @on_virtual_time

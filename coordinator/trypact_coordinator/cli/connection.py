@@ -4,6 +4,7 @@ import contextlib
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from threading import Event
 from typing import Any, TypeVar
 
 import click
@@ -11,7 +12,7 @@ from trypact.protocol.durations import parse_ms
 from trypact.protocol.metadata import token_metadata
 from trypact.protocol.urls import has_secret, hide_secrets
 
-from trypact_coordinator.admin_client import AdminApiError, AdminClient
+from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError, AdminClient
 from trypact_coordinator.cli.errors import USAGE, CommandError, from_rpc_error
 
 DEFAULT_SERVER = "127.0.0.1:7000"
@@ -55,8 +56,17 @@ def call(client: AdminClient, request: Any, error_message: str) -> Any:
         raise from_rpc_error(error.__cause__, error_message, client.server) from error
 
 
+def call_with_retries(client: AdminClient, request: Any, error_message: str) -> Any:
+    """Send an idempotent request like `call`, and repeat it after transient errors."""
+    for _ in range(ATTEMPTS_MAX - 1):
+        if (response := poll(client, request, error_message)) is not None:
+            return response
+        Event().wait(RETRY_AFTER_S)
+    return call(client, request, error_message)
+
+
 def poll(client: AdminClient, request: Any, error_message: str) -> Any:
-    """Send a request that only reads, like `call`; return None if it may succeed later."""
+    """Send an idempotent request like `call`; return None if it may succeed later."""
     try:
         return client.call(request, token_metadata(), is_idempotent=True)
     except AdminApiError as error:

@@ -3,19 +3,26 @@
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import click
 from rich.console import Console
 from rich.progress import Progress
-from trypact.protocol.limits import BRANCHES_MAX
+from trypact.protocol.limits import BRANCHES_MAX, REPLAYS_MAX
 from trypact.v1 import admin_pb2
 from trypact.v1.admin_pb2 import REPAIR_OUTCOME_FAILED, RepairTransactionResponse
 from trypact.v1.registry_pb2 import ListParticipantsRequest
 from trypact.v1.transaction_pb2 import FAILURE_NO_HANDLER
 
 from trypact_coordinator.admin_client import AdminClient
-from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
+from trypact_coordinator.cli.connection import (
+    call,
+    call_with_retries,
+    connected,
+    duration_ms,
+    remote_options,
+)
 from trypact_coordinator.cli.errors import NOT_FOUND, PARTLY_DONE, CommandError
 from trypact_coordinator.cli.output import Column, Format, output_option, print_rows, print_table
 from trypact_coordinator.cli.tx.actions import user_name
@@ -40,7 +47,7 @@ _FENCE_PAGES_MAX = 100_000
 _LOST_AND_COMPLETE = "LOST_AND_COMPLETE"
 _SKIPPED = "SKIPPED_BRANCH"
 _REPAIRS = {
-    "LOST_OPERATIONS": "replays them from the journal's payloads",
+    "LOST_OPERATIONS": "replays them with --action",
     "LOST_DECISION": "follows the decision that the fences show",
     "CONTRADICTION": "makes the transaction stuck, for an operator",
     "LOST_BRANCH": "adds the branch as stuck, after the decision",
@@ -56,10 +63,31 @@ _REPAIRS = {
     type=duration_ms,
     default="1d",
     metavar="DURATION",
-    help="Compare the transactions that began in this time. [default 1d]",
+    help="Compare the transactions that were active in this time. [default 1d]",
+)
+@click.option(
+    "--age-max",
+    type=duration_ms,
+    metavar="DURATION",
+    help="Leave out older transactions, even if a timer or a retry of theirs ran within --since. "
+    "It saves time with a large journal.",
 )
 @click.option("--participant", default="", metavar="NAME", help="Compare only this participant.")
 @click.option("--apply", is_flag=True, help="Repair the differences. Needs --reason.")
+@click.option(
+    "--action",
+    "actions",
+    multiple=True,
+    metavar="ACTION",
+    help="With --apply, replay the lost operations of this action. Can be repeated.",
+)
+@click.option(
+    "--ignore-result",
+    "ignored_results",
+    multiple=True,
+    metavar="ACTION",
+    help="Let the replays of this action return other results than at first. Can be repeated.",
+)
 @click.option("--reason", default="", metavar="TEXT", help="Reason, for the audit log.")
 @click.option(
     "--differences-max",
@@ -73,8 +101,11 @@ _REPAIRS = {
 @remote_options
 def reconcile(
     since: int,
+    age_max: int | None,
     participant: str,
     apply: bool,
+    actions: tuple[str, ...],
+    ignored_results: tuple[str, ...],
     reason: str,
     differences_max: int,
     output: Format,
@@ -84,22 +115,32 @@ def reconcile(
     """Compare the journal with the fences of the participants, after a restore or a failover.
 
     Prints the differences by kind; `-o wide` and the other formats list each branch. Nothing
-    changes without --apply, which can be repeated. The exit code is 6 if a difference remains, if
-    a participant has not answered, or if --since begins after a loss of the journal's history.
+    changes without --apply, which can be repeated. It replays only the named actions, and then
+    compares again. The exit code is 6 if a difference remains, if anything was not checked, or if
+    --since begins after a loss of the journal's history.
     LOST_AND_COMPLETE is no difference: the journal lacks the transaction, but its fences show that
     it has ended.
     """
     if apply and not reason.strip():
         raise click.UsageError("--apply needs --reason")
+    if (actions and not apply) or not set(ignored_results) <= set(actions):
+        raise click.UsageError("--action needs --apply, and --ignore-result needs its --action")
     with connected(server, max(timeout, _TIMEOUT_MS_MIN)) as client:
-        run = _Run(client, wall_clock_us() - since * 1_000, participant, differences_max)
+        now = wall_clock_us()
+        began_after = max(now - max(age_max, since) * 1_000, 0) if age_max else 0
+        begin = partial(
+            _Run, client, now - since * 1_000, began_after, participant, differences_max
+        )
+        run, unrepaired = begin(), 0
         with _progress() as progress:
             run.compare(progress)
         _print_differences(run, output, apply)
-        unrepaired = None
         if apply:
             with _progress() as progress:
-                unrepaired = run.repair(reason, progress)
+                unrepaired = run.repair(reason, actions, ignored_results, progress)
+                run = begin()
+                run.compare(progress, is_second=True)
+            click.echo(f"Differences after the repair: {_count(run.repairable())}.", err=True)
     _require_agreement(run, unrepaired)
     if run.misses_loss():
         cause = "no transaction of the compared time is from before the loss, so the alert remains"
@@ -111,11 +152,17 @@ class _Run:
     """One comparison, and the repair of its differences."""
 
     def __init__(
-        self, client: AdminClient, since: int, participant: str, differences_max: int
+        self,
+        client: AdminClient,
+        since: int,
+        began_after: int,
+        participant: str,
+        differences_max: int,
     ) -> None:
         self._client = client
         self._differences_max = differences_max
         self._since = max(since, 0)
+        self._began_after = began_after
         self.participant = participant
         # The JSON of each difference, by xid and branch id.
         self.differences: dict[tuple[str, str], dict[str, Any]] = {}
@@ -124,16 +171,21 @@ class _Run:
         self.cleaned: Counter[str] = Counter()
         self.loss = ""
         self._covers_loss = False
+        # The repairs, by unit and outcome.
+        self._outcomes: Counter[tuple[str, str]] = Counter()
 
-    def compare(self, progress: Progress) -> None:
+    def compare(self, progress: Progress, *, is_second: bool = False) -> None:
         """Compare the journal with the fences, and then each fence with the journal."""
-        names, began_at = self._participants(), wall_clock_us()
+        names, began_at = self._participants(is_second), wall_clock_us()
         task = progress.add_task("journal", total=began_at - self._since)
-        for page in self._pages(participant=self.participant):
+        for page in self._pages(participant=self.participant, began_after_us=self._began_after):
             self.differences |= _views(page)
             self.transactions += page.compared
-            oldest_at = micros(page, "oldest_at") if page.next_cursor else self._since
-            progress.update(task, completed=began_at - oldest_at)
+            oldest_at = micros(page, "oldest_at") if page.next_cursor else 0
+            progress.update(task, completed=began_at - max(oldest_at, self._since))
+            if 0 < oldest_at < self._since:
+                hours = (began_at - oldest_at) / 3.6e9
+                progress.update(task, description=f"journal, timers of {hours:.1f} h ago")
         task = progress.add_task("fences", total=len(names))
         for name in names:
             if name not in self.unchecked:
@@ -162,9 +214,11 @@ class _Run:
             cursors.add(hash(page.next_cursor))
         self.differences |= found
 
-    def _participants(self) -> list[str]:
+    def _participants(self, is_second: bool) -> list[str]:
         failure = "nothing was compared"
-        listed = call(self._client, ListParticipantsRequest(), failure).participants
+        # A wrong address is reported at once.
+        send = call_with_retries if is_second else call
+        listed = send(self._client, ListParticipantsRequest(), failure).participants
         names = [each.name for each in listed]
         if self.participant and self.participant not in names:
             cause = f"no participant {self.participant!r} is registered"
@@ -177,7 +231,7 @@ class _Run:
         request.since.FromMicroseconds(self._since)
         while True:
             request.skipped[:] = self.unchecked
-            page = call(self._client, request, "the comparison is incomplete")
+            page = call_with_retries(self._client, request, "the comparison is incomplete")
             self.unchecked |= {each.participant: each for each in page.unchecked}
             self.cleaned.update(dict(page.cleaned))
             self.loss = page.loss
@@ -206,40 +260,56 @@ class _Run:
         """Whether the journal may have lost transactions from before the compared time."""
         return bool(self.loss) and not (self._covers_loss or self.participant)
 
-    def repair(self, reason: str, progress: Progress) -> int:
-        """Repair all differences, and print the outcomes; return the number that is left."""
+    def repair(
+        self, reason: str, actions: Sequence[str], ignored: Sequence[str], progress: Progress
+    ) -> int:
+        """Repair the differences, and print the outcomes; return the number of failed repairs."""
         signed: dict[str, Any] = {"reason": reason, "actor": user_name()}
-        # By unit and outcome.
-        outcomes: Counter[tuple[str, str]] = Counter()
-        # A later operation may depend on an earlier one, so a failure ends a participant's replay.
-        halted: set[str] = set()
-        steps = [*self._resolutions(), *self._replays()]
-        lost = _by_xid(self.differences.values(), "LOST_TRANSACTION")
-        for participant, fields in progress.track(steps, description="repair"):
-            unit = "operation" if participant else "transaction"
-            if participant in halted:
-                outcomes[unit, "NOT_ATTEMPTED"] += 1
-                continue
+        lost, outcomes = _by_xid(self.differences.values(), "LOST_TRANSACTION"), self._outcomes
+        for fields in progress.track([*self._resolutions()], description="repair"):
             request = admin_pb2.RepairTransactionRequest(**fields, **signed)
-            result = self._send(request, is_lost=request.xid in lost)
-            outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
-            outcomes[unit, outcome] += 1
-            if outcome in ("STUCK", "PENDING", "FAILED"):
-                why = f": {result.reason}" if result.reason else ""
-                click.echo(f"{request.xid}: {outcome.lower()}{why}", file=sys.stderr)
-            if outcome == "FAILED" and participant:
-                halted.add(participant)
+            self._record("transaction", request.xid, self._send(request, request.xid in lost))
+        for name, items in self._replays(actions, ignored).items():
+            task = progress.add_task(f"replay at {name}", total=len(items))
+            for done in self._replay(items, signed):
+                progress.update(task, completed=done)
         counts = (
             f"{plural(n, unit)} {name.lower().replace('_', ' ')}"
-            for (unit, name), n in outcomes.items()
+            for (unit, name), n in (+outcomes).items()
         )
         click.echo(f"Repairs: {', '.join(counts) or 'none'}.", file=sys.stderr)
         totals = Counter(name for _, name in outcomes.elements())
         left = totals["PENDING"] + totals["FAILED"] + totals["NOT_ATTEMPTED"]
         if self._covers_loss and not (left or self.participant or self.unanswered()):
-            call(self._client, admin_pb2.AcceptLossRequest(**signed), "the alert was not ended")
+            accept = admin_pb2.AcceptLossRequest(**signed)
+            call_with_retries(self._client, accept, "the alert was not ended")
             click.echo("The alert for lost history ends.", file=sys.stderr)
         return left + totals["STUCK"]
+
+    def _replay(self, items: Sequence[Any], signed: dict[str, Any]) -> Iterator[int]:
+        """Replay the operations of one participant by the page; yield the number that is done."""
+        done, size = 0, 1
+        while page := items[done : done + size]:
+            request = admin_pb2.ReplayOperationsRequest(items=page, **signed)
+            results = call_with_retries(self._client, request, "the repair is incomplete").results
+            for item, result in zip(page, results, strict=False):
+                done += 1
+                # A later operation may depend on this one.
+                if self._record("operation", item["xid"], result) in ("STUCK", "FAILED"):
+                    self._outcomes["operation", "NOT_ATTEMPTED"] += len(items) - done
+                    return
+            # A page is audited before it runs, so it grows only while the replays succeed.
+            size = min(2 * len(results), REPLAYS_MAX)
+            yield done
+
+    def _record(self, unit: str, xid: str, result: Any) -> str:
+        """Count a repair, and print it unless it has succeeded; return its outcome."""
+        outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
+        self._outcomes[unit, outcome] += 1
+        if outcome in ("STUCK", "PENDING", "FAILED"):
+            why = f": {result.reason}" if result.reason else ""
+            click.echo(f"{xid}: {outcome.lower()}{why}", file=sys.stderr)
+        return outcome
 
     def _send(self, request: Any, is_lost: bool) -> Any:
         if len(request.lost_branches) > BRANCHES_MAX:
@@ -250,9 +320,9 @@ class _Run:
             # An operator would decide it without the other branches, which may show the decision.
             why = "adding it needs the answers of all participants, and no --participant"
             return RepairTransactionResponse(outcome=REPAIR_OUTCOME_FAILED, reason=why)
-        return call(self._client, request, "the repair is incomplete")
+        return call_with_retries(self._client, request, "the repair is incomplete")
 
-    def _resolutions(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _resolutions(self) -> Iterator[dict[str, Any]]:
         kinds = _REPAIRS.keys() - {"LOST_OPERATIONS", _SKIPPED, _LOST_AND_COMPLETE}
         for xid, rows in _by_xid(self.differences.values(), *kinds).items():
             lost = [
@@ -260,14 +330,22 @@ class _Run:
                 for row in rows
                 if row["journal"] is None
             ]
-            yield "", {"xid": xid, "lost_branches": lost}
+            yield {"xid": xid, "lost_branches": lost}
 
-    def _replays(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        replays = [(each, row) for row in self.differences.values() for each in row["replays"]]
+    def _replays(self, actions: Sequence[str], ignored: Sequence[str]) -> dict[str, list[Any]]:
+        """Return the lost operations of these actions by participant, in their first order."""
+        rows = [row for row in self.differences.values() if row["action"] in actions]
+        replays = [(each, row) for row in rows for each in row["replays"]]
+        items: dict[str, list[Any]] = {}
         for replay, row in sorted(replays, key=lambda pair: pair[0]["at_us"]):
-            operation = f"OPERATION_{replay['operation'].upper()}"
-            key = {"xid": row["xid"], "branch_id": row["branch_id"]}
-            yield row["participant"], {**key, "operation": operation}
+            item = {
+                "xid": row["xid"],
+                "branch_id": row["branch_id"],
+                "operation": f"OPERATION_{replay['operation'].upper()}",
+                "ignore_result": row["action"] in ignored,
+            }
+            items.setdefault(row["participant"], []).append(item)
+        return items
 
 
 def _by_xid(rows: Any, *kinds: str) -> dict[str, list[dict[str, Any]]]:
@@ -342,16 +420,16 @@ def _column(key: str) -> Column:
 def _print_summary(rows: Sequence[dict[str, Any]], is_applied: bool) -> None:
     groups: dict[tuple[str, ...], list[str]] = {}
     for row in rows:
-        key = (row["kind"], row["participant"], row["journal"] or "MISSING", row["fence"])
+        key = (row["kind"], row["action"], row["journal"] or "MISSING", row["fence"])
         groups.setdefault(key, []).append(row["xid"])
-    header = ("KIND", "PARTICIPANT", "JOURNAL", "FENCE", "BRANCHES", "EXAMPLE", "--APPLY")
+    header = ("KIND", "ACTION", "JOURNAL", "FENCE", "BRANCHES", "EXAMPLE", "--APPLY")
     lines = [(*key, str(len(ids)), ids[0], _REPAIRS[key[0]]) for key, ids in sorted(groups.items())]
     end = -1 if is_applied else None
     print_table(header[:end], [line[:end] for line in lines])
 
 
-def _require_agreement(run: _Run, unrepaired: int | None) -> None:
-    """Raise CommandError if a difference may remain. `unrepaired` is None without --apply."""
+def _require_agreement(run: _Run, unrepaired: int) -> None:
+    """Raise CommandError if a difference may remain."""
     if unanswered := run.unanswered():
         cause = f"these participants were not checked: {', '.join(unanswered)}"
         fix = "Correct the causes above, or remove unused participants, and repeat the command."
@@ -360,10 +438,20 @@ def _require_agreement(run: _Run, unrepaired: int | None) -> None:
     skipped = [row for row in rows if row["kind"] == _SKIPPED]
     if unrepaired:
         cause = f"repairs that have failed, are pending or need an operator: {unrepaired}"
-        fix = "Resolve what `trypact tx stuck` lists, and repeat the command."
-    elif unrepaired is None and len(rows) > len(skipped):
+        fix = (
+            "Correct the causes above and what `trypact tx stuck` lists, and repeat the command. "
+            "If another result is harmless, add `--ignore-result ACTION`."
+        )
+    elif len(rows) > len(skipped):
         cause = f"differences in {_count(rows)}"
         fix = "Check them with `-o wide`, then add `--apply --reason TEXT`."
+        if actions := sorted({row["action"] for row in rows if row["replays"]}):
+            fix = (
+                "A replay is right only if the business data lacks these operations too, as after "
+                "a restore; if only the fence is new or empty, it applies them twice. Check that, "
+                'and "Replayed handlers" in docs/how-to/back-up-and-restore.md. Then add `--apply '
+                f"--reason TEXT`, and `--action` for each safe one of: {', '.join(actions)}."
+            )
         if any(row["kind"] == "LOST_TRANSACTION" for row in rows):
             fix = (
                 "First let the initiators repeat the requests of LOST_TRANSACTION; `-o wide` lists "
@@ -376,6 +464,10 @@ def _require_agreement(run: _Run, unrepaired: int | None) -> None:
             "Check that the participant's data has each correction by hand, then set the status of "
             "the fence row. `-o wide` lists the branches."
         )
+    elif names := ", ".join(sorted({*run.unchecked, *run.cleaned})):
+        cause = f"the fence has no Inspect, or cleanup may have deleted compared rows: {names}"
+        fix = "Check their data by hand, or narrow the comparison with --since or --participant."
+        raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     else:
         return
     raise CommandError("the journal and the fences differ", cause, fix, PARTLY_DONE)

@@ -13,7 +13,7 @@ from typing import Any
 from trypact.protocol.limits import BULK_RESULT_WAIT_MS, BULK_TRANSACTIONS_MAX
 from trypact.v1 import admin_pb2
 
-from trypact_coordinator.admin_client import AdminApiError
+from trypact_coordinator.admin_client import ATTEMPTS_MAX, RETRY_AFTER_S, AdminApiError
 from trypact_coordinator.console.model.commands import command_request
 from trypact_coordinator.text import as_example
 
@@ -21,9 +21,6 @@ _GROUPS_SHOWN = 5
 _IN_FLIGHT_MAX = 8
 # The transaction has changed since the preview.
 _REJECTED = frozenset({"FAILED_PRECONDITION", "NOT_FOUND"})
-# All commands are idempotent, so they are repeated after transient errors, as during a failover.
-_ATTEMPTS_MAX = 10
-_RETRY_AFTER_S = 1.0
 _POLL_INTERVAL_S = 0.2
 
 # Sends a request to the coordinator, and returns its response. Raises AdminApiError.
@@ -206,13 +203,13 @@ class Run:
             self._unchecked.append(xid)
 
     async def _send_with_retries(self, send: Send, request: Any) -> None:
-        for attempt in range(1, _ATTEMPTS_MAX + 1):
+        for attempt in range(1, ATTEMPTS_MAX + 1):
             try:
                 await send(request)
             except AdminApiError as error:
-                if not error.is_transient or attempt == _ATTEMPTS_MAX:
+                if not error.is_transient or attempt == ATTEMPTS_MAX:
                     raise
-                await asyncio.sleep(_RETRY_AFTER_S)
+                await asyncio.sleep(RETRY_AFTER_S)
                 if self.is_stopped:
                     raise
             else:

@@ -179,6 +179,8 @@ class Inspected(_Audited, frozen=True, gc=False):
     lost_branches: tuple[Branch, ...] = ()
     # The id of a branch whose participant has refused a replayed operation.
     refused: str = ""
+    # The id of a branch whose replay has committed another result than its first run.
+    diverged: str = ""
 
 
 class OperatorCommand(_Audited, frozen=True, gc=False):

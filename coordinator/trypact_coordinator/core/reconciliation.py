@@ -18,6 +18,7 @@ import msgspec
 
 from trypact_coordinator.core.draft import Draft
 from trypact_coordinator.core.events import Inspected
+from trypact_coordinator.core.policy import MILLISECOND
 from trypact_coordinator.core.state_machine import BranchTrigger
 from trypact_coordinator.core.transaction import (
     CANCELLABLE,
@@ -34,6 +35,7 @@ from trypact_coordinator.core.transaction import (
     DeliverOn,
     Doubt,
     EntryKind,
+    Failure,
     FenceStatus,
     Kind,
     Operation,
@@ -47,7 +49,9 @@ _CANCEL_BEGUN = frozenset({_F.CANCEL_PENDING, _F.CANCELLED})
 # The Try has succeeded, and is not undone.
 _HAS_TRIED = _CONFIRM_BEGUN | {_F.TRIED}
 _NOT_TRIED_YET = frozenset({_F.MISSING, _F.TRY_PENDING})
+_NOT_DONE = frozenset({AnswerKind.REFUSED, AnswerKind.PENDING})
 _DELIVERED_AFTER = {DeliverOn.CONFIRM: Decision.CONFIRM, DeliverOn.CANCEL: Decision.CANCEL}
+DIVERGED = "its replay has committed another result than its first run"
 
 
 class DifferenceKind(IntEnum):
@@ -161,6 +165,23 @@ def _acknowledged_at(tx: Transaction, branch: Branch, operation: Operation) -> i
     return tx.created_at if operation is Operation.TRY else max(tx.decided_at, tx.settled_at)
 
 
+def row_changed_after(tx: Transaction, branch: Branch) -> int:
+    """Return an instant that precedes the commit of a branch's last acknowledged operation.
+
+    The acknowledgement itself is no such instant. If an answer is lost, it can follow the commit by
+    days, and a row that cleanup has deleted would then be replayed.
+    """
+    if not branch.spec.is_delivery:
+        return tx.created_at
+    undelivered = [
+        entry.at
+        for entry in tx.timeline
+        if entry.branch_id == branch.spec.id
+        and (entry.answer in _NOT_DONE or entry.failure is Failure.HANDLER_FAILED)
+    ]
+    return max([tx.created_at + branch.spec.delay_ms * MILLISECOND, *undelivered])
+
+
 def final_status(kind: Kind, decision: Decision) -> FenceStatus:
     """Return the status of a branch's row after its last operation."""
     if kind in (Kind.MESSAGE, Kind.NOTICE):
@@ -208,7 +229,9 @@ def inspected(draft: Draft, event: Inspected) -> None:
     # Any other transaction would call a branch without its payload.
     if tx.decided or tx.doubt is Doubt.PAYLOADS_LOST:
         _add_lost_branches(draft, event.lost_branches)
-    if tx.decided:
+    if event.diverged:
+        _mark_diverged(draft, event.diverged, fences.get(event.diverged))
+    elif tx.decided:
         mark_contradictions(draft, fences, event.refused)
     elif tx.is_in_doubt or _has_lost_decision(tx, fences):
         for index, branch in enumerate(draft.branches):
@@ -247,6 +270,14 @@ def mark_contradictions(
                 _note_fence(draft, index, fence)
                 draft.update_branch(index, stuck=True)
                 draft.write_forced()
+
+
+def _mark_diverged(draft: Draft, branch_id: str, fence: FenceStatus | None) -> None:
+    """Leave a branch to an operator, because no later comparison of rows would show it."""
+    for index, branch in enumerate(draft.branches):
+        if branch.spec.id == branch_id and branch.state in SETTLED:
+            draft.update_branch(index, stuck=True, fence=fence, reason=DIVERGED)
+            draft.write_forced()
 
 
 def _note_fence(draft: Draft, index: int, fence: FenceStatus) -> None:

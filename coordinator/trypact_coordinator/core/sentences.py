@@ -129,6 +129,8 @@ def both_sides(tx: Transaction) -> str:
             fence = branch.fence.name if branch.fence else "not known"
             spec = branch.spec
             sides.append(f"{spec.id} is {journal} in the journal and {fence} at {spec.participant}")
+            if branch.reason and branch.state in (BranchState.CONFIRMED, BranchState.DELIVERED):
+                sides.append(branch.reason)
     return "; ".join(sides)
 
 

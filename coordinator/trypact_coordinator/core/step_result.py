@@ -51,6 +51,9 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     metadata: tuple[tuple[str, str], ...] = ()
     initiator: str = ""
     transaction_name: str = ""
+    # Whether the fence has lost this operation, and the result that its handler must return again.
+    is_replay: bool = False
+    first_result: bytes | None = None
 
     @property
     def branch_id(self) -> str:

@@ -485,9 +485,10 @@ class MemoryAudit:
             self._store.audit += rows
             self._chain.confirm(rows)
 
-    async def write(self, entry: AuditEntry) -> None:
+    async def write(self, *entries: AuditEntry) -> None:
         self._journal.require_lease()
-        self.add(entry)
+        for entry in entries:
+            self.add(entry)
 
     async def find(
         self, query: AuditQuery, before: tuple[int, int, int], limit: int

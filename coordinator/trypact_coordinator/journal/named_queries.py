@@ -20,8 +20,8 @@ class NamedQueries(Protocol):
         """Return the number of rows that `fetch` would return."""
         ...
 
-    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
-        """Check the lease, run statements and append an audit entry, all in one commit.
+    async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
+        """Check the lease, run statements and append audit entries, all in one commit.
 
         Returns the number of rows that the last statement has returned. Raises OwnershipLost or
         JournalUnavailable.

@@ -21,8 +21,8 @@ class SqlAudit:
     def __init__(self, database: NamedQueries) -> None:
         self._database = database
 
-    async def write(self, entry: AuditEntry) -> None:
-        await self._database.commit([], entry)
+    async def write(self, *entries: AuditEntry) -> None:
+        await self._database.commit([], *entries)
 
     async def prune(self, before: int, limit: int, now: int) -> Pruned:
         found = await self._database.fetch("audit_before", {"before": before, "limit": limit})

@@ -96,7 +96,7 @@ class SqlJournal(ABC):
         """Save the outcomes of (xid, spec, progress), and delete the transactions."""
 
     @abstractmethod
-    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+    async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
         """Run statements under the lease, as `NamedQueries.commit` specifies."""
 
     async def fetch(self, query: str, parameters: dict[str, Any]) -> Sequence[Any]:

@@ -72,6 +72,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "RemoveParticipant": (OPERATOR,),
         "CompareFences": (OPERATOR,),
         "RepairTransaction": (OPERATOR,),
+        "ReplayOperations": (OPERATOR,),
         "AcceptLoss": (OPERATOR,),
         # The receiver's response can quote its URL, which is a secret.
         "SendTestAlert": (ADMIN,),

@@ -90,6 +90,7 @@ class _Body(msgspec.Struct, gc=False):
     not_after: str | None
     decision: str | None
     initiator: str
+    replay: dict[str, str] | msgspec.UnsetType
     metadata: dict[str, str]
     payload: msgspec.Raw
 
@@ -129,10 +130,16 @@ def body_of(call: Call) -> bytes:
             _instant(call.not_after) if call.not_after else None,
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
+            _replay(call.first_result) if call.is_replay else msgspec.UNSET,
             dict(call.metadata),
             msgspec.Raw(spec.payload or _NULL),
         )
     )
+
+
+def _replay(result: bytes | None) -> dict[str, str]:
+    # A string, because the routines would take a key "payload" in the result for that of the call.
+    return {} if result is None else {"result": (result or _NULL).decode(errors="replace")}
 
 
 def headers_of(call: Call, body: bytes, keys: Iterable[bytes], now_s: float) -> dict[str, str]:

@@ -61,6 +61,8 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.metadata.update(call.metadata)
     if call.initiator:
         body.initiator = call.initiator
+    if call.is_replay:
+        body.replay.CopyFrom(participant_pb2.BranchCall.Replay(result=call.first_result))
 
 
 def call_stream_request(batch: list[Call]) -> participant_pb2.CallStreamRequest:

@@ -104,6 +104,7 @@ DECLARE
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
   PERFORM _trypact_fail_rehearsal(body);
+  PERFORM _trypact_check_replay(body, coalesce(nullif(result, ''), 'null'));
   answer := _trypact_succeed(c.xid, c.branch_id, c.kind, c.operation, result, expires_at);
   -- Last, because a rollback to a savepoint does not open the cursor again.
   EXECUTE 'CLOSE trypact_handler';
@@ -117,6 +118,7 @@ DECLARE
 BEGIN
   PERFORM _trypact_require_running(c.xid, c.branch_id, c.operation);
   PERFORM _trypact_fail_rehearsal(body);
+  PERFORM _trypact_check_replay(body, NULL);
   PERFORM _trypact_update(c.xid, c.branch_id, _trypact_pending_status(c.operation), NULL, '');
   EXECUTE 'CLOSE trypact_handler';
   RETURN '{"pending": true}';
@@ -276,6 +278,23 @@ CREATE OR REPLACE FUNCTION _trypact_fail_rehearsal(body text) RETURNS void LANGU
 BEGIN
   IF _trypact_fields(body) -> 'rehearsal' = 'true' THEN
     RAISE 'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
+END $$;
+
+-- Fails a replay that does not repeat its first run. `result` is NULL for a pending operation.
+CREATE OR REPLACE FUNCTION _trypact_check_replay(body text, result text) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+  replay jsonb := _trypact_fields(body) -> 'replay';
+  first text := replay ->> 'result';
+BEGIN
+  IF replay IS NOT NULL AND result IS NULL THEN
+    RAISE 'trypact: a replay cannot start pending work; correct the branch by hand';
+  ELSIF first <> result THEN
+    -- Parsed only now, because jsonb rejects some valid JSON.
+    IF first::jsonb <> result::jsonb THEN
+      RAISE 'trypact: the first run returned %, but the replay %', first, result;
+    END IF;
   END IF;
 END $$;
 

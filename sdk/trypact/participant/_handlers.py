@@ -48,6 +48,7 @@ from trypact.instrumentation import (
     handler_context,
 )
 from trypact.payload import decode
+from trypact.protocol.results import result_difference
 from trypact.protocol.text import shorten
 from trypact.replays import forbid_replay, handling
 
@@ -403,7 +404,15 @@ class BoundHandler:
         encoded = _encode(call, result, incoming)
         if self._checks is not None and isinstance(encoded, bytes):
             self._checks.check_result(call, encoded, connection)
+        if incoming.first_result is not None and isinstance(encoded, bytes):
+            _require_same_result(incoming.first_result, decode_result(encoded).result)
         return encoded
+
+
+def _require_same_result(first: bytes, replayed: bytes) -> None:
+    if difference := result_difference(first, replayed):
+        # Unlike an error, this answer proves the rollback, and has a text over HTTP too.
+        raise RetryLater(1, reason=f"{difference}, which was rolled back")
 
 
 def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:

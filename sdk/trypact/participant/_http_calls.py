@@ -154,6 +154,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         return _field(members, name, wanted, default)
 
     payload, not_after = members.get("payload", "null"), field("not_after", str, "")
+    first_result = field("replay", dict, {}).get("result")
     return IncomingCall(
         fenced=FenceRequest(
             field("xid", str),
@@ -173,6 +174,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         initiator=field("initiator", str, ""),
         needs_json=True,
         rehearsal=field("rehearsal", bool, default=False),
+        first_result=None if first_result is None else str(first_result).encode(),
     )
 
 

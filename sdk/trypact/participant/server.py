@@ -487,4 +487,5 @@ def _from_wire(
         coordinator_ahead_us=clock.ahead_us,
         initiator=call.initiator,
         rehearsal=call.rehearsal,
+        first_result=call.replay.result if call.replay.HasField("result") else None,
     )

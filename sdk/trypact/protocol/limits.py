@@ -105,6 +105,8 @@ REGISTRY_WAIT_MS_MAX = 6_000
 FAILOVER_SILENCE_MS_MAX = 120_000
 # Transactions with orphaned reservations that a participant reports.
 ORPHANED_XIDS_MAX = 100
+# The operations that one request replays.
+REPLAYS_MAX = 100
 # The branches that one Inspect names, and the rows and the cursor of its answer.
 INSPECTED_BRANCHES_MAX = 200
 INSPECTED_ROWS_MAX = 2_000

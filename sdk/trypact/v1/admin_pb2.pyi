@@ -1556,15 +1556,20 @@ class CompareFencesRequest(_message.Message):
     FROM_FENCE_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    BEGAN_AFTER_US_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only the branches of this participant. Required with `from_fence`."""
     from_fence: _builtins.bool
     """Finds the branches that the journal lacks, and differences of older transactions."""
     cursor: _builtins.str
     """From the previous response; empty for the first page."""
+    began_after_us: _builtins.int
+    """Selects only the transactions that began after this instant, in microseconds since
+    1970-01-01T00:00Z. The default is `since`.
+    """
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
-        """Selects the transactions that began later. With `from_fence`, the rows that changed later."""
+        """Selects the transactions with a later event. With `from_fence`, the rows that changed later."""
 
     @_builtins.property
     def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1578,12 +1583,15 @@ class CompareFencesRequest(_message.Message):
         from_fence: _builtins.bool = ...,
         cursor: _builtins.str = ...,
         skipped: _abc.Iterable[_builtins.str] | None = ...,
+        began_after_us: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_began_after_us", b"_began_after_us", "began_after_us", b"began_after_us", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "from_fence", b"from_fence", "participant", b"participant", "since", b"since", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_began_after_us", b"_began_after_us", "began_after_us", b"began_after_us", "cursor", b"cursor", "from_fence", b"from_fence", "participant", b"participant", "since", b"since", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__began_after_us: _TypeAlias = _typing.Literal["began_after_us"]  # noqa: Y015
+    _WhichOneofArgType__began_after_us: _TypeAlias = _typing.Literal["_began_after_us", b"_began_after_us"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__began_after_us) -> _WhichOneofReturnType__began_after_us | None: ...
 
 Global___CompareFencesRequest: _TypeAlias = CompareFencesRequest  # noqa: Y015
 
@@ -1840,6 +1848,85 @@ class RepairTransactionResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RepairTransactionResponse: _TypeAlias = RepairTransactionResponse  # noqa: Y015
+
+@_typing.final
+class ReplayOperationsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Item(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        XID_FIELD_NUMBER: _builtins.int
+        BRANCH_ID_FIELD_NUMBER: _builtins.int
+        OPERATION_FIELD_NUMBER: _builtins.int
+        IGNORE_RESULT_FIELD_NUMBER: _builtins.int
+        xid: _builtins.str
+        branch_id: _builtins.str
+        operation: _transaction_pb2.Operation.ValueType
+        ignore_result: _builtins.bool
+        """Accept a result that differs from the journal's."""
+        def __init__(
+            self,
+            *,
+            xid: _builtins.str = ...,
+            branch_id: _builtins.str = ...,
+            operation: _transaction_pb2.Operation.ValueType = ...,
+            ignore_result: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_id", b"branch_id", "ignore_result", b"ignore_result", "operation", b"operation", "xid", b"xid"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    actor: _builtins.str
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplayOperationsRequest.Item]:
+        """1 to 100."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___ReplayOperationsRequest.Item] | None = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "items", b"items", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplayOperationsRequest: _TypeAlias = ReplayOperationsRequest  # noqa: Y015
+
+@_typing.final
+class ReplayOperationsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairTransactionResponse]:
+        """Of the first items, at least one. The replay ends after an operation that is neither repaired
+        nor unchanged. It can also end earlier; then send the remaining items again.
+        """
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___RepairTransactionResponse] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplayOperationsResponse: _TypeAlias = ReplayOperationsResponse  # noqa: Y015
 
 @_typing.final
 class AcceptLossRequest(_message.Message):

@@ -111,6 +111,11 @@ class AdminServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionResponse.FromString,
                 _registered_method=True)
+        self.ReplayOperations = channel.unary_unary(
+                '/trypact.v1.AdminService/ReplayOperations',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.ReplayOperationsRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.ReplayOperationsResponse.FromString,
+                _registered_method=True)
         self.AcceptLoss = channel.unary_unary(
                 '/trypact.v1.AdminService/AcceptLoss',
                 request_serializer=trypact_dot_v1_dot_admin__pb2.AcceptLossRequest.SerializeToString,
@@ -233,6 +238,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReplayOperations(self, request, context):
+        """Replays lost operations in order, with one Inspect and one commit of the audit log.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AcceptLoss(self, request, context):
         """Ends the alert for lost history. Transactions in doubt stay so.
         """
@@ -324,6 +336,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RepairTransaction,
                     request_deserializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_admin__pb2.RepairTransactionResponse.SerializeToString,
+            ),
+            'ReplayOperations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplayOperations,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.ReplayOperationsRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.ReplayOperationsResponse.SerializeToString,
             ),
             'AcceptLoss': grpc.unary_unary_rpc_method_handler(
                     servicer.AcceptLoss,
@@ -743,6 +760,33 @@ class AdminService(object):
             '/trypact.v1.AdminService/RepairTransaction',
             trypact_dot_v1_dot_admin__pb2.RepairTransactionRequest.SerializeToString,
             trypact_dot_v1_dot_admin__pb2.RepairTransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplayOperations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/ReplayOperations',
+            trypact_dot_v1_dot_admin__pb2.ReplayOperationsRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.ReplayOperationsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -67,6 +67,8 @@ class AdminServiceStub:
     """
     RepairTransaction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RepairTransactionRequest, _admin_pb2.RepairTransactionResponse]
     """Reads the fences of a transaction again, and repairs a difference if it still exists."""
+    ReplayOperations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReplayOperationsRequest, _admin_pb2.ReplayOperationsResponse]
+    """Replays lost operations in order, with one Inspect and one commit of the audit log."""
     AcceptLoss: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AcceptLossRequest, _admin_pb2.AcceptLossResponse]
     """Ends the alert for lost history. Transactions in doubt stay so."""
     SendTestAlert: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SendTestAlertRequest, _admin_pb2.SendTestAlertResponse]
@@ -111,6 +113,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     RepairTransaction: _aio.UnaryUnaryMultiCallable[_admin_pb2.RepairTransactionRequest, _admin_pb2.RepairTransactionResponse]  # type: ignore[assignment]
     """Reads the fences of a transaction again, and repairs a difference if it still exists."""
+    ReplayOperations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReplayOperationsRequest, _admin_pb2.ReplayOperationsResponse]  # type: ignore[assignment]
+    """Replays lost operations in order, with one Inspect and one commit of the audit log."""
     AcceptLoss: _aio.UnaryUnaryMultiCallable[_admin_pb2.AcceptLossRequest, _admin_pb2.AcceptLossResponse]  # type: ignore[assignment]
     """Ends the alert for lost history. Transactions in doubt stay so."""
     SendTestAlert: _aio.UnaryUnaryMultiCallable[_admin_pb2.SendTestAlertRequest, _admin_pb2.SendTestAlertResponse]  # type: ignore[assignment]
@@ -242,6 +246,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RepairTransactionResponse, _abc.Awaitable[_admin_pb2.RepairTransactionResponse]]:
         """Reads the fences of a transaction again, and repairs a difference if it still exists."""
+
+    @_abc_1.abstractmethod
+    def ReplayOperations(
+        self,
+        request: _admin_pb2.ReplayOperationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReplayOperationsResponse, _abc.Awaitable[_admin_pb2.ReplayOperationsResponse]]:
+        """Replays lost operations in order, with one Inspect and one commit of the audit log."""
 
     @_abc_1.abstractmethod
     def AcceptLoss(

@@ -90,8 +90,8 @@ class BranchCall(_message.Message):
 
         RESULT_FIELD_NUMBER: _builtins.int
         result: _builtins.bytes
-        """The result of the first run, if the journal has it. If the handler returns another one, the
-        fence commits nothing.
+        """The result of the first Try or Deliver. If the handler returns another one, the fence
+        commits nothing. Unset if any result is accepted.
         """
         def __init__(
             self,
@@ -117,8 +117,6 @@ class BranchCall(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     INITIATOR_FIELD_NUMBER: _builtins.int
     REHEARSAL_FIELD_NUMBER: _builtins.int
-    DATABASE_FIELD_NUMBER: _builtins.int
-    FENCE_ID_FIELD_NUMBER: _builtins.int
     TRIED_FIELD_NUMBER: _builtins.int
     REPLAY_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
@@ -140,12 +138,6 @@ class BranchCall(_message.Message):
     """Set only by tests such as `trypact conformance`, never by a coordinator. If a handler runs, the
     fence then rolls back its local transaction instead of storing the outcome, and answers with an
     error. An effect that remains is outside of that transaction.
-    """
-    database: _builtins.str
-    """The branch's database, after the participant has named it with Answer.Redirect."""
-    fence_id: _builtins.str
-    """The id that the fence must have, or "?" if the coordinator knows none yet. A fence with another
-    id runs nothing and answers with Answer.Redirect. Empty for no check.
     """
     tried: _builtins.bool
     """For Cancel: the Try has answered OK. A fence without its row writes nothing, and refuses with
@@ -173,14 +165,12 @@ class BranchCall(_message.Message):
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         initiator: _builtins.str = ...,
         rehearsal: _builtins.bool = ...,
-        database: _builtins.str = ...,
-        fence_id: _builtins.str = ...,
         tried: _builtins.bool = ...,
         replay: Global___BranchCall.Replay | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "database", b"database", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -481,7 +471,6 @@ class InspectRequest(_message.Message):
     BRANCHES_FIELD_NUMBER: _builtins.int
     CHANGED_SINCE_US_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
-    DATABASE_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only rows with an action of this participant are selected, because participants may share a
     table. The request fails if the process does not serve this participant.
@@ -490,8 +479,6 @@ class InspectRequest(_message.Message):
     """Selects the rows that last changed at this instant or later, on the participant's clock."""
     cursor: _builtins.str
     """The `next_cursor` of the previous page, which another instance may have returned."""
-    database: _builtins.str
-    """The database whose fence is read; see InspectResponse.databases."""
     @_builtins.property
     def branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectRequest.Key]:
         """At most 200."""
@@ -503,11 +490,10 @@ class InspectRequest(_message.Message):
         branches: _abc.Iterable[Global___InspectRequest.Key] | None = ...,
         changed_since_us: _builtins.int = ...,
         cursor: _builtins.str = ...,
-        database: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "database", b"database", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -518,24 +504,6 @@ class InspectResponse(_message.Message):
     """Instants are microseconds since 1970-01-01T00:00Z on the participant's clock."""
 
     DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class Databases(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        NAMES_FIELD_NUMBER: _builtins.int
-        @_builtins.property
-        def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-        def __init__(
-            self,
-            *,
-            names: _abc.Iterable[_builtins.str] | None = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class Row(_message.Message):
@@ -575,8 +543,6 @@ class InspectResponse(_message.Message):
     CLEANED_UNTIL_US_FIELD_NUMBER: _builtins.int
     NEXT_CURSOR_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
-    FENCE_ID_FIELD_NUMBER: _builtins.int
-    DATABASES_FIELD_NUMBER: _builtins.int
     now_us: _builtins.int
     """The time before the rows were read."""
     cleaned_until_us: _builtins.int
@@ -586,8 +552,6 @@ class InspectResponse(_message.Message):
     """
     next_cursor: _builtins.str
     """At most 256 bytes. Empty on the last page, and for a request with branches."""
-    fence_id: _builtins.str
-    """The id of the fence that has the rows; empty if it has none."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectResponse.Row]:
         """At most 2,000, in any order. A page of changed rows may be empty although another page follows,
@@ -598,12 +562,6 @@ class InspectResponse(_message.Message):
     def error(self) -> _transaction_pb2.Answer.Error:
         """Set instead of the other fields if the fence could not be read."""
 
-    @_builtins.property
-    def databases(self) -> Global___InspectResponse.Databases:
-        """Set instead of the other fields if the participant has named databases, and the request selects
-        none of them.
-        """
-
     def __init__(
         self,
         *,
@@ -612,12 +570,10 @@ class InspectResponse(_message.Message):
         cleaned_until_us: _builtins.int = ...,
         next_cursor: _builtins.str = ...,
         error: _transaction_pb2.Answer.Error | None = ...,
-        fence_id: _builtins.str = ...,
-        databases: Global___InspectResponse.Databases | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "error", b"error"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "databases", b"databases", "error", b"error", "fence_id", b"fence_id", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleaned_until_us", b"cleaned_until_us", "error", b"error", "next_cursor", b"next_cursor", "now_us", b"now_us", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -580,40 +580,11 @@ class Answer(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class Redirect(_message.Message):
-        """The call has not run, because it does not name the fence that it would reach. The coordinator
-        records the name and repeats the call with it, unless it has recorded another one before.
-        """
-
-        DESCRIPTOR: _descriptor.Descriptor
-
-        DATABASE_FIELD_NUMBER: _builtins.int
-        FENCE_ID_FIELD_NUMBER: _builtins.int
-        database: _builtins.str
-        """The database that the participant has chosen for a call without one."""
-        fence_id: _builtins.str
-        """The id of the fence, which differs from the call's."""
-        def __init__(
-            self,
-            *,
-            database: _builtins.str = ...,
-            fence_id: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "fence_id", b"fence_id", "target", b"target"]  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "fence_id", b"fence_id", "target", b"target"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["database", "fence_id"]  # noqa: Y015
-        _WhichOneofArgType_target: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
-        def WhichOneof(self, oneof_group: _WhichOneofArgType_target) -> _WhichOneofReturnType_target | None: ...
-
     OK_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     RETRY_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
-    REDIRECT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ok(self) -> Global___Answer.Ok: ...
     @_builtins.property
@@ -624,8 +595,6 @@ class Answer(_message.Message):
     def pending(self) -> Global___Answer.Pending: ...
     @_builtins.property
     def error(self) -> Global___Answer.Error: ...
-    @_builtins.property
-    def redirect(self) -> Global___Answer.Redirect: ...
     def __init__(
         self,
         *,
@@ -634,13 +603,12 @@ class Answer(_message.Message):
         retry: Global___Answer.Retry | None = ...,
         pending: Global___Answer.Pending | None = ...,
         error: Global___Answer.Error | None = ...,
-        redirect: Global___Answer.Redirect | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "redirect", b"redirect", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "redirect", b"redirect", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "kind", b"kind", "ok", b"ok", "pending", b"pending", "refused", b"refused", "retry", b"retry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["ok", "refused", "retry", "pending", "error", "redirect"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["ok", "refused", "retry", "pending", "error"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

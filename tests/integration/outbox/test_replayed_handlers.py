@@ -145,6 +145,8 @@ def test_message_ids_are_repeated_after_a_lock_conflict(bank: Bank) -> None:
             with closing(sqlite3.connect(bank.file, timeout=0)) as blocked:
                 blocked.execute("BEGIN IMMEDIATE")
 
+    with pytest.raises(sqlite3.OperationalError, match="locked"):
+        bank.participant(conflict_once).answer(delivery("x"))
     bank.participant(conflict_once).answer(delivery("x"))
 
     assert runs == [message.id for message in bank.restore()] * 2

@@ -57,6 +57,7 @@ class Bank:
         self.fence = SqlAlchemyFence(self.engine)
         self.fence.create_tables()
         self.execute("CREATE TABLE account AS SELECT 1000 AS free, 0 AS held")
+        self.result = "held"
         self.deferred: set[str] = set()
         self.participant = trypact.Participant(name, fence=self.fence, fence_retention=None)
         self.participant.tcc("move")(self)
@@ -82,7 +83,7 @@ class Bank:
         change = "free = free - :out, held = held + :out WHERE free >= :out"
         if not self._update(call, connection, change):
             raise trypact.Refuse("too_little")
-        return "held"
+        return self.result
 
     def confirm(self, call: Moved, connection: Connection) -> None:
         self._update(call, connection, "free = free + :into, held = held - :out")
@@ -174,13 +175,63 @@ async def test_runbook_repairs_a_restored_participant(site: Site) -> None:
     unknown = await site.cli("trypact reconcile --participant bnak")
     assert (unknown.code, "no participant 'bnak' is registered" in unknown.err) == (4, True)
 
+    unnamed = await site.cli(apply.replace("--action bank.move", ""))
+    assert (unnamed.code, site.bank.account) == (6, (0, 1000))
+    assert "each safe one of: bank.move" in " ".join(unnamed.err.split())
+
     for summary in ("Repairs: 30 operations repaired.", "Repairs: none."):
         applied = await site.cli(apply)
-        assert (applied.code, applied.err.splitlines()[-1]) == (0, summary)
+        assert (applied.code, applied.err.splitlines()[-2]) == (0, summary)
         assert "replays them" not in applied.out
         assert (site.bank.account, site.other.account) == ((5, 0), (1995, 0))
     audit = json.loads((await site.cli("trypact audit list -o json")).out)
     assert [row["reason"] for row in audit if row["command"] == "replay"] == ["bank restored"] * 30
+
+
+async def lose_transfers(site: Site, count: int) -> str:
+    """Restore `bank` to before some transfers; return the runbook's command for the repair."""
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    for n in range(count):
+        await site.transfer(f"lost-{n}")
+    await site.written()
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+    return blocks("Restore a participant")[1]
+
+
+async def test_replay_stops_at_another_result_and_commits_nothing(site: Site) -> None:
+    apply = await lose_transfers(site, 2)
+    site.bank.result = "new"
+
+    stopped = await site.cli(apply)
+
+    assert 'lost-0: failed: the first run returned "held", but the replay "new"' in stopped.err
+    assert "1 operation failed, 3 operations not attempted" in stopped.err
+    assert (stopped.code, site.bank.account) == (6, (1000, 0))
+    accepted = await site.cli(f"{apply} --ignore-result bank.move")
+    assert (accepted.code, site.bank.account) == (0, (980, 0))
+
+
+async def test_repair_fails_if_the_second_comparison_finds_a_difference(site: Site) -> None:
+    apply = await lose_transfers(site, 2)
+    site.bank.execute(
+        "CREATE TRIGGER lose AFTER INSERT ON trypact_fence WHEN new.xid = 'lost-1' "
+        "BEGIN DELETE FROM trypact_fence WHERE xid = 'lost-0'; END"
+    )
+
+    applied = await site.cli(apply)
+
+    assert "4 operations repaired.\nDifferences after the repair: 1 branch" in applied.err
+    assert applied.code == 6
+
+
+async def test_replay_inspects_by_the_page(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    apply, queries, inspect = await lose_transfers(site, 30), [], site.bank.fence.inspect
+    monkeypatch.setattr(site.bank.fence, "inspect", lambda q: queries.append(q) or inspect(q))
+
+    applied = await site.cli(apply)
+
+    assert (applied.code, site.bank.account) == (0, (700, 0))
+    assert len(queries) < 20
 
 
 async def test_reconcile_shows_progress_bars_in_a_terminal(
@@ -198,7 +249,7 @@ async def test_reconcile_shows_progress_bars_in_a_terminal(
 
 
 async def test_refused_replay_is_stuck_until_an_operator_skips_it(site: Site) -> None:
-    apply = "trypact reconcile --apply --reason restored"
+    apply = "trypact reconcile --apply --action bank.move --reason restored"
     await asyncio.to_thread(copy, site.bank.file, site.backup)
     await site.transfer("lost", 900)
     await asyncio.to_thread(copy, site.backup, site.bank.file)
@@ -235,10 +286,10 @@ async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> 
     assert await asyncio.to_thread(clean, 2) == 0
     assert await asyncio.to_thread(clean, now_us()) == 1
 
-    applied = await site.cli("trypact reconcile --apply --reason checked")
+    applied = await site.cli("trypact reconcile --apply --action bank.move --reason checked")
 
     assert "Not checked: bank: fence cleanup may have deleted the rows of 1 of" in applied.err
-    assert (applied.code, site.bank.account) == (0, (990, 0))
+    assert (applied.code, site.bank.account) == (6, (990, 0))
 
 
 async def test_reconcile_repairs_a_participant_beside_a_hostile_one(
@@ -259,7 +310,7 @@ async def test_reconcile_repairs_a_participant_beside_a_hostile_one(
     await site.written()
     await asyncio.to_thread(copy, site.backup, site.bank.file)
 
-    applied = await site.cli("trypact reconcile --apply --reason restored")
+    applied = await site.cli("trypact reconcile --apply --action bank.move --reason restored")
 
     assert "Not checked: other: Inspect has repeated a cursor" in applied.err
     assert "x: failed: the fences have more than 256 branches of it" in applied.err
@@ -280,7 +331,7 @@ async def test_reconcile_stops_reading_a_fence_with_endless_differences(
     applied = await site.cli("trypact reconcile --differences-max 3 --apply --reason test")
 
     assert "Not checked: other: its fence has more than 3 differences" in applied.err
-    assert (applied.code, len(cursors), await site.stuck()) == (6, 4, [])
+    assert (applied.code, len(cursors), await site.stuck()) == (6, 2 * 4, [])
 
 
 async def lose_history(site: Site, back_up: Callable[[], object]) -> None:

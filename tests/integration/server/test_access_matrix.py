@@ -204,6 +204,15 @@ ROWS = [
     Row("RemoveParticipant", "", OPERATORS, lambda _: {"participant": "inventory"}),
     Row("CompareFences", "", OPERATORS),
     Row("RepairTransaction", "", OPERATORS, command),
+    Row(
+        "ReplayOperations",
+        "",
+        OPERATORS,
+        lambda c: {
+            "reason": "lost",
+            "items": [{"xid": command(c)["xid"], "branch_id": "b", "operation": 1}],
+        },
+    ),
     Row("AcceptLoss", "", OPERATORS, lambda _: {"reason": "checked"}),
     Row("SendTestAlert", "", ADMIN),
     Row("CreateToken", "", ADMIN, lambda c: {"name": c.new, "scopes": ["admin"]}),

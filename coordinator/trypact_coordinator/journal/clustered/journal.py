@@ -190,12 +190,12 @@ class ClusteredJournal(SqlJournal):
     async def last_batch(self) -> int:
         return self._writer.batch
 
-    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+    async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
         async def run_all() -> tuple[int, list[AuditRow]]:
             returned = 0
             for query, parameters in statements:
                 returned = len(await self._writer.run_named(query, **parameters))
-            return returned, await self._add_audit([audit] if audit else [])
+            return returned, await self._add_audit([*filter(None, audit)])
 
         async with self.connected_writer() as writer:
             returned, added = await writer.with_lease(run_all)

@@ -109,10 +109,10 @@ class MysqlJournal(ClusteredJournal):
         saving = [("save_outcomes", {"outcomes": outcomes})] if outcomes else []
         await self.commit([*saving, ("prune", {"xids": [xid for xid, _, _ in closed]})])
 
-    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
-        if audit is None and len(statements) == 1:
+    async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
+        if not any(audit) and len(statements) == 1:
             return len(await self.run_with_lease(*statements[0]))
-        return await super().commit(statements, audit)
+        return await super().commit(statements, *audit)
 
     # ------------------------------------------------------------ reading
 

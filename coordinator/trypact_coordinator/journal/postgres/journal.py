@@ -186,10 +186,10 @@ class PostgresJournal(ClusteredJournal):
         if not has_lease:
             raise await self._writer.lease_error()
 
-    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
-        if audit is None and len(statements) == 1 and f"{statements[0][0]}_with_lease" in SQL:
+    async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
+        if not any(audit) and len(statements) == 1 and f"{statements[0][0]}_with_lease" in SQL:
             return await self._commit_at_once(*statements[0])
-        return await super().commit(statements, audit)
+        return await super().commit(statements, *audit)
 
     async def _commit_at_once(self, query: str, parameters: dict[str, Any]) -> int:
         """Commit a statement in one round trip.

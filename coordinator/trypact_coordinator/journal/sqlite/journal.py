@@ -265,15 +265,15 @@ class SqliteJournal(SqlJournal):
     async def last_batch(self) -> int:
         return int((await self.fetch("read_term", {}))[0][3])
 
-    async def commit(self, statements: Sequence[Statement], audit: AuditEntry | None = None) -> int:
+    async def commit(self, statements: Sequence[Statement], *audit: AuditEntry | None) -> int:
         return await self._run(self._write_thread, self._commit, statements, audit)
 
-    def _commit(self, statements: Sequence[Statement], audit: AuditEntry | None) -> int:
+    def _commit(self, statements: Sequence[Statement], audit: Sequence[AuditEntry | None]) -> int:
         returned = 0
         with self._commit_with_lease() as connection:
             for query, parameters in statements:
                 returned = len(connection.execute(SQL[query], parameters).fetchall())
-            added = add_audit(connection, self._audit_chain, self._epoch, [audit] if audit else [])
+            added = add_audit(connection, self._audit_chain, self._epoch, [*filter(None, audit)])
         self._audit_chain.confirm(added)
         return returned
 

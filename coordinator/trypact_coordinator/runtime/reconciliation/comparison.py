@@ -1,10 +1,12 @@
 """Finds the differences between the journal and the fences. It changes nothing."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from trypact_coordinator.core.events import Unknown
 from trypact_coordinator.core.policy import SECOND
@@ -14,7 +16,7 @@ from trypact_coordinator.core.reconciliation import (
     difference_of,
     fits_decision,
 )
-from trypact_coordinator.core.transaction import BranchSpec, Decision, Transaction
+from trypact_coordinator.core.transaction import BranchSpec, Decision, FenceStatus, Transaction
 from trypact_coordinator.ports import Clock, FenceQuery, FenceRow, Journal, Query
 from trypact_coordinator.runtime.reconciliation.fences import Fences
 
@@ -35,6 +37,7 @@ class Comparison(msgspec.Struct, frozen=True):
     compared: int = 0
     # See `Reading`.
     errors: Mapping[str, Unknown] = {}
+    # For each participant, the branches of the compared time whose rows cleanup may have deleted.
     cleaned: Mapping[str, int] = {}
     # "" on the last page.
     next_cursor: str = ""
@@ -57,18 +60,29 @@ class Comparer:
         self._clock = clock
         self.sampled: Sequence[Difference] = ()
 
-    async def from_journal(self, query: Query, cursor: str, skipped: Collection[str]) -> Comparison:
-        """Compare a page of a search with the fences of its participants, except skipped ones."""
+    async def from_journal(
+        self, query: Query, cursor: str, skipped: Collection[str], since: int = 0
+    ) -> Comparison:
+        """Compare a page of a search with the fences of its participants, except skipped ones.
+
+        It leaves out the transactions without an event after `since`. The search cannot do that,
+        because no column shows when a delayed message was delivered.
+        """
         page = await self._journal.find(query, cursor, PAGE_SIZE)
-        found = await self._compare(page.transactions, query.participant, skipped)
+        active = [tx for tx in page.transactions if _last_event_at(tx) > since]
+        found = await self._compare(active, query.participant, skipped, since)
         oldest_at = page.transactions[-1].created_at if page.transactions else 0
-        first_epoch = min((tx.epoch for tx in page.transactions), default=None)
-        return msgspec.structs.replace(
+        first_epoch = min((tx.epoch for tx in active if tx.created_at > since), default=None)
+        return replace(
             found, next_cursor=page.next_cursor, oldest_at=oldest_at, first_epoch=first_epoch
         )
 
     async def _compare(
-        self, transactions: Sequence[Transaction], only: str = "", skipped: Collection[str] = ()
+        self,
+        transactions: Sequence[Transaction],
+        only: str = "",
+        skipped: Collection[str] = (),
+        since: int = 0,
     ) -> Comparison:
         reading = await self._fences.read(transactions, only, skipped)
         differences = [
@@ -82,7 +96,13 @@ class Comparer:
             stored = await self._journal.decisions(ahead)
             decided = {x for x, s in stored.items() if s.status.decision is not Decision.UNDECIDED}
             differences = [each for each in differences if each.xid not in decided]
-        return Comparison(differences, len(transactions), reading.errors, reading.cleaned)
+        cleaned = Counter(
+            branch.spec.participant
+            for tx, branch in reading.cleaned
+            if (lost := difference_of(tx, branch, FenceStatus.MISSING))
+            and max((each.at for each in lost.replays), default=tx.created_at) > since
+        )
+        return Comparison(differences, len(transactions), reading.errors, cleaned)
 
     async def from_fence(self, participant: str, since: int, cursor: str) -> Comparison:
         """Find what `from_journal` cannot, in a page of the rows that have changed since a time.
@@ -101,22 +121,20 @@ class Comparer:
                 continue
             if fits_decision(row.kind, row.status, stored[row.xid].status.decision):
                 continue
-            for tx in await self._with_xid(row.xid):
+            for tx in await with_xid(self._journal, row.xid):
                 if tx.branch(row.branch_id) is None:
                     differences.append(_lost(DifferenceKind.LOST_BRANCH, row))
                 elif tx.created_at <= since:
                     differences += (await self._compare([tx], participant)).differences
         return Comparison(differences, len(page.rows), next_cursor=page.next_cursor)
 
-    async def _with_xid(self, xid: str) -> Sequence[Transaction]:
-        """Return the transaction with an xid, whichever coordinator drives it; or none."""
-        return (await self._journal.find(Query(text=xid), "", 1)).transactions
-
     async def sample(self) -> None:
         """Compare a sample of the last hour, and again the transactions that have differed."""
         now = self._clock.now()
         xids = list(dict.fromkeys(each.xid for each in self.sampled))[:PAGE_SIZE]
-        again = await self._compare([tx for xid in xids for tx in await self._with_xid(xid)])
+        again = await self._compare(
+            [tx for xid in xids for tx in await with_xid(self._journal, xid)]
+        )
         # A difference stays while its participant does not answer.
         found = [*again.differences]
         found += [each for each in self.sampled if each.branch.participant in again.errors]
@@ -135,6 +153,15 @@ class Comparer:
             remedy = "run `trypact reconcile`"
             log.error("fences differ from the journal", participants=participants, remedy=remedy)
         self.sampled = list({(each.xid, each.branch.id): each for each in found}.values())
+
+
+async def with_xid(journal: Journal, xid: str) -> Sequence[Transaction]:
+    """Return the transaction with an xid, whichever coordinator drives it; or none."""
+    return (await journal.find(Query(text=xid), "", 1)).transactions
+
+
+def _last_event_at(tx: Transaction) -> int:
+    return max([tx.created_at, *(entry.at for entry in tx.timeline)])
 
 
 def _lost(kind: DifferenceKind, row: FenceRow) -> Difference:

@@ -1,13 +1,13 @@
 """Reads the fences of participants, and repeats single operations there."""
 
 import asyncio
-from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.policy import MILLISECOND, SECOND, Policy
+from trypact_coordinator.core.reconciliation import row_changed_after
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import (
     Branch,
@@ -32,17 +32,18 @@ class Reading:
 
     Attributes:
         errors: why a participant's fence was not read.
-        cleaned: for each participant, the number of missing rows that cleanup may have deleted.
+        cleaned: the branches whose missing row cleanup may have deleted.
+        statuses: of the other branches, by xid and branch id.
     """
 
     def __init__(self) -> None:
         self.errors: dict[str, Unknown] = {}
-        self.cleaned: Counter[str] = Counter()
-        self._statuses: dict[tuple[str, str], FenceStatus] = {}
+        self.cleaned: list[tuple[Transaction, Branch]] = []
+        self.statuses: dict[tuple[str, str], FenceStatus] = {}
 
     def of(self, tx: Transaction) -> list[tuple[Branch, FenceStatus]]:
         """Return the branches whose status is known."""
-        found = ((b, self._statuses.get((tx.xid, b.spec.id))) for b in tx.branches)
+        found = ((b, self.statuses.get((tx.xid, b.spec.id))) for b in tx.branches)
         return [(branch, status) for branch, status in found if status]
 
     def add(
@@ -50,15 +51,15 @@ class Reading:
     ) -> None:
         """Add the answer to a query for these branches, which has arrived at `now`."""
         rows = {(row.xid, row.branch_id, row.action): row.status for row in page.rows}
-        # Cleanup may have deleted the rows of the transactions that began until then.
+        # Cleanup may have deleted the rows that last changed until then.
         until = page.cleaned_until + max(now - page.now, 0) + _CLOCK_MARGIN_US
         for tx, branch in branches:
             spec = branch.spec
             status = rows.get((tx.xid, spec.id, spec.action))
-            if status is None and page.cleaned_until and tx.created_at <= until:
-                self.cleaned[spec.participant] += 1
+            if status is None and page.cleaned_until and row_changed_after(tx, branch) <= until:
+                self.cleaned.append((tx, branch))
             else:
-                self._statuses[tx.xid, spec.id] = status or FenceStatus.MISSING
+                self.statuses[tx.xid, spec.id] = status or FenceStatus.MISSING
 
 
 class Fences:
@@ -123,8 +124,13 @@ class Fences:
                 break
         return page
 
-    async def call(self, tx: Transaction, branch: Branch, operation: Operation) -> Answer:
-        """Send an operation that the branch has received before; return the answer."""
+    async def call(
+        self, tx: Transaction, branch: Branch, operation: Operation, result: bytes | None = None
+    ) -> Answer:
+        """Send an operation that the branch has received before; return the answer.
+
+        If a `result` is given, a handler that returns another one must commit nothing.
+        """
         route, now = self._routes.route(branch.spec.participant), self._clock.now()
         endpoint = route.next_endpoint(now, branch.spec) if route else None
         if endpoint is None:
@@ -143,6 +149,8 @@ class Fences:
             trace_parent=spec.trace_parent,
             metadata=spec.metadata,
             initiator=spec.initiator,
+            is_replay=True,
+            first_result=result,
         )
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 

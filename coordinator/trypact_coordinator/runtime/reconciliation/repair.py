@@ -6,20 +6,24 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from msgspec.structs import replace
+from trypact.protocol.results import result_difference
 
 from trypact_coordinator.audit import AuditEntry
 from trypact_coordinator.core.dependencies import new_branches
+from trypact_coordinator.core.errors import HeldElsewhere
 from trypact_coordinator.core.events import (
     Idle,
     Inspected,
     Ok,
+    PauseCommand,
     Pending,
     Refused,
     RetryCommand,
     Unknown,
 )
-from trypact_coordinator.core.policy import Policy
+from trypact_coordinator.core.policy import SECOND, Policy
 from trypact_coordinator.core.reconciliation import (
+    DIVERGED,
     decision_shown,
     difference_of,
     has_stuck_call,
@@ -33,18 +37,22 @@ from trypact_coordinator.core.transaction import (
     BranchSpec,
     Decision,
     Doubt,
+    FenceStatus,
     Operation,
     State,
     Transaction,
 )
 from trypact_coordinator.ports import Clock, FenceQuery, Journal, Query
-from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE
+from trypact_coordinator.runtime.reconciliation.comparison import PAGE_SIZE, with_xid
 from trypact_coordinator.runtime.reconciliation.fences import Fences, Reading
 from trypact_coordinator.runtime.transactions.driver import Driver
 from trypact_coordinator.runtime.transactions.wait_conditions import exists
 
 # A hung participant must not use up the timeout of the operator's command, 10 s by default.
 _INSPECT_BEFORE_DECISION_MS = 2_000
+# A request starts no further replay after this time, so that slow handlers cause no timeout.
+_PAGE_TIME_US = 5 * SECOND
+_ANSWERED = frozenset({FenceStatus.TRIED, FenceStatus.REFUSED, FenceStatus.DELIVERED})
 
 
 class Outcome(IntEnum):
@@ -64,8 +72,26 @@ class Repaired(NamedTuple):
     reason: str = ""
 
 
+class Step(NamedTuple):
+    """An operation to replay. Its audit entry is written before it is sent."""
+
+    xid: str
+    branch_id: str
+    operation: Operation
+    audit: AuditEntry
+    ignores_result: bool = False
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The key of its fence row."""
+        return self.xid, self.branch_id
+
+
+_Page = list[tuple[Step, Transaction, Branch]]
+
+
 class Repairer:
-    """Changes one transaction at a time, after it has read its fences again.
+    """Changes transactions and fences, after it has read the fences again.
 
     All methods can be repeated, and raise JournalError.
 
@@ -210,29 +236,75 @@ class Repairer:
                 lost[branch_id] = replace(branch, fence=row.status)
         return list(lost.values())
 
-    async def replay(
-        self, xid: str, branch_id: str, operation: Operation, audit: AuditEntry
-    ) -> Repaired:
-        """Send an operation again if it is the next one that the branch's fence lacks.
+    async def replay(self, steps: Sequence[Step]) -> list[Repaired]:
+        """Send operations again in order, each if it is the next one that its fence lacks.
 
-        Raises UnknownTransaction.
+        Returns the results of the first steps, at least one. It stops after a step that has not
+        succeeded, when its time is used, and at a step that needs another coordinator.
+
+        Raises UnknownTransaction and HeldElsewhere for the first step.
         """
-        tx = await self._driver.wait(xid, exists)
-        branch = tx.branch(branch_id)
-        if branch is None:
-            return Repaired(Outcome.UNCHANGED)
-        own = replace(tx, branches=(branch,))
-        reading = await self._fences.read([own])
-        if failed := reading.errors.get(branch.spec.participant):
-            return Repaired(Outcome.FAILED, failed.error)
-        found = next((difference_of(tx, *row) for row in reading.of(own)), None)
-        if not (found and found.replays and found.replays[0].operation is operation):
-            return Repaired(Outcome.UNCHANGED)
+        page = await self._load_page(steps)
+        if not page:
+            return [Repaired(Outcome.UNCHANGED)]
+        own = {step.key: replace(tx, branches=(branch,)) for step, tx, branch in page}
+        reading = await self._fences.read(own.values())
+        for failed in reading.errors.values():
+            return [Repaired(Outcome.FAILED, failed.error)]
+        due = _due_steps(page, reading)
+        first, tx, branch = page[0]
         # An operator may be correcting the branch by hand.
-        if tx.paused and branch.state not in SETTLED:
-            return Repaired(Outcome.PENDING, "it is paused; resume it, or skip the branch")
-        await self._journal.audit.write(audit)
-        match await self._fences.call(tx, branch, operation):
+        if first in due and tx.paused and branch.state not in SETTLED:
+            return [Repaired(Outcome.PENDING, "it is paused; resume it, or skip the branch")]
+        if due:
+            await self._journal.audit.write(*(step.audit for step in due))
+        results: list[Repaired] = []
+        deadline = self._clock.now() + _PAGE_TIME_US
+        for step, tx, branch in page:
+            # An earlier request may have ended before it could record the answer of this step.
+            if not (step in due or (step is first and _has_answer(step, tx, branch, reading))):
+                results.append(Repaired(Outcome.UNCHANGED))
+                continue
+            try:
+                results.append(await self._send(step, tx, branch))
+            except HeldElsewhere:
+                if not results:
+                    raise
+                break
+            if results[-1] != Repaired(Outcome.REPAIRED) or self._clock.now() > deadline:
+                break
+        return results
+
+    async def _load_page(self, steps: Sequence[Step]) -> _Page:
+        """Return the first step and the following ones of settled branches.
+
+        Only the coordinator that drives a transaction knows the state of its other branches.
+        """
+        page: _Page = []
+        loaded = {steps[0].xid: await self._driver.wait(steps[0].xid, exists)}
+        for step in steps:
+            if step.xid not in loaded:
+                loaded |= {tx.xid: tx for tx in await with_xid(self._journal, step.xid)}
+            branch = loaded[step.xid].branch(step.branch_id) if step.xid in loaded else None
+            if branch is None or (page and branch.state not in SETTLED):
+                break
+            page.append((step, loaded[step.xid], branch))
+        return page
+
+    async def _send(self, step: Step, tx: Transaction, branch: Branch) -> Repaired:
+        xid, branch_id, operation, audit, ignores_result = step
+        own = replace(tx, branches=(branch,))
+        compares = operation in (Operation.TRY, Operation.DELIVER) and not ignores_result
+        match await self._fences.call(tx, branch, operation, branch.result if compares else None):
+            case Ok(result) if compares and (how := result_difference(branch.result, result)):
+                # The participant does not compare before its commit, as in release 0.1.0.
+                if branch.state in SETTLED:
+                    rows = (await self._fences.read([own])).of(own)
+                    fences = tuple((branch_id, fence) for _, fence in rows)
+                    await self._driver.request(xid, Inspected(fences, diverged=branch_id))
+                else:
+                    await self._driver.request(xid, PauseCommand(audit.actor, DIVERGED))
+                return Repaired(Outcome.STUCK, f"{how}, which the participant has committed")
             case Ok():
                 if branch.state not in SETTLED and branch.stuck:
                     await self._driver.request(xid, RetryCommand(audit.actor, audit.reason))
@@ -251,6 +323,28 @@ class Repairer:
                 return Repaired(Outcome.FAILED, error)
             case other:
                 return Repaired(Outcome.FAILED, other.reason or "the participant returned RETRY")
+
+
+def _is_next(step: Step, tx: Transaction, branch: Branch, fence: FenceStatus | None) -> bool:
+    found = difference_of(tx, branch, fence) if fence else None
+    return bool(found and found.replays and found.replays[0].operation is step.operation)
+
+
+def _due_steps(page: _Page, reading: Reading) -> list[Step]:
+    """Return the steps that the fences lack, provided that each one succeeds."""
+    statuses, due = dict(reading.statuses), []
+    for step, tx, branch in page:
+        if _is_next(step, tx, branch, statuses.get(step.key)):
+            due.append(step)
+            if step.operation is Operation.TRY:
+                statuses[step.key] = FenceStatus.TRIED
+    return due
+
+
+def _has_answer(step: Step, tx: Transaction, branch: Branch, reading: Reading) -> bool:
+    """Whether the fence has stored the answer to a Try or Deliver, and would only repeat it."""
+    is_stored = reading.statuses.get(step.key) in _ANSWERED
+    return is_stored and _is_next(step, tx, branch, FenceStatus.MISSING)
 
 
 def _awaits_fences(tx: Transaction) -> bool:

@@ -9,6 +9,7 @@ from trypact.protocol.limits import (
     INSPECT_CURSOR_BYTES_MAX,
     NAME_BYTES_MAX,
     REASON_BYTES_MAX,
+    REPLAYS_MAX,
 )
 from trypact.v1 import admin_pb2
 
@@ -19,6 +20,7 @@ from trypact_coordinator.core.validation import check_size
 from trypact_coordinator.ports import Query
 from trypact_coordinator.runtime.coordinator import Coordinator
 from trypact_coordinator.runtime.reconciliation.comparison import Comparison
+from trypact_coordinator.runtime.reconciliation.repair import Repaired, Step
 from trypact_coordinator.server import wire
 from trypact_coordinator.server.audit_entry import audit_entry
 
@@ -39,8 +41,9 @@ class ReconciliationMethods:
         check_size("cursor", request.cursor, INSPECT_CURSOR_BYTES_MAX)
         check_size("participant", name, NAME_BYTES_MAX)
         if not request.from_fence:
-            query = Query(participant=name, created_after=since)
-            found = await comparer.from_journal(query, request.cursor, set(request.skipped))
+            began_after = request.began_after_us if request.HasField("began_after_us") else since
+            query = Query(participant=name, created_after=began_after)
+            found = await comparer.from_journal(query, request.cursor, set(request.skipped), since)
         elif name:
             found = await comparer.from_fence(name, since, request.cursor)
         else:
@@ -78,20 +81,31 @@ class ReconciliationMethods:
         """Replay one lost operation, or pass the state of the fences to the transaction."""
         repairer, xid = self._coordinator.reconciler.repairer, wire.xid_of(request.xid)
         if request.branch_id:
-            branch_id = wire.branch_id_of(request.branch_id)
-            operation = wire.operation_of(request.operation)
-            fields = {"branch_id": branch_id, "detail": operation.name.capitalize()}
-            entry = self._entry(request, context, "replay", xid, **fields)
-            repaired = await repairer.replay(xid, branch_id, operation, entry)
+            (repaired,) = await repairer.replay([self._step(request, context, request)])
         else:
             if (count := len(request.lost_branches)) > BRANCHES_MAX:
                 raise LimitExceeded("lost_branches", f"has {count}", f"at most {BRANCHES_MAX}")
             lost = [(b.participant, wire.branch_id_of(b.branch_id)) for b in request.lost_branches]
             entry = self._entry(request, context, "reconcile", xid)
             repaired = await repairer.resolve(xid, lost, entry)
-        return admin_pb2.RepairTransactionResponse(
-            outcome=wire.number(repaired.outcome), reason=repaired.reason
-        )
+        return _response(repaired)
+
+    async def ReplayOperations(
+        self, request: admin_pb2.ReplayOperationsRequest, context: object
+    ) -> admin_pb2.ReplayOperationsResponse:
+        """Replay a page of lost operations."""
+        if not 1 <= (count := len(request.items)) <= REPLAYS_MAX:
+            raise InvalidArgument("items", f"has {count}", f"1 to {REPLAYS_MAX}")
+        steps = [self._step(request, context, each, each.ignore_result) for each in request.items]
+        results = await self._coordinator.reconciler.repairer.replay(steps)
+        return admin_pb2.ReplayOperationsResponse(results=map(_response, results))
+
+    def _step(self, request: Any, context: object, item: Any, ignores_result: bool = False) -> Step:
+        xid, branch_id = wire.xid_of(item.xid), wire.branch_id_of(item.branch_id)
+        operation = wire.operation_of(item.operation)
+        detail = operation.name.capitalize() + (", with any result" if ignores_result else "")
+        entry = self._entry(request, context, "replay", xid, branch_id=branch_id, detail=detail)
+        return Step(xid, branch_id, operation, entry, ignores_result)
 
     async def AcceptLoss(
         self, request: admin_pb2.AcceptLossRequest, context: object
@@ -113,6 +127,11 @@ class ReconciliationMethods:
         return audit_entry(
             self._coordinator, context, command, target, actor=actor, reason=reason, **fields
         )
+
+
+def _response(repaired: Repaired) -> admin_pb2.RepairTransactionResponse:
+    outcome, reason = repaired
+    return admin_pb2.RepairTransactionResponse(outcome=wire.number(outcome), reason=reason)
 
 
 def _difference(found: Difference) -> admin_pb2.Difference:

@@ -129,6 +129,7 @@ BEGIN
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
   CALL _trypact_end_handler();
   CALL _trypact_fail_rehearsal(body);
+  CALL _trypact_check_replay(body, COALESCE(NULLIF(result, ''), 'null'));
   CALL _trypact_succeed(xid, branch_id, kind, operation, result, expires_at, answer);
   CALL _trypact_return(answer);
 END $$
@@ -144,6 +145,7 @@ BEGIN
   CALL _trypact_require_running(xid, branch_id, pending, encoded);
   CALL _trypact_end_handler();
   CALL _trypact_fail_rehearsal(body);
+  CALL _trypact_check_replay(body, NULL);
   CALL _trypact_update(xid, branch_id, pending, NULL, '');
   CALL _trypact_return('{"pending": true}');
 END $$
@@ -327,6 +329,27 @@ BEGIN
   IF JSON_CONTAINS(head, 'true', '$.rehearsal') THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
+END $$
+
+-- Fails a replay that does not repeat its first run. `result` is NULL for a pending operation.
+DROP PROCEDURE IF EXISTS _trypact_check_replay $$
+CREATE PROCEDURE _trypact_check_replay(
+  body LONGTEXT CHARSET utf8mb4, result LONGTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE head, expected, message LONGTEXT CHARSET utf8mb4;
+  CALL _trypact_fields(body, head);
+  SET expected = JSON_UNQUOTE(JSON_EXTRACT(head, '$.replay.result'));
+  IF result IS NULL AND JSON_CONTAINS_PATH(head, 'one', '$.replay') THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
+      'trypact: a replay cannot start pending work; correct the branch by hand';
+  -- Compares bytes, because the two servers have no common comparison of JSON values.
+  ELSEIF CAST(expected AS BINARY) <> CAST(TRIM(CHAR(10 USING utf8mb4) FROM result) AS BINARY) THEN
+    -- A message has at most 128 characters.
+    SET message = CONCAT('trypact: the first run returned ', LEFT(expected, 39),
+      ', but the replay ', LEFT(result, 39));
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = message;
   END IF;
 END $$
 

@@ -1,0 +1,56 @@
+"""The routines commit a replay only with the result of its first run."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import BranchSpec, Decision, Kind, Operation
+from trypact_coordinator.transport import http_wire
+
+from tests.conformance.fence.stock import server_of
+from tests.support.routines import SERVERS, DatabaseError, Session, installed
+
+RESULT = '{"payload": "茶\\"", "seat": 1}'
+
+
+@pytest.fixture(scope="module", params=SERVERS)
+def session(request: pytest.FixtureRequest) -> Iterator[Session]:
+    server = request.getfixturevalue(f"{server_of(request.param)}_server")
+    with installed(server) as url, closing(Session(url)) as session:
+        yield session
+
+
+def replay(xid: str, first: str | None) -> str:
+    branch, result = (
+        BranchSpec("b", Kind.TCC, "bank.pay"),
+        None if first is None else first.encode(),
+    )
+    call = Call(
+        xid,
+        branch,
+        Operation.TRY,
+        2,
+        Decision.UNDECIDED,
+        5000,
+        0,
+        is_replay=True,
+        first_result=result,
+    )
+    return http_wire.body_of(call).decode()
+
+
+@pytest.mark.parametrize("first", [RESULT, ""])
+def test_routines_commit_only_the_first_result(session: Session, first: str) -> None:
+    call = replay(f"x{len(first)}", first)
+
+    with pytest.raises(DatabaseError, match=r"the first run returned .*, but the replay 2"):
+        session.answer(call, lambda: ("ok", "2"))
+    with pytest.raises(DatabaseError, match="cannot start pending work"):
+        session.answer(call, lambda: ("pending",))
+
+    assert session.answer(call, lambda: ("ok", first or None)) == f'{{"ok": {first or "null"}}}'
+
+
+def test_routines_accept_any_result_if_the_replay_has_none(session: Session) -> None:
+    assert session.answer(replay("any", None), lambda: ("ok", "2")) == '{"ok": 2}'
