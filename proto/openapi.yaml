@@ -267,6 +267,9 @@ webhooks:
                   error:
                     enum: [handler_failed, database_unavailable, no_handler, try_too_late,
                            participant_error]
+                  fence_id:
+                    type: string
+                    description: The fence's id, if the request names another one and has not run.
               example: {error: handler_failed}
         "503": {$ref: "#/components/responses/NotRun"}
         default:
@@ -541,6 +544,10 @@ components:
           enum: [confirm, cancel, null]
           description: For a Deliver.
         initiator: {type: string}
+        tried:
+          type: boolean
+          description: For a Cancel whose Try has answered OK. Without its row, refuse it.
+        fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         replay:
           type: object
           description: Present if `trypact reconcile` repeats an operation that the fence has lost.
@@ -571,6 +578,7 @@ components:
             properties:
               xid: {type: string}
               branch_id: {type: string}
+        fence_id: {$ref: "#/components/schemas/ExpectedFence"}
         changed_since_us: {$ref: "#/components/schemas/Microseconds"}
         cursor: {type: string}
         timeout_ms: {type: integer}
@@ -614,6 +622,9 @@ components:
         cleaned_until_us: {$ref: "#/components/schemas/Microseconds"}
         next_cursor: {type: string, maxLength: 256}
         expired_until_us: {$ref: "#/components/schemas/Microseconds"}
+    ExpectedFence:
+      type: string
+      description: The id that the fence must have, or `?` if the coordinator knows none yet.
     Microseconds:
       type: integer
       format: int64

@@ -4,6 +4,7 @@ Each has a production adapter and one for tests. The simulator replaces all four
 provides three smaller ports on the same database: AuditStorage, ObjectStore and Cluster.
 """
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol, TypeVar
@@ -338,6 +339,23 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
     more_orphaned: int = 0
 
 
+FENCE_ID = re.compile("[0-9a-f]{32}")
+
+
+class KnownFence(msgspec.Struct, frozen=True, gc=False):
+    """The fence that all instances of a participant must have."""
+
+    participant: str
+    id: str
+    # When it replaced another fence, which has the earlier operations; 0 if it is the first.
+    since: int = 0
+
+    @property
+    def key(self) -> str:
+        """Its key in the `ObjectStore`."""
+        return self.participant
+
+
 class CleanupProgress(msgspec.Struct, frozen=True, gc=False):
     """The state of fence cleanup for a participant with a URL."""
 
@@ -442,7 +460,9 @@ class TrafficInterval(msgspec.Struct, frozen=True, gc=False):
     added_at: dict[int, int] = {}
 
 
-StoredObject = Instance | Token | Alert | Installation | TrafficInterval | CleanupProgress
+StoredObject = (
+    Instance | Token | Alert | Installation | TrafficInterval | CleanupProgress | KnownFence
+)
 ObjectT = TypeVar("ObjectT", bound=StoredObject)
 
 
@@ -766,6 +786,8 @@ class FenceQuery(msgspec.Struct, frozen=True, gc=False):
     # The `next_cursor` of the previous page.
     cursor: str = ""
     cleanup: Cleanup | None = None
+    # As in `Call`.
+    fence_id: str = ""
 
 
 class FenceRow(msgspec.Struct, frozen=True, gc=False):

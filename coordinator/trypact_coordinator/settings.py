@@ -297,6 +297,12 @@ class Settings:
         "Minimum age of the fence rows that are deleted through the SQL routines, which keep "
         "them for at least 5m. A Python participant has a `fence_retention` of its own.",
     )
+    any_fence: bool = _setting(
+        _flag,
+        False,
+        "Call participants whatever fence they have, as `trypact dev` does. Only for test systems "
+        "whose databases are deleted often.",
+    )
     heartbeat_interval_ms: int = _setting(
         _duration,
         _RUNTIME.heartbeat_interval_ms,
@@ -366,6 +372,7 @@ class Settings:
             heartbeat_interval_ms=self.heartbeat_interval_ms,
             heartbeat_timeout_ms=self.heartbeat_timeout_ms,
             lease_ms=self.lease_ms,
+            any_fence=self.any_fence,
         )
 
 

@@ -126,6 +126,8 @@ class IncomingCall(NamedTuple):
     rehearsal: bool = False
     # The result that the handler of a replay must return again; None for any result.
     first_result: bytes | None = None
+    # The id that the fence must have; empty for no check.
+    fence_id: str = ""
 
 
 class PendingType(Enum):

@@ -229,6 +229,9 @@ class AsyncSqlAlchemyStock(SqlStock):
     def inspect(self, query: InspectQuery) -> InspectedPage:
         return asyncio.run(self.asynchronous.inspect(query))
 
+    def identity(self) -> str:
+        return asyncio.run(self.asynchronous.identity())
+
     def create_tables(self) -> None:
         asyncio.run(self.asynchronous.create_tables())
 
@@ -393,3 +396,6 @@ class AsyncExternalStock(ExternalEffects, AsyncSqlAlchemyStock):
 
     def inspect(self, query: InspectQuery) -> InspectedPage:
         return asyncio.run(AsyncExternalFence(self.asynchronous).inspect(query))
+
+    def identity(self) -> str:
+        return asyncio.run(AsyncExternalFence(self.asynchronous).identity())

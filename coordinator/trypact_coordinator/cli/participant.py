@@ -11,6 +11,7 @@ from trypact.v1 import access_pb2, admin_pb2, registry_pb2
 from trypact_coordinator.cli.connection import call, connected, duration_ms, remote_options
 from trypact_coordinator.cli.errors import NOT_FOUND, CommandError
 from trypact_coordinator.cli.output import Column, Format, ago, output_option, print_rows
+from trypact_coordinator.cli.tx.actions import user_name
 from trypact_coordinator.message_fields import as_json, kind_name, micros
 from trypact_coordinator.settings import http_instance
 from trypact_coordinator.text import one_line
@@ -280,6 +281,34 @@ def remove(name: str, instance: str, server: str, timeout: int) -> None:
             f"participant {removed} was not removed",
         )
     click.echo(f"{removed}: removed")
+
+
+@participant.command("accept-fence")
+@click.argument("name")
+@click.argument("fence_id")
+@click.option("--reason", required=True, metavar="TEXT", help="Reason, for the audit log.")
+@click.option(
+    "--restored",
+    is_flag=True,
+    help="The fence and the business data are a backup from before the fence had an id, so "
+    "`trypact reconcile` may replay what they lack.",
+)
+@remote_options
+def accept_fence(
+    name: str, fence_id: str, reason: str, restored: bool, server: str, timeout: int
+) -> None:
+    """Let a participant continue with a new fence, whose id the error of its calls shows.
+
+    If you can, copy the old fence instead. The new one lacks the rows of open branches, so their
+    Confirms and Cancels become stuck, and an unacknowledged Try or message can run twice. Earlier
+    operations are never replayed into it.
+    """
+    request = admin_pb2.AcceptFenceRequest(
+        participant=name, fence_id=fence_id, reason=reason, actor=user_name(), restored=restored
+    )
+    with connected(server, timeout) as client:
+        call(client, request, f"the fence of {name} was not replaced")
+    click.echo(f"{name}: fence {fence_id} accepted; check `trypact tx stuck` for its open branches")
 
 
 @participant.command("rotate-key")

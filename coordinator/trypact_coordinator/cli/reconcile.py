@@ -396,7 +396,7 @@ def _print_differences(run: _Run, output: Format, is_applied: bool) -> None:
         notes.append(f"Lost by the journal, but complete in {fences}: {_count(complete)}.")
     notes += [f"Not checked: {name}: {why.error}" for name, why in sorted(run.unchecked.items())]
     notes += [
-        f"Not checked: {name}: fence cleanup may have deleted the rows of {count} of its branches."
+        f"Not checked: {name}: {count} of its branches are older than its fence or its cleanup."
         for name, count in sorted(run.cleaned.items())
     ]
     if run.loss:
@@ -465,7 +465,7 @@ def _require_agreement(run: _Run, unrepaired: int) -> None:
             "the fence row. `-o wide` lists the branches."
         )
     elif names := ", ".join(sorted({*run.unchecked, *run.cleaned})):
-        cause = f"the fence has no Inspect, or cleanup may have deleted compared rows: {names}"
+        cause = f"the fence has no Inspect, or has been replaced or cleaned up since: {names}"
         fix = "Check their data by hand, or narrow the comparison with --since or --participant."
         raise CommandError("the comparison is incomplete", cause, fix, PARTLY_DONE)
     else:

@@ -32,6 +32,7 @@ _DEV_DEFAULTS = {
     "journal": DEV_JOURNAL,
     "http_listen": DEV_HTTP_LISTEN,
     "console_listen": DEV_CONSOLE_LISTEN,
+    "any_fence": "true",
 }
 
 

@@ -354,6 +354,7 @@ class Draft:
                 spec.metadata,
                 spec.initiator,
                 spec.name,
+                branch.tried and operation is Operation.CANCEL,
             )
         )
 

@@ -70,6 +70,8 @@ class Unknown(msgspec.Struct, frozen=True, gc=False):
     failure: Failure = Failure.NO_ANSWER
     # The reply is no message of the protocol, so it does not show that the call was processed.
     is_undecodable: bool = False
+    # The id of the participant's fence, if the call has not run because it names another one.
+    fence_id: str = ""
 
     @property
     def responded(self) -> bool:

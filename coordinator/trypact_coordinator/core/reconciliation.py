@@ -150,7 +150,9 @@ def _lost_operations(tx: Transaction, branch: Branch, fence: FenceStatus) -> lis
     if tx.decision is Decision.CANCEL:
         holds = fence in (_F.TRY_PENDING, _F.TRIED, _F.CANCEL_PENDING)
         is_lost = holds and branch.state in SETTLED and branch.role in CANCELLABLE
-        return [Operation.CANCEL] if is_lost else []
+        # The fence refuses the Cancel of a Try that it has lost, unless that Cancel is a replay.
+        is_refused = fence is _F.MISSING and branch.tried and branch.stuck
+        return [Operation.CANCEL] if is_lost or is_refused else []
     lost = [Operation.TRY] if branch.tried and fence in _NOT_TRIED_YET else []
     if branch.role is Role.TCC and branch.state is _B.CONFIRMED and fence is not _F.CONFIRMED:
         lost.append(Operation.CONFIRM)

@@ -51,6 +51,10 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     metadata: tuple[tuple[str, str], ...] = ()
     initiator: str = ""
     transaction_name: str = ""
+    # For Cancel: whether the Try has answered OK, so that the fence must have its row.
+    tried: bool = False
+    # The id that the fence must have; "" for no check. The runtime sets it.
+    fence_id: str = ""
     # Whether the fence has lost this operation, and the result that its handler must return again.
     is_replay: bool = False
     first_result: bytes | None = None

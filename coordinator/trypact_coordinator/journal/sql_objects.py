@@ -12,6 +12,7 @@ from trypact_coordinator.ports import (
     CleanupProgress,
     Installation,
     Instance,
+    KnownFence,
     ObjectT,
     StoredObject,
     Token,
@@ -26,6 +27,7 @@ _KINDS: dict[type, str] = {
     Installation: "installation",
     TrafficInterval: "traffic",
     CleanupProgress: "cleanup",
+    KnownFence: "fence",
 }
 _LAST_CHARACTER = "\U0010ffff"
 

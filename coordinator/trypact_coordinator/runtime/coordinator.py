@@ -12,7 +12,17 @@ from trypact_coordinator.core.events import Answered, OperatorCommand
 from trypact_coordinator.core.policy import SECOND, ClockStep, Policy
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Transaction
-from trypact_coordinator.ports import Health, Ids, Journal, Member, Page, Query, Term, Transport
+from trypact_coordinator.ports import (
+    Endpoint,
+    Health,
+    Ids,
+    Journal,
+    Member,
+    Page,
+    Query,
+    Term,
+    Transport,
+)
 from trypact_coordinator.runtime.access.audit_log import AuditLog
 from trypact_coordinator.runtime.access.tokens import Tokens
 from trypact_coordinator.runtime.admission.controller import AdmissionController
@@ -30,6 +40,7 @@ from trypact_coordinator.runtime.dispatch.retry_on_reconnect import RetryOnRecon
 from trypact_coordinator.runtime.jobs import Jobs, Stage
 from trypact_coordinator.runtime.load import Load
 from trypact_coordinator.runtime.participants.fence_cleaner import FenceCleaner
+from trypact_coordinator.runtime.participants.fence_ids import FenceIds
 from trypact_coordinator.runtime.participants.registry import Registry
 from trypact_coordinator.runtime.participants.registry_exchange import (
     EXCHANGE_PAUSE_S,
@@ -95,7 +106,8 @@ class Coordinator:
         self.objects = journal.objects
         self._journal = journal
         self._settings = settings
-        self._transport = transport
+        self.fence_ids = FenceIds(transport, journal.objects, self._avoid)
+        self._transport = transport = transport if settings.any_fence else self.fence_ids
         self._load = load = Load()
         self._retry_on_reconnect = RetryOnReconnect(self._find, self._run_command, clock.now)
         self.tokens = Tokens(journal.objects, clock, self._on_tokens_changed)
@@ -356,6 +368,11 @@ class Coordinator:
         await self._read_database_status()
         coordinators = sum(1 for member in self.membership.members if member.name)
         self._dispatcher.share_concurrency(max(coordinators, 1))
+        await self.fence_ids.refresh()
+
+    def _avoid(self, participant: str, endpoint: Endpoint) -> None:
+        if route := self.registry.route(participant):
+            route.on_unreachable(endpoint)
 
     def _health(self) -> Health:
         health = self.readiness.health()

@@ -24,6 +24,8 @@ class RuntimeSettings(msgspec.Struct, frozen=True):
     # The pause between two rounds of fence cleanup, and the longest round. 0 in simulations,
     # which have no URLs.
     clean_fences_every_ms: int = 10_000
+    # Whether the ids of fences are not checked.
+    any_fence: bool = False
     # The minimum age of the rows that cleanup deletes through the SQL routines.
     fence_retention_ms: int = 24 * 3600 * 1000
     # How long a closed transaction is kept.

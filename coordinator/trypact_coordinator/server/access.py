@@ -73,6 +73,7 @@ _SCOPES: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "CompareFences": (OPERATOR,),
         "RepairTransaction": (OPERATOR,),
         "ReplayOperations": (OPERATOR,),
+        "AcceptFence": (OPERATOR,),
         "AcceptLoss": (OPERATOR,),
         # The receiver's response can quote its URL, which is a secret.
         "SendTestAlert": (ADMIN,),

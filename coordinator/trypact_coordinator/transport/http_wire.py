@@ -22,7 +22,7 @@ from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry,
 from trypact_coordinator.core.policy import SECOND
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Decision, Failure, Kind, Operation
-from trypact_coordinator.transport.wire import invalid_answer
+from trypact_coordinator.transport.wire import invalid_answer, other_fence
 
 JSON = "application/json"
 # The largest result, and room for the rest of its answer.
@@ -90,6 +90,8 @@ class _Body(msgspec.Struct, gc=False):
     not_after: str | None
     decision: str | None
     initiator: str
+    tried: bool | msgspec.UnsetType
+    fence_id: str | msgspec.UnsetType
     replay: dict[str, str] | msgspec.UnsetType
     metadata: dict[str, str]
     payload: msgspec.Raw
@@ -102,6 +104,7 @@ class _Answer(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     failed: bool = False
     pending: bool = False
     error: str | None = None
+    fence_id: str = ""
     retry: str | None = None
     after_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.RETRY_AFTER_MS_MAX)] | None = None
 
@@ -130,6 +133,8 @@ def body_of(call: Call) -> bytes:
             _instant(call.not_after) if call.not_after else None,
             _DECISIONS[call.decision] if call.operation is Operation.DELIVER else None,
             call.initiator,
+            call.tried or msgspec.UNSET,
+            call.fence_id or msgspec.UNSET,
             _replay(call.first_result) if call.is_replay else msgspec.UNSET,
             dict(call.metadata),
             msgspec.Raw(spec.payload or _NULL),
@@ -173,6 +178,8 @@ def answer_of(
         now_s: the machine's time, in seconds since 1970.
     """
     answer = _parse(content_type, body)
+    if isinstance(answer, _Answer) and answer.fence_id:
+        return other_fence(answer.fence_id)
     if status in (429, 503) and (after_ms := _delay_ms(retry_after, now_s)) is not None:
         reason = f"HTTP {status}"
         if isinstance(answer, _Answer) and answer.retry is not None:

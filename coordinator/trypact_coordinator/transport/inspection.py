@@ -62,6 +62,7 @@ def request_of(query: FenceQuery) -> participant_pb2.InspectRequest:
         branches=[key(xid=xid, branch_id=branch_id) for xid, branch_id in query.branches],
         changed_since_us=max(query.changed_since, 0),
         cursor=query.cursor,
+        fence_id=query.fence_id,
     )
 
 
@@ -83,6 +84,7 @@ def body_of(query: FenceQuery, timeout_ms: int) -> bytes:
             "changed_since_us": max(query.changed_since, 0),
             "cursor": query.cursor,
             "timeout_ms": timeout_ms,
+            **({"fence_id": query.fence_id} if query.fence_id else {}),
             **({"cleanup": cleanup} if cleanup else {}),
             # A service without Inspect parses the body as a call, and then finds no handler.
             "payload": None,

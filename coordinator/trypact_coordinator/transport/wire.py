@@ -13,7 +13,7 @@ from trypact.v1 import participant_pb2, transaction_pb2
 from trypact_coordinator.core.events import Answer, Ok, Pending, Refused, Retry, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import CONNECTION_FAULTS, Failure, Operation
-from trypact_coordinator.ports import Endpoint
+from trypact_coordinator.ports import FENCE_ID, Endpoint
 from trypact_coordinator.transport.resolver import NoTarget
 
 SERVICE = participant_pb2.DESCRIPTOR.services_by_name["ParticipantService"].full_name
@@ -61,6 +61,10 @@ def write_call(body: participant_pb2.BranchCall, call: Call) -> None:
         body.metadata.update(call.metadata)
     if call.initiator:
         body.initiator = call.initiator
+    if call.tried:
+        body.tried = True
+    if call.fence_id:
+        body.fence_id = call.fence_id
     if call.is_replay:
         body.replay.CopyFrom(participant_pb2.BranchCall.Replay(result=call.first_result))
 
@@ -109,8 +113,17 @@ def decode(answer: transaction_pb2.Answer) -> Answer:
 
 def from_error(error: transaction_pb2.Answer.Error) -> Unknown:
     """Convert the error that a participant has answered."""
+    if error.fence_id:
+        return other_fence(error.fence_id)
     failure = _FAILURES.get(error.failure, Failure.PARTICIPANT_ERROR)
     return _unknown(failure.name, error.message, failure)
+
+
+def other_fence(fence_id: str) -> Unknown:
+    """Return the answer of a fence whose id differs from that of the call."""
+    if not FENCE_ID.fullmatch(fence_id):
+        return invalid_answer("the fence's id does not have 32 hex digits")
+    return Unknown(f"the fence has the id {fence_id}", Failure.PARTICIPANT_ERROR, fence_id=fence_id)
 
 
 def invalid_answer(why: str) -> Unknown:

@@ -79,6 +79,10 @@ class Failpoint:
         """Read the rows of the wrapped fence."""
         return cast("InspectableFence", self._fence).inspect(query)
 
+    def identity(self) -> Any:
+        """Return the id of the wrapped fence."""
+        return cast("Any", self._fence).identity()
+
 
 def armed_by_environment(fence: Fence) -> Fence:
     """Return the fence, wrapped in the failpoint of the environment variable if it is set."""

@@ -58,28 +58,33 @@ BEGIN
   DECLARE running TEXT CHARSET utf8mb4 DEFAULT CONCAT('running in ', CONNECTION_ID());
   DECLARE not_after BIGINT;
   DECLARE inserted BOOLEAN;
+  DECLARE head LONGTEXT CHARSET utf8mb4;
   CALL _trypact_require_transaction(NOT @@autocommit);
+  CALL _trypact_fields(body, head);
   CALL _trypact_read_call(body, xid, branch_id, action, kind, operation, pending, not_after);
-  IF operation <> 'inspect' THEN
+  CALL _trypact_check_fence(JSON_VALUE(head, '$.fence_id'), operation = 'inspect', answer);
+  IF answer IS NULL AND operation <> 'inspect' THEN
     CALL _trypact_insert(xid, branch_id, action, kind, not_after, pending, '', running, inserted);
   END IF;
-  IF operation = 'inspect' THEN
+  IF answer IS NOT NULL THEN
+    BEGIN END;
+  ELSEIF operation = 'inspect' THEN
     CALL _trypact_inspect(body, answer);
   ELSEIF NOT inserted THEN
     CALL _trypact_stored_answer(xid, branch_id, action, kind, operation, answer);
     IF answer IS NULL THEN
       CALL _trypact_update(xid, branch_id, pending, NULL, running);
     END IF;
-  ELSEIF operation = 'cancel' THEN
+  ELSEIF operation = 'cancel' AND JSON_CONTAINS(head, 'true', '$.tried') IS NOT TRUE THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
     CALL _trypact_update(xid, branch_id, 'CANCELLED', NULL, '');
     SET answer = '{"ok": null}';
-  ELSEIF operation = 'confirm' THEN
+  ELSEIF operation IN ('confirm', 'cancel') THEN
     -- The insert makes the COMMIT fail on a node of Galera that has not applied the Try yet.
     CALL _trypact_delete(xid, branch_id);
-    CALL _trypact_refusal(CONCAT('NOT_TRIED: the fence refused confirm: there is no Try to ',
-      'confirm in this database; a failover or a restore has lost it, or the participant''s ',
-      'instances use different databases'), FALSE, answer);
+    CALL _trypact_refusal(CONCAT('NOT_TRIED: the fence refused ', operation,
+      ': there is no Try to ', operation, ' in this database; a failover or a restore has lost ',
+      'it, or the participant''s instances use different databases'), FALSE, answer);
   ELSEIF operation = 'try' AND not_after <> 0
     AND TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) > not_after
   THEN
@@ -329,6 +334,37 @@ BEGIN
   IF JSON_CONTAINS(head, 'true', '$.rehearsal') THEN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
+  END IF;
+END $$
+
+-- Sets the answer to a request that names another fence, and otherwise NULL. The id is drawn at its
+-- first use and not by this script, so that the copies of a template get different ones.
+DROP PROCEDURE IF EXISTS _trypact_check_fence $$
+CREATE PROCEDURE _trypact_check_fence(
+  expected TEXT CHARSET utf8mb4, is_inspect BOOLEAN, OUT answer MEDIUMTEXT CHARSET utf8mb4
+) SQL SECURITY INVOKER
+BEGIN
+  DECLARE id TEXT CHARSET utf8mb4;
+  DECLARE checked BLOB DEFAULT CONCAT(expected, ' ', CONVERT(DATABASE() USING utf8mb4));
+  -- A call reads the id once in a session. A plain read would begin the handler's snapshot too
+  -- early, and a lock in each call would make all of them queue behind cleanup.
+  IF expected <> '' AND (is_inspect OR NOT (@trypact_checked_fence <=> checked)) THEN
+    IF expected = '?' THEN
+      SELECT MAX(reason) INTO id FROM trypact_fence WHERE xid = '' AND branch_id = '';
+    ELSE
+      SELECT MAX(reason) INTO id FROM trypact_fence WHERE xid = '' AND branch_id = ''
+        LOCK IN SHARE MODE;
+    END IF;
+    IF COALESCE(id, '') = '' THEN
+      SET id = LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 32);
+      INSERT INTO trypact_fence
+        (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+        VALUES ('', '', '', '', 'CANCELLED', '', id, 0, 0, 0)
+        ON DUPLICATE KEY UPDATE reason = IF(reason = '', id, reason);
+      SELECT reason INTO id FROM trypact_fence WHERE xid = '' AND branch_id = '' FOR UPDATE;
+    END IF;
+    SET @trypact_checked_fence = IF(id = expected, checked, NULL),
+      answer = CONCAT('{"error": "participant_error", "fence_id": "', NULLIF(id, expected), '"}');
   END IF;
 END $$
 

@@ -45,9 +45,12 @@ CREATE OR REPLACE FUNCTION trypact_enter(body text) RETURNS text LANGUAGE plpgsq
 DECLARE
   c record := _trypact_read_call(body);
   pending text;
-  answer text;
+  fields jsonb := _trypact_fields(body);
+  answer text := _trypact_check_fence(fields ->> 'fence_id');
 BEGIN
-  IF c.operation = 'inspect' THEN
+  IF answer IS NOT NULL THEN
+    RETURN _trypact_without_handler(answer);
+  ELSIF c.operation = 'inspect' THEN
     RETURN _trypact_inspect(body::jsonb);
   END IF;
   PERFORM _trypact_limit_transaction(body);
@@ -59,15 +62,15 @@ BEGIN
       RETURN _trypact_without_handler(answer);
     END IF;
     PERFORM _trypact_update(c.xid, c.branch_id, pending, NULL, 'running');
-  ELSIF c.operation = 'cancel' THEN
+  ELSIF c.operation = 'cancel' AND fields -> 'tried' IS DISTINCT FROM 'true' THEN
     -- There is nothing to undo. The row refuses a Try that arrives later.
     PERFORM _trypact_update(c.xid, c.branch_id, 'CANCELLED', NULL, '');
     RETURN _trypact_without_handler('{"ok": null}');
-  ELSIF c.operation = 'confirm' THEN
+  ELSIF c.operation IN ('confirm', 'cancel') THEN
     PERFORM _trypact_delete(c.xid, c.branch_id);
-    answer := _trypact_refusal('NOT_TRIED: the fence refused confirm: there is no Try to confirm '
-      'in this database; a failover or a restore has lost it, or the participant''s instances use '
-      'different databases', false);
+    answer := _trypact_refusal('NOT_TRIED: the fence refused ' || c.operation
+      || ': there is no Try to ' || c.operation || ' in this database; a failover or a restore has '
+      'lost it, or the participant''s instances use different databases', false);
     RETURN _trypact_without_handler(answer);
   ELSIF c.operation = 'try' AND c.not_after <> 0 AND _trypact_now() > c.not_after THEN
     -- The row of its Cancel may have been cleaned up. The clock is read after the insert, because
@@ -279,6 +282,27 @@ BEGIN
   IF _trypact_fields(body) -> 'rehearsal' = 'true' THEN
     RAISE 'trypact: this call is a rehearsal of trypact conformance, and fails on purpose';
   END IF;
+END $$;
+
+-- Returns the answer to a request that names another fence, and otherwise NULL. The id is drawn at
+-- its first use and not by this script, so that the copies of a template get different ones.
+CREATE OR REPLACE FUNCTION _trypact_check_fence(expected text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  id text;
+BEGIN
+  IF coalesce(expected, '') = '' THEN
+    RETURN NULL;
+  END IF;
+  SELECT nullif(reason, '') INTO id FROM trypact_fence WHERE xid = '' AND branch_id = '';
+  IF id IS NULL THEN
+    INSERT INTO trypact_fence AS f
+      (xid, branch_id, action, kind, status, result, reason, created_at, updated_at, not_after)
+      VALUES ('', '', '', '', 'CANCELLED', '', replace(gen_random_uuid()::text, '-', ''), 0, 0, 0)
+      ON CONFLICT (xid, branch_id)
+      DO UPDATE SET reason = coalesce(nullif(f.reason, ''), excluded.reason)
+      RETURNING reason INTO id;
+  END IF;
+  RETURN '{"error": "participant_error", "fence_id": "' || nullif(id, expected) || '"}';
 END $$;
 
 -- Fails a replay that does not repeat its first run. `result` is NULL for a pending operation.

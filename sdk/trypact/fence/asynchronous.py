@@ -131,6 +131,10 @@ class AsyncSqlAlchemyFence:
         """Read rows for the coordinator; see `InspectableFence.inspect`."""
         return await greenlet_spawn(self.local.inspect, query)
 
+    async def identity(self) -> str:
+        """Return the id that is stored with the fence's rows. Raises FenceUnavailable."""
+        return await greenlet_spawn(self.local.identity)
+
 
 class AsyncExternalFence:
     """The fence for effects outside of a database, for async handlers; see `ExternalFence`.
@@ -178,6 +182,10 @@ class AsyncExternalFence:
     async def inspect(self, query: InspectQuery, /) -> InspectedPage:
         """Read rows for the coordinator; see `InspectableFence.inspect`."""
         return await greenlet_spawn(self.local.inspect, query)
+
+    async def identity(self) -> str:
+        """Return the id that is stored with the fence's rows. Raises FenceUnavailable."""
+        return await greenlet_spawn(self.local.identity)
 
 
 class AsyncFenceCleaner:

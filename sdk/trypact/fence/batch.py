@@ -13,7 +13,6 @@ from typing import Protocol
 
 from trypact._database.errors import driver_message, is_lock_wait
 from trypact.call import FenceRequest
-from trypact.enums import Operation
 from trypact.errors import FenceUnavailable
 from trypact.fence import rules
 from trypact.fence.local import LocalFence, LocalTransaction, RowStore, subject_of
@@ -144,9 +143,7 @@ class _Batch:
 
     def _insert_or_read(self, calls: Sequence[FenceRequest]) -> None:
         now = self._now()
-        new = [
-            rules.new_row(call, now) for call in calls if call.operation is not Operation.CONFIRM
-        ]
+        new = [rules.new_row(call, now) for call in calls if not rules.needs_row(call)]
         if new:
             self._inserted = self._transaction.insert_many(sorted(new))
         others = [key for call in calls if (key := key_of(call)) not in self._inserted]

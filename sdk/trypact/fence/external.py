@@ -137,6 +137,10 @@ class ExternalFence:
         """Read rows for the coordinator; see `InspectableFence.inspect`."""
         return self.local.inspect(query)
 
+    def identity(self) -> str:
+        """Return the id that is stored with the fence's rows. Raises FenceUnavailable."""
+        return self.local.identity()
+
     def _state_before(self, call: FenceRequest, handle: Any) -> EffectState:
         """Return the state of the effect, read in the transaction that commits the intent."""
         if call.is_replay:

@@ -7,6 +7,7 @@ behave alike.
 
 import logging
 import random
+import secrets
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
@@ -143,6 +144,10 @@ class RowStore(Protocol):
         """Read the rows of a query, at a bounded cost; see `InspectableFence.inspect`."""
         ...
 
+    def identity(self, new: str) -> str:
+        """Return the stored id of the fence; store `new` if it has none."""
+        ...
+
 
 class _RolledBackRefusal(Exception):
     """A refusal whose writes were rolled back with the whole transaction.
@@ -218,9 +223,7 @@ class LocalFence:
             try_result = transaction.finish_tried(call, self.now())
             if try_result is not None:
                 return None, try_result, True
-        inserted = call.operation is not Operation.CONFIRM and transaction.insert(
-            rules.new_row(call, self.now())
-        )
+        inserted = not rules.needs_row(call) and transaction.insert(rules.new_row(call, self.now()))
         row = None if inserted else transaction.read(rules.key_of(call))
         outcome = rules.resolve(call, row, inserted=inserted, now_us=self.now())
         return outcome, row.result if row else b"", inserted
@@ -261,6 +264,13 @@ class LocalFence:
         now = self.now()
         rows, cleaned_until, cursor = self.run_with_retries(lambda: self.store.find_rows(query))
         return InspectedPage(rules.selected_rows(query, rows), now, cleaned_until, cursor)
+
+    def identity(self) -> str:
+        """Return the fence's id, 32 hex digits that the first call of this method has drawn.
+
+        Raises FenceUnavailable.
+        """
+        return self.run_with_retries(lambda: self.store.identity(secrets.token_hex(16)))
 
     def complete(
         self,

@@ -497,6 +497,14 @@ class _Database:
                 found += _inspected(stored[0] if keys else ())
         return FoundRows(found, max(cutoffs), cursor)
 
+    def identity(self, new: str) -> str:
+        # A hash, because the scans of a cluster read each string as a row.
+        key = self._place.marker(0).removesuffix("cleaned") + "identity"
+        with self._following_primaries(), self._place.primary(key).pipeline() as pipeline:
+            pipeline.hsetnx(key, "id", new)
+            pipeline.hget(key, "id")
+            return _text(pipeline.execute()[1])
+
     def _changed_rows(self, query: InspectQuery) -> tuple[list[InspectedRow], str]:
         """Return a page and the next cursor. The list begins again if the layout has changed."""
         layout = self._place.layout()

@@ -115,6 +115,18 @@ class FenceTable:
         cleaned_until = max((row.changed_at_us for row in rows if row.xid == MARKER_XID), default=0)
         return FoundRows(rows, cleaned_until, cursor)
 
+    def identity(self, new: str) -> str:
+        key, limits = key_values(MARKER_XID, ""), time_limits()
+        with self.database.begin(limits, read_only=True, read_committed=True) as transaction:
+            rows = transaction.execute(self.sql.select_id, key).rows
+        if not (rows and rows[0][0]):
+            with self.database.begin(limits, read_committed=True) as transaction:
+                transaction.execute(self.sql.mark_cleanup, {"before_us": 0})
+                transaction.execute(self.sql.set_id, {**key, "reason": new})
+                rows = transaction.execute(self.sql.select_id, key).rows
+                transaction.commit()
+        return str(rows[0][0])
+
     def _changed(self, transaction: SqlTransaction, query: InspectQuery) -> tuple[list[Any], str]:
         """Return the changed rows in the next range of the primary key, and the next cursor.
 

@@ -280,12 +280,17 @@ def new_row(call: FenceRequest, now_us: int) -> FenceRow:
     )
 
 
+def needs_row(call: FenceRequest) -> bool:
+    """Return whether a call follows a Try that has answered OK, so that its row must exist."""
+    return call.tried or call.operation is Operation.CONFIRM
+
+
 def resolve(
     call: FenceRequest, row: Row | None, *, inserted: bool, now_us: int
 ) -> CallOutcome | None:
     """Return the outcome of a call that needs no handler; None if the handler has to run.
 
-    Every operation but Confirm first tries to insert its row, so that concurrent calls of a branch
+    Unless a call `needs_row`, it first tries to insert it, so that concurrent calls of a branch
     wait for each other.
 
     Args:
@@ -300,7 +305,7 @@ def resolve(
             return CallOutcome(Ok())
         late = try_too_late(call, now_us)
         return CallOutcome(late, rolled_back=True) if late else None
-    if row is None and call.operation is not Operation.CONFIRM:
+    if row is None and not needs_row(call):
         vanished = FenceUnavailable("the fence row was deleted while the call was read")
         return CallOutcome(vanished, rolled_back=True)
     answer = _stored_answer(call, row)
@@ -364,8 +369,8 @@ def _stored_answer(call: FenceRequest, row: Row | None) -> Answer | None:
     """Return the answer that follows from the stored row; None if the handler has to run."""
     if row is None:
         why = (
-            "there is no Try to confirm in this database; a failover or a restore has lost it, or "
-            "the participant's instances use different databases"
+            f"there is no Try to {call.operation} in this database; a failover or a restore has "
+            "lost it, or the participant's instances use different databases"
         )
         return _refused(call, "NOT_TRIED", why)
     if (row.action, row.kind) != (call.action, str(call.kind)):

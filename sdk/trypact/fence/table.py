@@ -45,8 +45,8 @@ _BYTES = LargeBinary().with_variant(mysql.MEDIUMBLOB(), *MYSQL)
 _SET_TIMEOUTS = text(
     f"(SELECT {at_most('lock_timeout', ':lock_ms')} || {limit_silence(':idle_ms')}) IS NOT NULL"
 )
-# The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows. No
-# transaction has its xid, and scans begin after it.
+# The `updated_at` of this row is the latest cutoff of a cleanup that has deleted rows, and its
+# `reason` is the fence's id. No transaction has its xid, and scans begin after it.
 MARKER_XID = ""
 _MARKER = FenceRow(MARKER_XID, "", "", "", str(Status.CANCELLED), b"", "", 0, 0, 0)
 
@@ -120,6 +120,8 @@ class Statements:
         self.delete = delete(table).where(*by_key)
         self._define_cleanup(table)
         self.mark_cleanup = _mark_cleanup(table, dialect)
+        self.select_id = select(columns.reason).where(*by_key)
+        self.set_id = _update(table, (*by_key, columns.reason == literal_column("''")), "reason")
         self._define_inspection(table)
 
     def _define_cleanup(self, table: Table) -> None:

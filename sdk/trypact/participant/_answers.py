@@ -9,6 +9,7 @@ from trypact.call import Answer, FenceRequest, IncomingCall, Ok, Refused, decode
 from trypact.errors import FenceUnavailable, ParticipantError, RetryLater, TryTooLate
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import Overloaded
+from trypact.participant._fence_identity import OtherFence
 from trypact.participant._handlers import HandlerNotFound, Rehearsed
 from trypact.participant._transient import is_transient
 from trypact.protocol.text import shorten
@@ -23,6 +24,13 @@ def error_answer(
     """Return the answer to a failed call, whose outcome is unknown to the coordinator."""
     error = transaction_pb2.Answer.Error(failure=failure, message=shorten(message))
     return transaction_pb2.Answer(error=error)
+
+
+def other_fence_answer(error: OtherFence) -> transaction_pb2.Answer:
+    """Return the answer to a request that names another fence."""
+    answer = error_answer(transaction_pb2.FAILURE_PARTICIPANT_ERROR, str(error))
+    answer.error.fence_id = error.fence_id
+    return answer
 
 
 def to_wire(
@@ -48,6 +56,8 @@ def to_wire(
             return transaction_pb2.Answer(refused=refused)
         case RetryLater():
             return _retry(result)
+        case OtherFence():
+            return other_fence_answer(result)
         case BaseException():
             return _error(result, call)
     return transaction_pb2.Answer(pending=transaction_pb2.Answer.Pending())

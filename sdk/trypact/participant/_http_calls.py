@@ -135,6 +135,7 @@ def _inspection(members: Mapping[str, str]) -> Inspection:
         participant=_field(members, "participant", str),
         changed_since_us=_field(members, "changed_since_us", int, 0),
         cursor=_field(members, "cursor", str, ""),
+        fence_id=_field(members, "fence_id", str, ""),
     )
     for key in _field(members, "branches", list, []):
         match key:
@@ -165,6 +166,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
             _microseconds(not_after) if not_after else 0,
             max(0, field("timeout_ms", int, 0)),
             is_replay=members.get("replay", "null") != "null",
+            tried=field("tried", bool, default=False),
         ),
         payload=b"" if payload == "null" else payload.encode(),
         attempt=field("attempt", int, 1),
@@ -173,6 +175,7 @@ def _call(members: Mapping[str, str], trace_parent: str) -> IncomingCall:
         metadata=field("metadata", dict, {}),
         initiator=field("initiator", str, ""),
         needs_json=True,
+        fence_id=field("fence_id", str, ""),
         rehearsal=field("rehearsal", bool, default=False),
         first_result=None if first_result is None else str(first_result).encode(),
     )
@@ -206,7 +209,11 @@ def response_of(answer: transaction_pb2.Answer) -> Response:
                 {"retry": retry.reason, "after_ms": retry.after_ms},
                 {"retry-after": str(math.ceil(retry.after_ms / 1000))},
             )
-    return _response(500, {"error": _ERROR_CODES.get(answer.error.failure, "participant_error")})
+    code, fence_id = (
+        _ERROR_CODES.get(answer.error.failure, "participant_error"),
+        answer.error.fence_id,
+    )
+    return _response(500, {"error": code, **({"fence_id": fence_id} if fence_id else {})})
 
 
 def response_of_inspection(answer: InspectResponse, **added: int) -> Response:

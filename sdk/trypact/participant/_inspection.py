@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, Protocol
 
 from trypact._database.outage_log import OutageLog
@@ -15,12 +16,15 @@ from trypact.enums import Kind
 from trypact.errors import FenceUnavailable
 from trypact.fence.protocols import InspectableFence
 from trypact.fence.rules import InspectedPage, InspectQuery
-from trypact.participant._answers import error_answer
+from trypact.participant._answers import error_answer, other_fence_answer
+from trypact.participant._fence_identity import FenceIdentity, OtherFence
 from trypact.protocol.limits import INSPECTED_BRANCHES_MAX
 from trypact.v1 import participant_pb2, transaction_pb2
 from trypact.v1.participant_pb2 import InspectRequest, InspectResponse
 
 logger = logging.getLogger("trypact.participant")
+
+_IDENTITY_TIMEOUT_S = 2
 
 
 class Inspected(Protocol):
@@ -30,6 +34,7 @@ class Inspected(Protocol):
     # Of any type; only an `InspectableFence` is read.
     fence: Any
     is_async: bool
+    fence_identity: FenceIdentity
 
 
 class FenceInspector:
@@ -62,8 +67,11 @@ class FenceInspector:
             return _error(why, transaction_pb2.FAILURE_NO_HANDLER)
         keys = [(key.xid, key.branch_id) for key in request.branches]
         try:
+            await self._identify(request.fence_id)
             query = InspectQuery(name, keys, request.changed_since_us, request.cursor)
             return _response(await self._read(run or fence.inspect, query))
+        except OtherFence as error:
+            return InspectResponse(error=other_fence_answer(error).error)
         except FenceUnavailable as error:
             self._outage_log.warn(f"{name}: Inspect failed", str(error))
             return _error(str(error), transaction_pb2.FAILURE_DATABASE_UNAVAILABLE)
@@ -71,16 +79,28 @@ class FenceInspector:
             self._outage_log.warn(f"{name}: Inspect failed", repr(error))
             return _error(f"Inspect raised {type(error).__name__}; see the participant's log")
 
+    async def create_identity(self) -> None:
+        """Give a new fence its id, so that a backup from before the first call has it too."""
+        # A participant starts even if its database is down. The first call then creates the id.
+        with suppress(Exception):
+            async with asyncio.timeout(_IDENTITY_TIMEOUT_S):
+                await self._identify("?")
+
+    async def _identify(self, expected: str) -> None:
+        identity, fence = self._participant.fence_identity, self._participant.fence
+        if identity.must_read(fence, expected, afresh=True):
+            identity.require(await self._read(fence.identity), expected)
+
     async def close(self) -> None:
         """Wait for the running query of a fence that blocks."""
         await asyncio.to_thread(self._thread.shutdown, cancel_futures=True)
 
-    async def _read(self, run: Callable[[InspectQuery], Any], query: InspectQuery) -> Any:
+    async def _read(self, run: Callable[..., Any], *arguments: Any) -> Any:
         async with self._turn:
             if self._participant.is_async:
-                return await run(query)
+                return await run(*arguments)
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, run, query)
+            return await loop.run_in_executor(self._thread, run, *arguments)
 
 
 def _response(page: InspectedPage) -> InspectResponse:

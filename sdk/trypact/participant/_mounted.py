@@ -45,7 +45,7 @@ from trypact.participant._http_calls import (
     response_of,
     response_of_inspection,
 )
-from trypact.participant._inspection import FenceInspector
+from trypact.participant._inspection import FenceInspector, Inspected
 from trypact.protocol.limits import CALL_BODY_MS_MAX, CALL_BYTES_MAX
 from trypact.protocol.signatures import SECRET_VARIABLE, SIGNATURE, TOLERANCE_S, key_of
 from trypact.v1.participant_pb2 import InspectResponse
@@ -56,7 +56,7 @@ Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
-class Mountable(CallHandler, Protocol):
+class Mountable(CallHandler, Inspected, Protocol):
     """The part of a `Participant` that this module uses."""
 
     name: str

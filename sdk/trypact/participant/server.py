@@ -36,7 +36,7 @@ from trypact.participant._call_stream import CallStreamHandler, Reply
 from trypact.participant._coordinator_clock import CoordinatorClock
 from trypact.participant._executor import CallHandler, HandlerExecutor
 from trypact.participant._fence_cleanup import FenceCleanupTask
-from trypact.participant._inspection import FenceInspector
+from trypact.participant._inspection import FenceInspector, Inspected
 from trypact.participant.registration import Registration, registration_request
 from trypact.protocol.certificate import ServerCertificate
 from trypact.protocol.channels import ACCEPTED_PINGS
@@ -69,7 +69,7 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 
 
-class ServedParticipant(CallHandler, Protocol):
+class ServedParticipant(CallHandler, Inspected, Protocol):
     """The part of a `Participant` that its server uses."""
 
     name: str
@@ -176,6 +176,8 @@ class ParticipantServer:
 
     async def start(self) -> None:
         """Listen, serve and register. Raises EndpointTaken."""
+        if self._coordinator is not None:
+            await self._inspector.create_identity()
         server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
         loop = asyncio.get_running_loop()
         self._executor = HandlerExecutor(self._participant, self._participant.name, loop)
@@ -477,6 +479,7 @@ def _from_wire(
             clock.to_local(call.not_after_us),
             timeout_ms,
             is_replay=call.HasField("replay"),
+            tried=call.tried,
         ),
         payload=call.payload,
         attempt=call.attempt,
@@ -487,5 +490,6 @@ def _from_wire(
         coordinator_ahead_us=clock.ahead_us,
         initiator=call.initiator,
         rehearsal=call.rehearsal,
+        fence_id=call.fence_id,
         first_result=call.replay.result if call.replay.HasField("result") else None,
     )

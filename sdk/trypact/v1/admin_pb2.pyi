@@ -1929,6 +1929,55 @@ class ReplayOperationsResponse(_message.Message):
 Global___ReplayOperationsResponse: _TypeAlias = ReplayOperationsResponse  # noqa: Y015
 
 @_typing.final
+class AcceptFenceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
+    participant: _builtins.str
+    fence_id: _builtins.str
+    reason: _builtins.str
+    actor: _builtins.str
+    restored: _builtins.bool
+    """The fence is a backup of the previous one from before that had an id, so the operations that it
+    lacks may be replayed.
+    """
+    def __init__(
+        self,
+        *,
+        participant: _builtins.str = ...,
+        fence_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        restored: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "fence_id", b"fence_id", "participant", b"participant", "reason", b"reason", "restored", b"restored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptFenceRequest: _TypeAlias = AcceptFenceRequest  # noqa: Y015
+
+@_typing.final
+class AcceptFenceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptFenceResponse: _TypeAlias = AcceptFenceResponse  # noqa: Y015
+
+@_typing.final
 class AcceptLossRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

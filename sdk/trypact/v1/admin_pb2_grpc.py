@@ -101,6 +101,11 @@ class AdminServiceStub(object):
                 request_serializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantRequest.SerializeToString,
                 response_deserializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantResponse.FromString,
                 _registered_method=True)
+        self.AcceptFence = channel.unary_unary(
+                '/trypact.v1.AdminService/AcceptFence',
+                request_serializer=trypact_dot_v1_dot_admin__pb2.AcceptFenceRequest.SerializeToString,
+                response_deserializer=trypact_dot_v1_dot_admin__pb2.AcceptFenceResponse.FromString,
+                _registered_method=True)
         self.CompareFences = channel.unary_unary(
                 '/trypact.v1.AdminService/CompareFences',
                 request_serializer=trypact_dot_v1_dot_admin__pb2.CompareFencesRequest.SerializeToString,
@@ -223,6 +228,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcceptFence(self, request, context):
+        """Replaces the id of the fence that a participant's instances must have.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CompareFences(self, request, context):
         """Compares one page of transactions with the fences of their participants, or one page of a
         fence's rows with the journal. It changes nothing.
@@ -326,6 +338,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RemoveParticipant,
                     request_deserializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantRequest.FromString,
                     response_serializer=trypact_dot_v1_dot_admin__pb2.RemoveParticipantResponse.SerializeToString,
+            ),
+            'AcceptFence': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptFence,
+                    request_deserializer=trypact_dot_v1_dot_admin__pb2.AcceptFenceRequest.FromString,
+                    response_serializer=trypact_dot_v1_dot_admin__pb2.AcceptFenceResponse.SerializeToString,
             ),
             'CompareFences': grpc.unary_unary_rpc_method_handler(
                     servicer.CompareFences,
@@ -706,6 +723,33 @@ class AdminService(object):
             '/trypact.v1.AdminService/RemoveParticipant',
             trypact_dot_v1_dot_admin__pb2.RemoveParticipantRequest.SerializeToString,
             trypact_dot_v1_dot_admin__pb2.RemoveParticipantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptFence(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trypact.v1.AdminService/AcceptFence',
+            trypact_dot_v1_dot_admin__pb2.AcceptFenceRequest.SerializeToString,
+            trypact_dot_v1_dot_admin__pb2.AcceptFenceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -61,6 +61,8 @@ class AdminServiceStub:
     """Removes a participant that has no live instances, and no open or scheduled transactions. Its
     subscriptions end. It can register again.
     """
+    AcceptFence: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AcceptFenceRequest, _admin_pb2.AcceptFenceResponse]
+    """Replaces the id of the fence that a participant's instances must have."""
     CompareFences: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CompareFencesRequest, _admin_pb2.CompareFencesResponse]
     """Compares one page of transactions with the fences of their participants, or one page of a
     fence's rows with the journal. It changes nothing.
@@ -107,6 +109,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Removes a participant that has no live instances, and no open or scheduled transactions. Its
     subscriptions end. It can register again.
     """
+    AcceptFence: _aio.UnaryUnaryMultiCallable[_admin_pb2.AcceptFenceRequest, _admin_pb2.AcceptFenceResponse]  # type: ignore[assignment]
+    """Replaces the id of the fence that a participant's instances must have."""
     CompareFences: _aio.UnaryUnaryMultiCallable[_admin_pb2.CompareFencesRequest, _admin_pb2.CompareFencesResponse]  # type: ignore[assignment]
     """Compares one page of transactions with the fences of their participants, or one page of a
     fence's rows with the journal. It changes nothing.
@@ -228,6 +232,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Removes a participant that has no live instances, and no open or scheduled transactions. Its
         subscriptions end. It can register again.
         """
+
+    @_abc_1.abstractmethod
+    def AcceptFence(
+        self,
+        request: _admin_pb2.AcceptFenceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.AcceptFenceResponse, _abc.Awaitable[_admin_pb2.AcceptFenceResponse]]:
+        """Replaces the id of the fence that a participant's instances must have."""
 
     @_abc_1.abstractmethod
     def CompareFences(

@@ -119,6 +119,7 @@ class BranchCall(_message.Message):
     REHEARSAL_FIELD_NUMBER: _builtins.int
     TRIED_FIELD_NUMBER: _builtins.int
     REPLAY_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
     xid: _builtins.str
     branch_id: _builtins.str
     kind: _transaction_pb2.BranchKind.ValueType
@@ -142,6 +143,10 @@ class BranchCall(_message.Message):
     tried: _builtins.bool
     """For Cancel: the Try has answered OK. A fence without its row writes nothing, and refuses with
     the code NOT_TRIED.
+    """
+    fence_id: _builtins.str
+    """The id that the fence must have, or "?" if the coordinator knows none yet. A fence with another
+    id runs nothing, and answers with an error that has its `fence_id`. Empty for no check.
     """
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -167,10 +172,11 @@ class BranchCall(_message.Message):
         rehearsal: _builtins.bool = ...,
         tried: _builtins.bool = ...,
         replay: Global___BranchCall.Replay | None = ...,
+        fence_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replay", b"replay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempt", b"attempt", "branch_id", b"branch_id", "fence_id", b"fence_id", "initiator", b"initiator", "kind", b"kind", "metadata", b"metadata", "not_after_us", b"not_after_us", "payload", b"payload", "rehearsal", b"rehearsal", "replay", b"replay", "trace_parent", b"trace_parent", "tried", b"tried", "xid", b"xid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -471,6 +477,7 @@ class InspectRequest(_message.Message):
     BRANCHES_FIELD_NUMBER: _builtins.int
     CHANGED_SINCE_US_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    FENCE_ID_FIELD_NUMBER: _builtins.int
     participant: _builtins.str
     """Only rows with an action of this participant are selected, because participants may share a
     table. The request fails if the process does not serve this participant.
@@ -479,6 +486,8 @@ class InspectRequest(_message.Message):
     """Selects the rows that last changed at this instant or later, on the participant's clock."""
     cursor: _builtins.str
     """The `next_cursor` of the previous page, which another instance may have returned."""
+    fence_id: _builtins.str
+    """As in BranchCall."""
     @_builtins.property
     def branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectRequest.Key]:
         """At most 200."""
@@ -490,10 +499,11 @@ class InspectRequest(_message.Message):
         branches: _abc.Iterable[Global___InspectRequest.Key] | None = ...,
         changed_since_us: _builtins.int = ...,
         cursor: _builtins.str = ...,
+        fence_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "participant", b"participant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches", "changed_since_us", b"changed_since_us", "cursor", b"cursor", "fence_id", b"fence_id", "participant", b"participant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -562,21 +562,25 @@ class Answer(_message.Message):
 
         FAILURE_FIELD_NUMBER: _builtins.int
         MESSAGE_FIELD_NUMBER: _builtins.int
+        FENCE_ID_FIELD_NUMBER: _builtins.int
         failure: Global___Failure.ValueType
         """Unspecified and unknown values count as FAILURE_PARTICIPANT_ERROR. So do the causes of RETRY:
         FAILURE_OVERLOADED, FAILURE_NO_INSTANCE and FAILURE_QUEUE_FULL.
         """
         message: _builtins.str
         """For operators, in any wording and language. Initiators receive it too."""
+        fence_id: _builtins.str
+        """The id of the fence, if the call has not run because it names another one: 32 hex digits."""
         def __init__(
             self,
             *,
             failure: Global___Failure.ValueType = ...,
             message: _builtins.str = ...,
+            fence_id: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "message", b"message"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "fence_id", b"fence_id", "message", b"message"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

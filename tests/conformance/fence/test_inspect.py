@@ -11,7 +11,7 @@ from trypact.fence import rows as rows_module
 from trypact.fence.rules import InspectedPage, InspectedRow, InspectQuery
 
 from tests.conformance.fence.old_rows import CLOSED, HOUR_US, OPEN, done, on, pending, refuse
-from tests.conformance.fence.stock import ALL_FENCES, Gate, Shop
+from tests.conformance.fence.stock import ALL_FENCES, Gate, Shop, in_all_modes, refused_by
 from tests.support.waiting import SECONDS_MAX
 
 
@@ -33,12 +33,23 @@ def test_fence_reports_its_rows_and_the_cutoff_of_cleanup(
     shop: Shop, gate: Gate, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     # One test, because the stores take longer to create than to check.
+    identity = shop.fence.identity()
     check_named_rows(shop)
     check_changed_rows(shop, monkeypatch)
     check_cutoff(shop)
+    assert (shop.fence.identity(), len(identity)) == (identity, 32)
     # This pool has a single connection.
     if "psycopg pool" not in request.node.name:
         check_running_handler(shop, gate)
+
+
+@pytest.mark.parametrize("shop", in_all_modes(ALL_FENCES), indirect=True)
+def test_cancel_of_a_successful_try_is_refused_without_its_row(shop: Shop) -> None:
+    assert refused_by(shop.run("cancel", tried=True)) == "NOT_TRIED"
+    assert shop.status is None
+
+    shop.run("try")
+    assert (shop.run("cancel", tried=True), shop.status) == (Ok(), "CANCELLED")
 
 
 def check_named_rows(shop: Shop) -> None:

@@ -224,6 +224,78 @@ async def test_repair_fails_if_the_second_comparison_finds_a_difference(site: Si
     assert applied.code == 6
 
 
+async def test_new_fence_gets_no_call_until_it_is_accepted_and_never_a_replay(site: Site) -> None:
+    apply, old = blocks("Restore a participant")[1], site.bank.fence.identity()
+    await site.transfer("old")
+    await site.written()
+    site.process.kill()
+    site.bank.execute("DELETE FROM trypact_fence")
+    await site.start()
+
+    applied = await site.cli(apply)
+    await site.transfer("new", until="begun")
+
+    new = site.bank.fence.identity()
+    accept = f"trypact participant accept-fence bank {new} --reason"
+    assert f"has the fence {new}, and not {old}" in applied.err
+    assert (applied.code, accept in applied.err, "--apply" in applied.err) == (6, True, False)
+
+    async def shows_remedy() -> bool:
+        return accept in (await site.cli("trypact tx show new -o json")).out
+
+    await until(shows_remedy)
+    assert site.bank.account == (990, 0)
+    assert (await site.cli(f"{accept} moved")).code == 0
+    await site.client.wait("new")
+    assert ((await site.cli(apply)).code, site.bank.account) == (6, (980, 0))
+    assert f"{new} replaces {old}" in (await site.cli("trypact audit list -o json")).out
+
+
+async def test_backup_without_an_id_is_replayed_after_it_is_accepted(site: Site) -> None:
+    apply = await lose_transfers(site, 1)
+    site.bank.execute("DELETE FROM trypact_fence")
+    assert (await site.cli(apply)).code == 6
+
+    new = site.bank.fence.identity()
+    await site.cli(f"trypact participant accept-fence bank {new} --restored --reason old")
+
+    assert ((await site.cli(apply)).code, site.bank.account) == (0, (990, 0))
+
+
+async def test_instance_with_another_database_runs_nothing(site: Site, tmp_path: Path) -> None:
+    await site.transfer("first")
+    (tmp_path / "stray").mkdir()
+    stray = Bank("bank", tmp_path / "stray")
+
+    async with stray.participant.serve(coordinator=site.address, grace=0.1) as server:
+        await server.wait_registered()
+        await asyncio.gather(*(site.transfer(f"x{n}") for n in range(9)))
+
+    assert (site.bank.account, stray.account) == ((900, 0), (1000, 0))
+    stray.engine.dispose()
+
+
+async def test_cancel_of_a_lost_try_is_stuck_until_it_is_replayed(site: Site) -> None:
+    await asyncio.to_thread(copy, site.bank.file, site.backup)
+    site.other.deferred = {"try"}
+    out = {"out": 10, "into": 0}
+    branches = [trypact.tcc("bank.move", out, id="a"), trypact.tcc("other.move", out, after=["a"])]
+    await site.client.execute("transfer", branches, xid="x", wait_until="begun")
+
+    async def is_tried() -> bool:
+        return (await site.client.get("x")).branch("a").state is trypact.BranchState.TRIED
+
+    await until(is_tried)
+    await asyncio.to_thread(copy, site.backup, site.bank.file)
+    await site.cli("trypact tx cancel x --reason test")
+
+    await until(site.stuck)
+    assert "there is no Try to cancel" in (await site.cli("trypact tx show x -o json")).out
+    assert (await site.cli(blocks("Restore a participant")[1])).code == 0
+    assert (await site.client.wait("x")).state is trypact.State.CANCELLED
+    assert site.bank.account == (1000, 0)
+
+
 async def test_replay_inspects_by_the_page(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     apply, queries, inspect = await lose_transfers(site, 30), [], site.bank.fence.inspect
     monkeypatch.setattr(site.bank.fence, "inspect", lambda q: queries.append(q) or inspect(q))
@@ -288,7 +360,7 @@ async def test_reconcile_replays_no_row_that_cleanup_has_deleted(site: Site) -> 
 
     applied = await site.cli("trypact reconcile --apply --action bank.move --reason checked")
 
-    assert "Not checked: bank: fence cleanup may have deleted the rows of 1 of" in applied.err
+    assert "Not checked: bank: 1 of its branches are older than its fence or" in applied.err
     assert (applied.code, site.bank.account) == (6, (990, 0))
 
 

@@ -213,6 +213,7 @@ ROWS = [
             "items": [{"xid": command(c)["xid"], "branch_id": "b", "operation": 1}],
         },
     ),
+    Row("AcceptFence", "", OPERATORS, lambda _: {"participant": "inventory", "reason": "new"}),
     Row("AcceptLoss", "", OPERATORS, lambda _: {"reason": "checked"}),
     Row("SendTestAlert", "", ADMIN),
     Row("CreateToken", "", ADMIN, lambda c: {"name": c.new, "scopes": ["admin"]}),

@@ -107,6 +107,16 @@ class ReconciliationMethods:
         entry = self._entry(request, context, "replay", xid, branch_id=branch_id, detail=detail)
         return Step(xid, branch_id, operation, entry, ignores_result)
 
+    async def AcceptFence(
+        self, request: admin_pb2.AcceptFenceRequest, context: object
+    ) -> admin_pb2.AcceptFenceResponse:
+        """Replace the id of the fence that a participant's instances must have."""
+        name = request.participant
+        check_size("participant", name, NAME_BYTES_MAX)
+        entry = self._entry(request, context, "accept fence", name)
+        await self._coordinator.fence_ids.accept(name, request.fence_id, request.restored, entry)
+        return admin_pb2.AcceptFenceResponse()
+
     async def AcceptLoss(
         self, request: admin_pb2.AcceptLossRequest, context: object
     ) -> admin_pb2.AcceptLossResponse:

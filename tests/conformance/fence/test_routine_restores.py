@@ -1,5 +1,6 @@
-"""The routines commit a replay only with the result of its first run."""
+"""The routines run a call only in its fence, and a replay only with its first result."""
 
+import json
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -54,3 +55,20 @@ def test_routines_commit_only_the_first_result(session: Session, first: str) -> 
 
 def test_routines_accept_any_result_if_the_replay_has_none(session: Session) -> None:
     assert session.answer(replay("any", None), lambda: ("ok", "2")) == '{"ok": 2}'
+
+
+def test_routines_run_only_the_calls_that_name_their_fence(session: Session) -> None:
+    def answer(operation: Operation, fence_id: str) -> dict[str, str]:
+        branch, tried = BranchSpec("b", Kind.TCC, "bank.pay"), operation is Operation.CANCEL
+        call = Call(
+            "id", branch, operation, 1, Decision.CANCEL, 5000, 0, tried=tried, fence_id=fence_id
+        )
+        return dict(json.loads(session.answer(http_wire.body_of(call).decode())))
+
+    own = answer(Operation.TRY, "?")["fence_id"]
+
+    assert answer(Operation.CANCEL, own)["refused"].startswith("NOT_TRIED")
+    assert answer(Operation.TRY, "0" * 32) == {"error": "participant_error", "fence_id": own}
+    assert "no Try to cancel" in answer(Operation.CANCEL, own)["refused"]
+    assert "ok" in answer(Operation.TRY, own)
+    assert "ok" in answer(Operation.CANCEL, own)

@@ -1,0 +1,153 @@
+"""Makes each call and each Inspect name the fence that it must reach; see docs/decisions/0042."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+import structlog
+from msgspec.structs import replace
+
+from trypact_coordinator.audit import AuditEntry
+from trypact_coordinator.core.errors import InvalidArgument, JournalError
+from trypact_coordinator.core.events import Answer, Unknown
+from trypact_coordinator.core.step_result import Call
+from trypact_coordinator.core.transaction import Failure
+from trypact_coordinator.ports import (
+    FENCE_ID,
+    AnswerCallback,
+    Endpoint,
+    FencePage,
+    FenceQuery,
+    KnownFence,
+    LateAnswer,
+    ObjectStore,
+    Transport,
+)
+
+log = structlog.get_logger(__name__)
+
+# No fence has this id, so each answers with its own.
+_ASK = "?"
+_NOT_COMPARED = Unknown(
+    "the fence's id was not compared with the journal", Failure.PARTICIPANT_ERROR
+)
+
+
+class FenceIds:
+    """A Transport that remembers the first fence of each participant, and reaches no other.
+
+    Args:
+        transport: sends the requests.
+        objects: has the known fences of all coordinators.
+        avoid: called with a participant and its endpoint that has another fence.
+    """
+
+    def __init__(
+        self, transport: Transport, objects: ObjectStore, avoid: Callable[[str, Endpoint], None]
+    ) -> None:
+        self._transport = transport
+        self._objects = objects
+        self._avoid = avoid
+        self._known: dict[str, KnownFence] = {}
+        # The last wrong id that was logged, by participant.
+        self._logged: dict[str, str] = {}
+        self._turn = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.check_endpoint = transport.check_endpoint
+        self.disconnect = transport.disconnect
+        self.ping = transport.ping
+
+    def send(self, call: Call, endpoint: Endpoint, done: AnswerCallback) -> None:
+        """Send a call, and once more if its answer shows that the id in memory was outdated."""
+        named = replace(call, fence_id=self._id_of(call.branch.participant))
+        self._transport.send(named, endpoint, partial(self._on_answer, endpoint, done))
+
+    def _on_answer(
+        self, endpoint: Endpoint, done: AnswerCallback, call: Call, answer: Answer | LateAnswer
+    ) -> None:
+        if type(answer) is Unknown and answer.fence_id:
+            task = asyncio.create_task(self._send_again(call, endpoint, done, answer.fence_id))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        else:
+            done(call, answer)
+
+    async def _send_again(
+        self, call: Call, endpoint: Endpoint, done: AnswerCallback, found: str
+    ) -> None:
+        if error := await self._check(call.branch.participant, endpoint, found):
+            done(call, error)
+        else:
+            self._transport.send(replace(call, fence_id=found), endpoint, done)
+
+    async def inspect(
+        self, query: FenceQuery, endpoint: Endpoint, timeout_ms: int
+    ) -> FencePage | Unknown:
+        """Read rows. Those of an earlier fence count as cleaned up, so that none is replayed."""
+        name, read = query.participant, self._transport.inspect
+        page = await read(replace(query, fence_id=self._id_of(name)), endpoint, timeout_ms)
+        if isinstance(page, Unknown) and (found := page.fence_id):
+            error = await self._check(name, endpoint, found)
+            page = error or await read(replace(query, fence_id=found), endpoint, timeout_ms)
+        if isinstance(page, FencePage) and name in self._known:
+            return replace(page, cleaned_until=max(page.cleaned_until, self._known[name].since))
+        return page
+
+    def _id_of(self, participant: str) -> str:
+        known = self._known.get(participant)
+        return known.id if known else _ASK
+
+    async def _check(self, name: str, endpoint: Endpoint, found: str) -> Unknown | None:
+        """Return an error unless a fence is the participant's known one, or its first."""
+        try:
+            async with self._turn:
+                if self._id_of(name) != found:
+                    await self._load(name)
+                if name not in self._known:
+                    await self._objects.compare_and_set(None, KnownFence(name, found))
+                    await self._load(name)
+        except JournalError:
+            return _NOT_COMPARED
+        if self._id_of(name) == found:
+            return None
+        self._avoid(name, endpoint)
+        error = (
+            f"an instance of {name} has the fence {found}, and not {self._id_of(name)}; connect it "
+            "to the right database, or if the fence is new on purpose, run `trypact participant "
+            f"accept-fence {name} {found} --reason TEXT`"
+        )
+        if self._logged.get(name) != found:
+            self._logged[name] = found
+            log.error("an instance has another fence", endpoint=endpoint.address, error=error)
+        return Unknown(error, Failure.PARTICIPANT_ERROR)
+
+    async def _load(self, prefix: str = "") -> None:
+        self._known |= {each.key: each for each in await self._objects.all(KnownFence, prefix)}
+
+    async def refresh(self) -> None:
+        """Load the fences that other coordinators have accepted. Raises JournalError."""
+        if self._known:
+            async with self._turn:
+                await self._load()
+
+    async def accept(self, name: str, fence_id: str, is_restored: bool, audit: AuditEntry) -> None:
+        """Replace the known fence of a participant. Raises InvalidArgument or JournalError."""
+        if not FENCE_ID.fullmatch(fence_id):
+            raise InvalidArgument("fence_id", "is invalid", "32 hex digits, as in the error")
+        async with self._turn:
+            await self._load(name)
+            old = self._known.get(name)
+            if old is None:
+                raise InvalidArgument("participant", "has no known fence", "one that was called")
+            since = old.since if is_restored or old.id == fence_id else audit.at
+            new = KnownFence(name, fence_id, since)
+            detail = f"{fence_id} {'restores' if is_restored else 'replaces'} {old.id}"
+            await self._objects.save(new, replace(audit, detail=detail))
+            self._known[name] = new
+
+    async def close(self) -> None:
+        """Close the transport, and drop the calls that wait for the journal."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._transport.close()
