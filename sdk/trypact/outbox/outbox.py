@@ -141,7 +141,10 @@ class Outbox:
     def _insert(self, message: Message) -> QueryPlan[str]:
         def queries(dialect: str) -> Queries[str]:
             id_ = message.id
-            if is_derived(id_) and (yield Query(self.statements.with_id, {"id": id_})).rows:
+            if is_derived(id_):
+                added = yield Query(self.statements.add_if_new[dialect], self._values(message))
+                if added.changed == 1:
+                    return id_
                 # An earlier run of the handler has committed too, so this is a further message.
                 # That happens when a pending operation is refused and then retried.
                 id_ = uuid7()

@@ -13,6 +13,7 @@ from sqlalchemy import (
     CheckConstraint,
     Column,
     Index,
+    Insert,
     Integer,
     LargeBinary,
     MetaData,
@@ -29,7 +30,7 @@ from sqlalchemy import (
     tuple_,
     update,
 )
-from sqlalchemy.dialects import mysql
+from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from trypact._database.locking import update_by_primary_key
 from trypact.outbox.message import (
@@ -115,7 +116,19 @@ class Statements:
         columns = table.c
         # `inline` does not fetch the generated `seq`, which saves a round trip.
         self.add = insert(table).inline()
-        self.with_id = select(columns.seq).where(columns.id == bindparam("id"))
+        # By dialect; each changes exactly one row only if the id is new. MySQL counts an update as
+        # two. A SELECT would begin its snapshot before the handler has taken its locks.
+        touch = mysql.insert(table).on_duplicate_key_update(updated_at=columns.updated_at + 1)
+        inserts: dict[str, Insert] = {
+            "postgresql": postgresql.insert(table).on_conflict_do_nothing(),
+            "sqlite": sqlite.insert(table).on_conflict_do_nothing(),
+            "mysql": touch,
+            "mariadb": touch,
+        }
+        self.add_if_new = {
+            dialect: each.inline().execution_options(preserve_rowcount=True)
+            for dialect, each in inserts.items()
+        }
         due = (
             select(columns.seq, columns.due_at, columns.message_key)
             .where(

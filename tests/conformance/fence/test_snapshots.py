@@ -22,6 +22,7 @@ from trypact.enums import Kind, Operation
 from trypact.fence import allow_other_connections
 from trypact.inbox import Consumer, Inbox
 from trypact.outbox import Message, Outbox
+from trypact.replays import handling
 
 from tests.conformance.fence.stock import BATCHING, LOCKING, MODES, Shop, open_store
 from tests.support.databases import execute
@@ -46,7 +47,11 @@ class Account:
 
     def lock_and_sum(self, case: str, handle: Any) -> bytes:
         if not isinstance(handle, Session):
-            self._outbox.add(handle, Message("booked", key="account"))
+            # A derived id is replaced only if the outbox has it already, which needs no read.
+            with handling(case, str(self._total)):
+                message = Message("booked", key="account")
+                assert self._outbox.add(handle, message) == message.id
+                assert self._outbox.add(handle, message) != message.id
         if isinstance(handle, Connection):
             self._outbox.add_many(handle, [Message("booked", key="account")])
         # The previous holder of the lock commits.

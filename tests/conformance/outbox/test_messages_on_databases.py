@@ -29,6 +29,7 @@ from trypact.outbox import (
     outbox_table,
 )
 from trypact.outbox.relay import OUTAGE_DELAY_MAX_S
+from trypact.replays import handling
 
 from tests.servers.postgres import PostgresServer
 from tests.support.outbox import CONFIG, RecordingPublisher, Shop
@@ -81,6 +82,20 @@ async def test_outbox_accepts_sessions_and_async_connections(
     assert shop.publisher.topics == ["from.session", "from.async", "from.async_session"]
     assert shop.publisher.batches[2][0].payload == b"\0\xff"
     assert shop.state("from.async") == State.DELIVERED
+
+
+async def test_outbox_writes_a_derived_id_once_through_each_kind_of_connection(
+    shop: Shop, async_engine: AsyncEngine
+) -> None:
+    with handling("call"):
+        with Session(shop.engine) as session, session.begin():
+            shop.outbox.add(session, Message("paid"))
+        async with async_engine.begin() as connection:
+            await shop.outbox.add_async(connection, Message("paid"))
+        async with AsyncSession(async_engine) as session, session.begin():
+            await shop.outbox.add_async(session, Message("paid"))
+
+    assert shop.messages == 3
 
 
 async def test_outbox_writes_many_messages_in_their_order(shop: Shop) -> None:
