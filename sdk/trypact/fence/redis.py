@@ -498,11 +498,10 @@ class _Database:
         return FoundRows(found, max(cutoffs), cursor)
 
     def identity(self, new: str) -> str:
-        # A hash, because the scans of a cluster read each string as a row.
         key = self._place.marker(0).removesuffix("cleaned") + "identity"
         with self._following_primaries(), self._place.primary(key).pipeline() as pipeline:
-            pipeline.hsetnx(key, "id", new)
-            pipeline.hget(key, "id")
+            pipeline.setnx(key, new)
+            pipeline.get(key)
             return _text(pipeline.execute()[1])
 
     def _changed_rows(self, query: InspectQuery) -> tuple[list[InspectedRow], str]:

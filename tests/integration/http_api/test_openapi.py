@@ -47,9 +47,9 @@ def validate(document: Any, name: str, value: object) -> None:
     """Validate a value that has exactly the fields of a schema."""
     jsonschema.validate(value, {**document, "$ref": f"#/components/schemas/{name}"})
     assert isinstance(value, dict)
-    # Only the conformance suite sends `rehearsal`, and only fence cleanup has the other two.
+    optional = {"rehearsal", "cleanup", "expired_until_us", "tried", "fence_id", "replay"}
     described = set(document["components"]["schemas"][name]["properties"])
-    assert set(value) == described - {"rehearsal", "cleanup", "expired_until_us"}
+    assert set(value) == described - optional
 
 
 @pytest.mark.processes

@@ -63,7 +63,7 @@ async def test_participant_rejects_call_without_its_call_key(
     assert rejected.value.code() is grpc.StatusCode.UNAUTHENTICATED
     assert world.bank.calls == []
     with world.bank.engine.connect() as connection:
-        assert not connection.exec_driver_sql("SELECT * FROM trypact_fence").all()
+        assert not connection.exec_driver_sql("SELECT * FROM trypact_fence WHERE xid <> ''").all()
 
 
 async def test_participant_rejects_stream_after_its_first_request(

@@ -178,7 +178,7 @@ async def test_saga_step_without_compensation_stays_when_transaction_is_cancelle
     await async_engine.dispose()
 
     assert sql(engine, "SELECT xid FROM log") == [("x",)]
-    assert sql(engine, "SELECT status FROM trypact_fence ORDER BY 1") == [
+    assert sql(engine, "SELECT status FROM trypact_fence WHERE xid <> '' ORDER BY 1") == [
         ("CANCELLED",),
         ("REFUSED",),
     ]

@@ -8,7 +8,7 @@ import structlog
 from msgspec.structs import replace
 
 from trypact_coordinator.audit import AuditEntry
-from trypact_coordinator.core.errors import InvalidArgument, JournalError
+from trypact_coordinator.core.errors import InvalidArgument, JournalError, UnknownParticipant
 from trypact_coordinator.core.events import Answer, Unknown
 from trypact_coordinator.core.step_result import Call
 from trypact_coordinator.core.transaction import Failure
@@ -131,14 +131,17 @@ class FenceIds:
                 await self._load()
 
     async def accept(self, name: str, fence_id: str, is_restored: bool, audit: AuditEntry) -> None:
-        """Replace the known fence of a participant. Raises InvalidArgument or JournalError."""
+        """Replace the known fence of a participant.
+
+        Raises InvalidArgument, UnknownParticipant or JournalError.
+        """
         if not FENCE_ID.fullmatch(fence_id):
             raise InvalidArgument("fence_id", "is invalid", "32 hex digits, as in the error")
         async with self._turn:
             await self._load(name)
             old = self._known.get(name)
             if old is None:
-                raise InvalidArgument("participant", "has no known fence", "one that was called")
+                raise UnknownParticipant(f"no fence of a participant {name!r} is known")
             since = old.since if is_restored or old.id == fence_id else audit.at
             new = KnownFence(name, fence_id, since)
             detail = f"{fence_id} {'restores' if is_restored else 'replaces'} {old.id}"
