@@ -458,7 +458,8 @@ async def test_refused_replay_of_a_message_goes_to_an_operator(site: Site) -> No
     tx = await site.after(0)
     assert stuck_reason(tx).endswith(": b is DELIVERED in the journal and MISSING at b")
     # The operator may have applied it by hand already.
-    assert await replay(Ok()) is Outcome.UNCHANGED
+    site.calls.clear()
+    assert (await replay(Ok()), site.calls) == (Outcome.STUCK, [])
     skip = SkipCommand("ada", "booked by hand", "b")
     assert not (await site.coordinator.operators.run_command("x", skip)).stuck
 

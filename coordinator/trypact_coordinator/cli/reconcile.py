@@ -46,6 +46,7 @@ _FENCE_PAGES_MAX = 100_000
 # Stands for the lost transactions whose fences show an end. They need no repair.
 _LOST_AND_COMPLETE = "LOST_AND_COMPLETE"
 _SKIPPED = "SKIPPED_BRANCH"
+_UNREPAIRED = ("STUCK", "PENDING", "FAILED")
 _REPAIRS = {
     "LOST_OPERATIONS": "replays them with --action",
     "LOST_DECISION": "follows the decision that the fences show",
@@ -295,7 +296,7 @@ class _Run:
             for item, result in zip(page, results, strict=False):
                 done += 1
                 # A later operation may depend on this one.
-                if self._record("operation", item["xid"], result) in ("STUCK", "FAILED"):
+                if self._record("operation", item["xid"], result) in _UNREPAIRED:
                     self._outcomes["operation", "NOT_ATTEMPTED"] += len(items) - done
                     return
             # A page is audited before it runs, so it grows only while the replays succeed.
@@ -306,7 +307,7 @@ class _Run:
         """Count a repair, and print it unless it has succeeded; return its outcome."""
         outcome = enum_name(admin_pb2.RepairOutcome, result.outcome, "REPAIR_OUTCOME_")
         self._outcomes[unit, outcome] += 1
-        if outcome in ("STUCK", "PENDING", "FAILED"):
+        if outcome in _UNREPAIRED:
             why = f": {result.reason}" if result.reason else ""
             click.echo(f"{xid}: {outcome.lower()}{why}", file=sys.stderr)
         return outcome

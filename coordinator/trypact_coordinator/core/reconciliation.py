@@ -148,11 +148,12 @@ def _lost_operations(tx: Transaction, branch: Branch, fence: FenceStatus) -> lis
         is_lost = branch.state is _B.DELIVERED and fence is not _F.DELIVERED
         return [Operation.DELIVER] if is_lost else []
     if tx.decision is Decision.CANCEL:
+        # Its Cancel is refused. An empty one would not undo the Try's effects outside the database.
+        if fence is _F.MISSING and branch.tried and branch.stuck:
+            return [Operation.TRY]
         holds = fence in (_F.TRY_PENDING, _F.TRIED, _F.CANCEL_PENDING)
         is_lost = holds and branch.state in SETTLED and branch.role in CANCELLABLE
-        # The fence refuses the Cancel of a Try that it has lost, unless that Cancel is a replay.
-        is_refused = fence is _F.MISSING and branch.tried and branch.stuck
-        return [Operation.CANCEL] if is_lost or is_refused else []
+        return [Operation.CANCEL] if is_lost else []
     lost = [Operation.TRY] if branch.tried and fence in _NOT_TRIED_YET else []
     if branch.role is Role.TCC and branch.state is _B.CONFIRMED and fence is not _F.CONFIRMED:
         lost.append(Operation.CONFIRM)

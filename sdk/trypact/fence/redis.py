@@ -499,10 +499,13 @@ class _Database:
 
     def identity(self, new: str) -> str:
         key = self._place.marker(0).removesuffix("cleaned") + "identity"
-        with self._following_primaries(), self._place.primary(key).pipeline() as pipeline:
-            pipeline.setnx(key, new)
-            pipeline.get(key)
-            return _text(pipeline.execute()[1])
+        with self._following_primaries():
+            primary = self._place.primary(key)
+            # A server without free memory rejects even a write that would change nothing.
+            if not primary.exists(key):
+                primary.setnx(key, new)
+            stored: Any = primary.get(key)
+        return _text(stored)
 
     def _changed_rows(self, query: InspectQuery) -> tuple[list[InspectedRow], str]:
         """Return a page and the next cursor. The list begins again if the layout has changed."""

@@ -21,7 +21,7 @@ from trypact.outbox.keys import Keys
 from trypact.outbox.message import OPEN_STATES, Message, State
 from trypact.outbox.tables import CLOCKS, Statements, outbox_table
 from trypact.protocol.ids import uuid7
-from trypact.replays import is_derived
+from trypact.replays import forbid_replay, is_derived
 
 # Key in `Connection.info`: the outboxes to notify when the connection returns to its pool.
 _WRITTEN = "trypact.outbox"
@@ -147,6 +147,7 @@ class Outbox:
                     return id_
                 # An earlier run of the handler has committed too, so this is a further message.
                 # That happens when a pending operation is refused and then retried.
+                forbid_replay("adds a message that the outbox has already")
                 id_ = uuid7()
             yield Query(self.statements.add, self._values(message) | {"id": id_})
             return id_

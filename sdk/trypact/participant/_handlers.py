@@ -411,8 +411,8 @@ class BoundHandler:
 
 def _require_same_result(first: bytes, replayed: bytes) -> None:
     if difference := result_difference(first, replayed):
-        # Unlike an error, this answer proves the rollback, and has a text over HTTP too.
-        raise RetryLater(1, reason=f"{difference}, which was rolled back")
+        # Unlike an error, this answer has a text over HTTP too.
+        raise RetryLater(1, reason=f"{difference}, which was not committed")
 
 
 def _encode(call: Call[Any], result: Any, incoming: IncomingCall) -> bytes | PendingType:

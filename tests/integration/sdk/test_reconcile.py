@@ -257,7 +257,8 @@ async def test_backup_without_an_id_is_replayed_after_it_is_accepted(site: Site)
     assert (await site.cli(apply)).code == 6
 
     new = site.bank.fence.identity()
-    await site.cli(f"trypact participant accept-fence bank {new} --restored --reason old")
+    for flag in ("", "--restored"):
+        await site.cli(f"trypact participant accept-fence bank {new} {flag} --reason old")
 
     assert ((await site.cli(apply)).code, site.bank.account) == (0, (990, 0))
 

@@ -142,8 +142,8 @@ class FenceIds:
             old = self._known.get(name)
             if old is None:
                 raise UnknownParticipant(f"no fence of a participant {name!r} is known")
-            since = old.since if is_restored or old.id == fence_id else audit.at
-            new = KnownFence(name, fence_id, since)
+            since = old.since if old.id == fence_id else audit.at
+            new = KnownFence(name, fence_id, 0 if is_restored else since)
             detail = f"{fence_id} {'restores' if is_restored else 'replaces'} {old.id}"
             await self._objects.save(new, replace(audit, detail=detail))
             self._known[name] = new

@@ -261,8 +261,10 @@ class Repairer:
         results: list[Repaired] = []
         deadline = self._clock.now() + _PAGE_TIME_US
         for step, tx, branch in page:
+            if branch.is_contradicted:
+                return [*results, Repaired(Outcome.STUCK, branch.reason)]
             # An earlier request may have ended before it could record the answer of this step.
-            if not (step in due or (step is first and _has_answer(step, tx, branch, reading))):
+            if not (step in due or _has_answer(step, tx, branch, reading)):
                 results.append(Repaired(Outcome.UNCHANGED))
                 continue
             try:
