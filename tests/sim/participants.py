@@ -66,7 +66,7 @@ class Site:
         if row is None and self._refuses_once(key, call):
             return Refused("no paper")
         self._note_disorder(call, row)
-        inserted = row is None and call.operation is not Operation.CONFIRM
+        inserted = row is None and not rules.needs_row(request)
         outcome = rules.resolve(request, row, inserted=inserted, now_us=0)
         if outcome is None:
             result = self._run_handler(key, call)
@@ -188,4 +188,6 @@ def _plan_of(call: Call) -> tuple[int, str]:
 
 def _request_of(call: Call) -> sdk.FenceRequest:
     kind, operation = trypact.Kind[call.branch.kind.name], trypact.Operation[call.operation.name]
-    return sdk.FenceRequest(call.xid, call.branch_id, call.branch.action, kind, operation)
+    return sdk.FenceRequest(
+        call.xid, call.branch_id, call.branch.action, kind, operation, tried=call.tried
+    )
