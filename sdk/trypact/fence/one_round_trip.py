@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from trypact._database.compiled import Parameters, compiled, table_name
+from trypact._database.compiled import Parameters, compiled
 from trypact._database.handlers.guard import SqlConnection, send_together
 from trypact._database.queries import Result
 from trypact._database.time_limits import TimeLimits, at_most, time_limits
@@ -73,10 +73,9 @@ class OneRoundTrip:
 
     def __init__(self, rows: FenceTable) -> None:
         self._rows = rows
-        self._database = database = rows.database
-        self._table = table_name(rows.table, database.dialect, database.schemas)
-        # By the user's SQL text and the operation: the text, and the fence's parameters in it.
-        self._texts: dict[tuple[str, Operation], tuple[str, list[str]]] = {}
+        self._database = rows.database
+        # By the table, the user's SQL text and the operation: the text, and the fence's parameters.
+        self._texts: dict[tuple[str, str, Operation], tuple[str, list[str]]] = {}
 
     def run(self, calls: Sequence[StatementCall], now: int) -> list[Answer | Exception]:
         """Answer calls of different branches in one transaction, and in the given order.
@@ -117,7 +116,7 @@ class OneRoundTrip:
     def _statement(self, one: StatementCall, now: int) -> tuple[str, Parameters]:
         call, database = one.call, self._database
         sql, given = compiled(one.statement, database.dialect, database.schemas).bind(one.values)
-        key = sql, call.operation
+        key = self._rows.name, sql, call.operation
         if key not in self._texts:
             self._texts[key] = self._combine(sql, len(given), one)
         text, names = self._texts[key]
@@ -138,11 +137,11 @@ class OneRoundTrip:
             name: f"CAST({f'%(trypact_{name})s' if named else f'${number}'} AS {_PARAMETERS[name]})"
             for number, name in enumerate(names, parameters + 1)
         }
-        done = rules.DONE_STATUS[operation]
+        table, done = self._rows.name, rules.DONE_STATUS[operation]
         text = _STATEMENT.format(
             statement=sql,
             returning="" if one.returns else "RETURNING 1",
-            fence=(_INSERT if inserts else _UPDATE).format(table=self._table, done=done, **marks),
+            fence=(_INSERT if inserts else _UPDATE).format(table=table, done=done, **marks),
             # Only the refusal of a Try is stored.
             changed="0, 1" if operation is Operation.TRY else "1",
             columns=", trypact_changed.*" if one.returns else "",

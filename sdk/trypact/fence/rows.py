@@ -4,9 +4,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from sqlalchemy import Table
+from sqlalchemy import MetaData, Table, text
 
-from trypact._database.errors import ErrorClass, error_code
+from trypact._database.compiled import table_name
+from trypact._database.errors import ErrorClass
 from trypact._database.handlers.guard import MYSQL, SqlDatabase, SqlTransaction
 from trypact._database.time_limits import TimeLimits, time_limits
 from trypact.call import FenceRequest
@@ -40,7 +41,15 @@ _MYSQL_LOCK_WAIT_S = 4
 SCANNED_ROWS_MAX = 10_000
 LISTED_ROWS_MAX = 1_000
 
-_UNDEFINED_TABLE = "42P01"
+# The schema in which a session finds a table whose name has none.
+_FIND_SCHEMA = {
+    "postgresql": text(
+        "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
+        " WHERE pg_class.oid = to_regclass(quote_ident(:name))"
+    ),
+    "sqlite": text("SELECT 'main' FROM main.sqlite_master WHERE name = :name"),
+    **dict.fromkeys(MYSQL, text("SELECT DATABASE()")),
+}
 _IS_GALERA = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'"
 
 
@@ -49,16 +58,38 @@ class FenceTable:
 
     def __init__(self, database: SqlDatabase, table: Table) -> None:
         self.database = database
-        self.table = table
         self._dialect = database.dialect.name
+        self._use(table)
+
+    def _use(self, table: Table) -> None:
+        database = self.database
+        self.table = table
+        self.name = table_name(table, database.dialect, database.schemas)
         self.sql = Statements(table, self._dialect)
         self.bulk = bulk_statements(table, database)
         database.limit_waits_for(table)
+        # Last, because other threads then use the statements.
+        self._has_schema = bool(dict(database.schemas).get(table.schema, table.schema))
+
+    @contextmanager
+    def transaction(self, limits: TimeLimits, **options: bool) -> Iterator[SqlTransaction]:
+        """Begin a transaction; see `SqlDatabase.begin`.
+
+        The first one adds the schema to the table's name before any handler has run, so that no
+        later state of a session, such as its search_path, can select another table.
+        """
+        with self.database.begin(limits, **options) as transaction:
+            transaction.fence_table = name = self.table.name
+            if not self._has_schema:
+                found = transaction.execute(_FIND_SCHEMA[self._dialect], {"name": name}).rows
+                if found:
+                    self._use(self.table.to_metadata(MetaData(), schema=found[0][0]))
+            yield transaction
 
     @contextmanager
     def begin(self, timeout_ms: int = 0, *, runs_user_code: bool = True) -> Iterator["SqlRows"]:
         limits = time_limits(timeout_ms, runs_user_code=runs_user_code)
-        with self.database.begin(limits._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)) as opened:
+        with self.transaction(limits._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)) as opened:
             yield SqlRows(opened, self.sql, self.bulk, limits.lock_ms, limits.idle_ms)
 
     @contextmanager
@@ -67,7 +98,7 @@ class FenceTable:
         limits = TimeLimits(
             deadline_ms, BATCH_IDLE_TIMEOUT_MS, BATCH_LOCK_TIMEOUT_MS, _MYSQL_LOCK_WAIT_S
         )
-        with self.database.begin(limits) as transaction:
+        with self.transaction(limits) as transaction:
             if self._dialect == "postgresql":
                 transaction.defer(limits.for_postgresql)
             yield SqlRows(transaction, self.sql, self.bulk)
@@ -81,7 +112,7 @@ class FenceTable:
     def expired_rows(self, after: str, before_us: int, limit: int) -> ExpiredPage:
         values = {"after": after, "before_us": before_us, "limit": limit}
         # Read-only, because SQLite's write lock would block all handlers.
-        with self.database.begin(time_limits(), read_only=True, read_committed=True) as transaction:
+        with self.transaction(time_limits(), read_only=True, read_committed=True) as transaction:
             ((last, count),) = transaction.execute(self.sql.select_range, values).rows
             found = transaction.execute(self.sql.select_expired, {**values, "last": last or ""})
         return ExpiredPage(list(map(ExpiredRow._make, found.rows)), last if count == limit else "")
@@ -93,7 +124,7 @@ class FenceTable:
         # Another participant in the same table and transaction may have a longer retention.
         values["actions"] = sorted({row.action for row in rows})
         limits = time_limits()._replace(mysql_lock_wait_s=_MYSQL_LOCK_WAIT_S)
-        with self.database.begin(limits, read_committed=True) as transaction:
+        with self.transaction(limits, read_committed=True) as transaction:
             if self._dialect == "postgresql":
                 transaction.defer(limits.for_postgresql)
             deleted = transaction.execute(self.sql.delete_removable, values).changed
@@ -103,7 +134,7 @@ class FenceTable:
         return deleted
 
     def find_rows(self, query: InspectQuery) -> FoundRows:
-        with self.database.begin(time_limits(), read_only=True, read_committed=True) as transaction:
+        with self.transaction(time_limits(), read_only=True, read_committed=True) as transaction:
             if self._dialect in MYSQL:
                 _wait_for_galera(transaction)
             if self._dialect != "sqlite":
@@ -117,10 +148,10 @@ class FenceTable:
 
     def identity(self, new: str) -> str:
         key, limits = key_values(MARKER_XID, ""), time_limits()
-        with self.database.begin(limits, read_only=True, read_committed=True) as transaction:
+        with self.transaction(limits, read_only=True, read_committed=True) as transaction:
             rows = transaction.execute(self.sql.select_id, key).rows
         if not (rows and rows[0][0]):
-            with self.database.begin(limits, read_committed=True) as transaction:
+            with self.transaction(limits, read_committed=True) as transaction:
                 transaction.execute(self.sql.mark_cleanup, {"before_us": 0})
                 transaction.execute(self.sql.set_id, {**key, "reason": new})
                 rows = transaction.execute(self.sql.select_id, key).rows
@@ -244,17 +275,8 @@ class SqlRows:
         else:
             statement = self._sql.update_with_result if result else self._sql.update
         values.update(result=result, reason=reason)
-        try:
-            changed = self.transaction.execute(statement, values).changed
-        except Exception as error:
-            if error_code(error) != _UNDEFINED_TABLE:
-                raise
-            changed = 0
-        if not changed:
-            raise ParticipantError(
-                "the fence's table is not visible after the handler; if the handler changes the "
-                "search_path, name the table with its schema, as in 'public.trypact_fence'"
-            )
+        if not self.transaction.execute(statement, values).changed:
+            raise ParticipantError("the handler has deleted or hidden the fence's row of its call")
 
     def remove(self, key: Key) -> None:
         self.transaction.execute(self._sql.delete, key_values(*key))

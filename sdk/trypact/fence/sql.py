@@ -102,7 +102,7 @@ class SqlFence(LocalFence):
         return [RUN_INDIVIDUALLY] * len(calls)
 
     def _read_isolation_level(self) -> str:
-        with self.database.begin(time_limits(), read_only=True) as transaction:
+        with self._rows.transaction(time_limits(), read_only=True) as transaction:
             return str(transaction.send("SHOW transaction_isolation").rows[0][0])
 
 

@@ -231,24 +231,6 @@ def test_psycopg_fence_keeps_the_settings_of_its_connections(
         assert own.autocommit is autocommit
 
 
-def test_postgres_fence_needs_schema_of_its_table_when_handler_changes_search_path(
-    postgres_address: str,
-) -> None:
-    def in_tenant(connection: Any, try_result: bytes) -> bytes:
-        connection.execute("SET LOCAL search_path = acme")
-        return b"1"
-
-    call = FenceRequest("x", "b", "bank.pay", Kind.TCC, Operation.TRY)
-    fence = PsycopgFence(lambda: psycopg.connect(postgres_address))
-    fence.create_tables()
-    with pytest.raises(ParticipantError, match="name the table with its schema"):
-        fence.run(call, in_tenant)
-
-    fence = PsycopgFence(lambda: psycopg.connect(postgres_address), table="public.trypact_fence")
-    fence.create_tables()
-    assert fence.run(call, in_tenant) == Ok(b"1")
-
-
 def test_psycopg_fence_rejects_completion_in_autocommit_mode(
     postgres_address: str,
 ) -> None:

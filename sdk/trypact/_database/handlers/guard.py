@@ -10,6 +10,7 @@ they begin a new transaction without notice. The guard therefore does three thin
 """
 
 import logging
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -41,6 +42,9 @@ _SAVEPOINT = "SAVEPOINT trypact"
 # The savepoint does not exist: MySQL, PostgreSQL; and PostgreSQL without a transaction.
 _NO_SAVEPOINT = (1305, "3B001", "25P01")
 _IN_FAILED_TRANSACTION = "25P02"
+_TEMPORARY_TABLE = re.compile(
+    r"\bTEMPORARY\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(?:[^\s.(]+\.)?[`\"]?(\w+)", re.IGNORECASE
+)
 # libpq's transaction states: no open transaction, and one that can be committed.
 IDLE, _IN_TRANSACTION = 0, 2
 
@@ -97,6 +101,8 @@ class SqlTransaction(SqlConnection):
 
     # The alternative to a write on another connection, for error messages.
     _remedy = "the connection that the handler receives"
+    # The name of the fence's table, without its schema.
+    fence_table = ""
 
     def __init__(self, handle: Any, dialect: Dialect, schemas: Schemas = ()) -> None:
         super().__init__(handle, dialect, schemas)
@@ -221,9 +227,12 @@ class SqlTransaction(SqlConnection):
         self.reject(f"must not {how}; trypact ends the local transaction")
 
     def check_statement(self, text: str) -> None:
-        """Reject a handler's statement if it would end the transaction."""
+        """Reject a handler's statement if it would end the transaction, or hide the fence."""
         if words := find_transaction_end(text, implicit_commits=self.dialect.name in MYSQL):
             self.reject_end(words)
+        # In MySQL, a temporary table even hides a table that is named with its database.
+        if self.dialect.name in MYSQL and self.fence_table in _TEMPORARY_TABLE.findall(text):
+            self.reject(f"must not name a temporary table {self.fence_table}; it hides the fence")
 
     def _watched_driver(self) -> AbstractContextManager[None]:
         if not self._has_status:

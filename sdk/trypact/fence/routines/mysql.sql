@@ -485,6 +485,8 @@ BEGIN
   CALL _trypact_require_transaction(FALSE);
   CALL _trypact_running_result(xid, branch_id, pending, encoded);
   IF encoded IS NULL THEN
+    -- A temporary table of the handler may hide the fence, so the next call reads the id again.
+    SET @trypact_checked_fence = NULL;
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
       'trypact: trypact_enter has not returned NULL in this transaction, or it was rolled back';
   END IF;
