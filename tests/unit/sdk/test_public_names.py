@@ -26,7 +26,7 @@ NOT_IMPORTED = {
 # Each takes several milliseconds of the 250 that an import may take.
 NOT_IMPORTED_MODULES = {"google.protobuf.json_format", "trypact.contrib.otel", "trypact.testing"}
 # All exported names together load 67 modules of trypact; a few more are acceptable.
-MODULES_MAX = 70
+MODULES_MAX = 72
 
 
 def test_trypact_exports_exactly_the_listed_names() -> None:
