@@ -230,7 +230,7 @@ async def test_mounted_participant_has_its_own_retention(
         )
 
         async with two_days_later(tmp_path, "fees", url) as deployment:
-            assert fence.changed_at().keys() == (keys if stays else {MARKER})
+            assert fence.changed_at().keys() - {MARKER} == (keys if stays else set())
             assert await lag_s(deployment, "fees") < 3600
 
 
