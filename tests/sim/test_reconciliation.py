@@ -405,6 +405,15 @@ async def test_replay_goes_only_to_an_instance_with_its_action(site: Site) -> No
 
 
 @on_virtual_time
+async def test_replay_passes_over_an_unreachable_instance(site: Site) -> None:
+    await site.execute("x")
+    await site.coordinator.registry.register(Instance("a", "2", "dead", (("do", (Kind.SAGA,)),), 0))
+
+    for _ in range(2):
+        assert await site.replay("a", Operation.TRY) == Repaired(Outcome.REPAIRED)
+
+
+@on_virtual_time
 async def test_replay_waits_while_its_transaction_is_paused(site: Site) -> None:
     await site.coordinator.initiators.begin(Spec("x", "n", 60_000, b"1", interactive=True))
     await site.coordinator.initiators.try_branch("x", None, BRANCHES[0])
