@@ -174,6 +174,9 @@ class Site:
             self.account.reserved += amount
         else:
             self.account.consumed += amount
+        # A new number would make the transaction stuck, and its effects would not be checked.
+        if call.is_replay and key in self.oracle.first_results:
+            return self.oracle.first_results[key]
         if held_us := amount * BRIEF_US if outcome == "brief" else 0:
             self.oracle.note(f"{self.name}: holds {key[0]}/{key[1]} for {held_us / 1e6:g} s")
             self.oracle.reservation_ends_at[key] = self.oracle.store.now_us() + held_us
