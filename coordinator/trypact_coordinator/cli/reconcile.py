@@ -2,8 +2,9 @@
 
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import click
@@ -270,10 +271,16 @@ class _Run:
         for fields in progress.track([*self._resolutions()], description="repair"):
             request = admin_pb2.RepairTransactionRequest(**fields, **signed)
             self._record("transaction", request.xid, self._send(request, request.xid in lost))
-        for name, items in self._replays(actions, ignored).items():
-            task = progress.add_task(f"replay at {name}", total=len(items))
-            for done in self._replay(items, signed):
-                progress.update(task, completed=done)
+        replays = [*self._replays(actions, ignored)]
+        advance = partial(progress.advance, progress.add_task("replay", total=len(replays)))
+        halted: set[str] = set()
+        # Participants may share a database, so the order is kept between them too.
+        for name, group in groupby(replays, key=lambda pair: pair[0]):
+            items = [item for _, item in group]
+            if name in halted:
+                outcomes["operation", "NOT_ATTEMPTED"] += len(items)
+            elif not self._replay(items, signed, advance):
+                halted.add(name)
         counts = (
             f"{plural(n, unit)} {name.lower().replace('_', ' ')}"
             for (unit, name), n in (+outcomes).items()
@@ -287,8 +294,10 @@ class _Run:
             click.echo("The alert for lost history ends.", file=sys.stderr)
         return left + totals["STUCK"]
 
-    def _replay(self, items: Sequence[Any], signed: dict[str, Any]) -> Iterator[int]:
-        """Replay the operations of one participant by the page; yield the number that is done."""
+    def _replay(
+        self, items: Sequence[Any], signed: dict[str, Any], advance: Callable[[int], None]
+    ) -> bool:
+        """Replay operations of one participant by the page; return whether all have succeeded."""
         done, size = 0, 1
         while page := items[done : done + size]:
             request = admin_pb2.ReplayOperationsRequest(items=page, **signed)
@@ -298,10 +307,11 @@ class _Run:
                 # A later operation may depend on this one.
                 if self._record("operation", item["xid"], result) in _UNREPAIRED:
                     self._outcomes["operation", "NOT_ATTEMPTED"] += len(items) - done
-                    return
+                    return False
             # A page is audited before it runs, so it grows only while the replays succeed.
             size = min(2 * len(results), REPLAYS_MAX)
-            yield done
+            advance(len(results))
+        return True
 
     def _record(self, unit: str, xid: str, result: Any) -> str:
         """Count a repair, and print it unless it has succeeded; return its outcome."""
@@ -333,11 +343,10 @@ class _Run:
             ]
             yield {"xid": xid, "lost_branches": lost}
 
-    def _replays(self, actions: Sequence[str], ignored: Sequence[str]) -> dict[str, list[Any]]:
-        """Return the lost operations of these actions by participant, in their first order."""
+    def _replays(self, actions: Sequence[str], ignored: Sequence[str]) -> Iterator[tuple[str, Any]]:
+        """Yield the lost operations of these actions with their participants, oldest first."""
         rows = [row for row in self.differences.values() if row["action"] in actions]
         replays = [(each, row) for row in rows for each in row["replays"]]
-        items: dict[str, list[Any]] = {}
         for replay, row in sorted(replays, key=lambda pair: pair[0]["at_us"]):
             item = {
                 "xid": row["xid"],
@@ -345,8 +354,7 @@ class _Run:
                 "operation": f"OPERATION_{replay['operation'].upper()}",
                 "ignore_result": row["action"] in ignored,
             }
-            items.setdefault(row["participant"], []).append(item)
-        return items
+            yield row["participant"], item
 
 
 def _by_xid(rows: Any, *kinds: str) -> dict[str, list[dict[str, Any]]]:

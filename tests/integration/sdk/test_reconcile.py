@@ -297,6 +297,17 @@ async def test_cancel_of_a_lost_try_is_stuck_until_it_is_replayed(site: Site) ->
     assert site.bank.account == (1000, 0)
 
 
+async def test_replay_keeps_the_order_across_participants(site: Site) -> None:
+    apply = await lose_transfers(site, 3)
+    site.other.execute("DELETE FROM trypact_fence WHERE xid <> ''")
+
+    await site.cli(apply.replace("--participant bank", "--action other.move"))
+
+    audit = json.loads((await site.cli("trypact audit list -o json")).out)
+    newest_first = [row["target"] for row in audit if row["command"] == "replay"]
+    assert newest_first == [f"lost-{n}" for n in (2, 1, 0) for _ in range(4)]
+
+
 async def test_replay_inspects_by_the_page(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     apply, queries, inspect = await lose_transfers(site, 30), [], site.bank.fence.inspect
     monkeypatch.setattr(site.bank.fence, "inspect", lambda q: queries.append(q) or inspect(q))
