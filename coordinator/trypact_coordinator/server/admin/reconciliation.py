@@ -41,6 +41,9 @@ class ReconciliationMethods:
         check_size("cursor", request.cursor, INSPECT_CURSOR_BYTES_MAX)
         check_size("participant", name, NAME_BYTES_MAX)
         if not request.from_fence:
+            if not request.cursor:
+                # A restored participant may just have registered with another coordinator.
+                await self._coordinator.registry_exchange.refresh()
             began_after = request.began_after_us if request.HasField("began_after_us") else since
             query = Query(participant=name, created_after=began_after)
             found = await comparer.from_journal(query, request.cursor, set(request.skipped), since)
