@@ -119,10 +119,13 @@ func (f *fence[Tx]) checkCommit(
 }
 
 func recovering[Tx any](work Work[Tx], tx Tx, conn Conn) (err error) {
-	defer func() {
-		if value := recover(); value != nil {
-			err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
-		}
-	}()
+	defer recoverInto(&err)
 	return work(tx, conn)
+}
+
+// recoverInto, if deferred, turns a panic into an error.
+func recoverInto(err *error) {
+	if value := recover(); value != nil {
+		*err = fmt.Errorf("panic: %v\n%s", value, debug.Stack())
+	}
 }

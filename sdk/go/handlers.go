@@ -15,7 +15,8 @@ import (
 type Key struct {
 	Xid       string `json:"xid"`
 	BranchID  string `json:"branch_id"`
-	Operation string `json:"operation"` // try, confirm, cancel or deliver
+	Operation string `json:"operation"`          // try, confirm, cancel or deliver
+	Database  string `json:"database,omitempty"` // the name in [Databases], or empty
 }
 
 // Call is a call of the coordinator, with a payload of type P.
@@ -140,21 +141,29 @@ func serve[Tx, P any](p *Participant[Tx], at route, handler TryHandler[Tx, P]) {
 		panic(fmt.Sprintf("trypact: %s has two %s handlers", at.action, at.kind))
 	}
 	p.handlers[at] = func(ctx context.Context, tx Tx, raw Envelope) (any, error) {
-		var payload P
-		err := decode(raw.Payload, &payload)
-		// A Confirm or Cancel must finish even if an earlier release has accepted its Try.
-		if err == nil && (at.operation == "try" || at.operation == "deliver") {
-			err = checkNumbers(raw.Payload, &payload)
-		}
+		call, err := decodeCall[P](raw)
 		if err != nil {
-			// A repetition would have the same payload, so this is a refusal.
-			return nil, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
+			return nil, err
 		}
-		return handler(ctx, tx, Call[P]{
-			raw.Key, raw.Action, raw.Kind, raw.Attempt, raw.Decision, raw.Initiator, raw.Metadata,
-			raw.TraceParent, payload, raw.tryResult,
-		})
+		return handler(ctx, tx, call)
 	}
+}
+
+func decodeCall[P any](raw Envelope) (Call[P], error) {
+	var payload P
+	err := decode(raw.Payload, &payload)
+	// A Confirm or Cancel must finish even if an earlier release has accepted its Try.
+	if err == nil && (raw.Operation == "try" || raw.Operation == "deliver") {
+		err = checkNumbers(raw.Payload, &payload)
+	}
+	if err != nil {
+		// A repetition would have the same payload, so this is a refusal.
+		return Call[P]{}, &Refusal{Reason: "invalid payload: " + err.Error(), Failed: true}
+	}
+	return Call[P]{
+		raw.Key, raw.Action, raw.Kind, raw.Attempt, raw.Decision, raw.Initiator, raw.Metadata,
+		raw.TraceParent, payload, raw.tryResult,
+	}, nil
 }
 
 func withoutResult[Tx, P any](handler Handler[Tx, P]) TryHandler[Tx, P] {

@@ -28,37 +28,44 @@ type Participant[Tx any] struct {
 	Logger *slog.Logger // receives the cause of each failed call
 	Client *Client      // reports completed operations
 
-	fence    fence[Tx]
-	key      []byte
-	handlers map[route]TryHandler[Tx, json.RawMessage]
-	refusals []refusalRule
+	databases *Databases[Tx]
+	database  func(context.Context, Envelope) (string, error) // nil with a single database
+	key       []byte
+	handlers  map[route]TryHandler[Tx, json.RawMessage]
+	refusals  []refusalRule
 }
 
 // NewParticipant returns a participant whose handlers run in transactions of db, which must have
 // the routines of the fence. It fails if the signing secret is malformed. With an empty
 // secret, it logs a warning and the participant rejects all calls.
 func NewParticipant(db *sql.DB, dialect Dialect, secret string) (*Participant[*sql.Tx], error) {
-	p, err := NewParticipantWith(SQLTransactions(db, dialect), secret)
-	if err == nil {
-		p.fence.isBuiltIn = true
-	}
-	return p, err
+	return withFence(&fence[*sql.Tx]{transactions: SQLTransactions(db, dialect), isBuiltIn: true}, secret)
 }
 
 // NewParticipantWith is [NewParticipant] for the transactions of another driver or an ORM.
 func NewParticipantWith[Tx any](
 	transactions Transactions[Tx], secret string,
 ) (*Participant[Tx], error) {
+	return withFence(&fence[Tx]{transactions: transactions}, secret)
+}
+
+func withFence[Tx any](only *fence[Tx], secret string) (*Participant[Tx], error) {
+	var databases Databases[Tx]
+	databases.fences.Store("", only)
+	return newParticipant(&databases, secret)
+}
+
+func newParticipant[Tx any](databases *Databases[Tx], secret string) (*Participant[Tx], error) {
 	key, err := keyOf(secret)
 	if err != nil {
 		return nil, err
 	}
 	return &Participant[Tx]{
-		Logger:   slog.Default(),
-		Client:   NewClient(),
-		fence:    fence[Tx]{transactions: transactions},
-		key:      key,
-		handlers: map[route]TryHandler[Tx, json.RawMessage]{},
+		Logger:    slog.Default(),
+		Client:    NewClient(),
+		databases: databases,
+		key:       key,
+		handlers:  map[route]TryHandler[Tx, json.RawMessage]{},
 	}, nil
 }
 
@@ -76,6 +83,7 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	var envelope struct {
 		Envelope
 		Participant string // of an inspection
+		Tried       bool   // of a Cancel
 		Payload     json.RawMessage
 	}
 	body, err := io.ReadAll(io.LimitReader(r.Body, bodyBytesMax+1))
@@ -92,7 +100,7 @@ func (p *Participant[Tx]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else {
 		call := envelope.Envelope
 		call.Payload, call.TraceParent = envelope.Payload, r.Header.Get("traceparent")
-		answer, err := p.answer(r.Context(), call, envelope.Participant, string(body))
+		answer, err := p.answer(r.Context(), call, envelope.Tried, envelope.Participant, string(body))
 		p.respond(w, call, answer, err)
 	}
 }
@@ -109,12 +117,18 @@ func (p *Participant[Tx]) serves(participant string) bool {
 }
 
 func (p *Participant[Tx]) answer(
-	request context.Context, call Envelope, participant, body string,
+	request context.Context, call Envelope, isTried bool, participant, body string,
 ) (string, error) {
 	handler := p.handlers[route{call.Action, call.Kind, call.Operation}]
 	// trypact_enter answers an inspection, so that needs no handler.
 	if handler == nil && !(call.Operation == "inspect" && p.serves(participant)) {
 		return "", errNoHandler
+	} else if p.database != nil && call.Database == "" {
+		return p.choose(request, call, isTried)
+	}
+	fence, err := p.databases.fence(call.Database)
+	if err != nil {
+		return "", err
 	}
 	// A disconnect ends the wait for a connection or a lock, but not the handler. Otherwise a
 	// handler that is slower than the coordinator's timeout could never succeed.
@@ -122,12 +136,12 @@ func (p *Participant[Tx]) answer(
 	defer cancel()
 	detach := context.AfterFunc(request, cancel)
 	defer detach()
-	if err := p.fence.checkRollback(ctx, call); err != nil {
+	if err := fence.checkRollback(ctx, call); err != nil {
 		return "", err
 	}
 	var answer string
 	var hasRun bool // Transactions may repeat its work, as after a deadlock
-	err := p.fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+	err = fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
 		if answer, err = conn.call(ctx, "trypact_enter", body); answer != "" || err != nil {
 			return err
 		}
@@ -138,15 +152,15 @@ func (p *Participant[Tx]) answer(
 		answer, err = p.run(ctx, tx, conn, handler, call, body)
 		return err
 	})
-	if hasRun && err == nil && !p.fence.isBuiltIn {
-		return p.fence.checkCommit(ctx, call, "trypact_enter", body)
+	if hasRun && err == nil && !fence.isBuiltIn {
+		return fence.checkCommit(ctx, call, "trypact_enter", body)
 	}
 	if refusal := (*Refusal)(nil); errors.As(err, &refusal) {
 		routine := "trypact_refuse"
 		if refusal.Failed {
 			routine = "trypact_fail"
 		}
-		err = p.fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
+		err = fence.transact(ctx, call, func(tx Tx, conn Conn) (err error) {
 			answer, err = conn.call(ctx, routine, body, refusal.Reason)
 			return err
 		})
@@ -225,7 +239,7 @@ func (p *Participant[Tx]) respond(w http.ResponseWriter, call Envelope, answer s
 			code = "participant_error"
 		}
 		p.Logger.Error("trypact: a call has failed", "xid", call.Xid, "branch", call.BranchID,
-			"action", call.Action, "operation", call.Operation, "error", err)
+			"action", call.Action, "operation", call.Operation, "database", call.Database, "error", err)
 		answer = fmt.Sprintf(`{"error": %q}`, code)
 	}
 	var keys struct{ Pending, Error any }
@@ -252,6 +266,10 @@ func (e *NotPendingError) Error() string { return "trypact: not pending, but " +
 func (p *Participant[Tx]) Complete(
 	ctx context.Context, key Key, result any, effect func(Tx) error,
 ) error {
+	fence, err := p.databases.fence(key.Database)
+	if err != nil {
+		return fmt.Errorf("trypact: the key must have the Database of its call: %w", err)
+	}
 	result, expiresAt := splitExpiry(result)
 	if encoded, _ := json.Marshal(result); key.Operation == "try" && isFalse(encoded) {
 		return errFalseResult
@@ -271,11 +289,11 @@ func (p *Participant[Tx]) Complete(
 		return err
 	}
 	call := Envelope{Key: key}
-	if err := p.fence.checkRollback(ctx, call); err != nil {
+	if err := fence.checkRollback(ctx, call); err != nil {
 		return err
 	}
 	args := []any{key.Xid, key.BranchID, key.Operation, string(encoded)}
-	err = p.fence.transact(ctx, call, func(tx Tx, conn Conn) error {
+	err = fence.transact(ctx, call, func(tx Tx, conn Conn) error {
 		status, err := conn.call(ctx, "trypact_complete", args...)
 		if status != "" {
 			return &NotPendingError{status}
@@ -284,8 +302,8 @@ func (p *Participant[Tx]) Complete(
 		}
 		return conn.unbroken(ctx, func() error { return effect(tx) })
 	})
-	if err == nil && !p.fence.isBuiltIn {
-		_, err = p.fence.checkCommit(ctx, call, "trypact_complete", args...)
+	if err == nil && !fence.isBuiltIn {
+		_, err = fence.checkCommit(ctx, call, "trypact_complete", args...)
 	}
 	if err != nil {
 		return err

@@ -32,11 +32,12 @@ export interface Occasion {
   xid?: string;
   branch_id?: string;
   action?: string;
+  database?: string;
   metadata?: Record<string, string>;
 }
 
 /** The database has not responded, or has rejected the commit. */
-class DatabaseUnavailable extends Error {
+export class DatabaseUnavailable extends Error {
   constructor(cause: unknown) {
     super("the database is unavailable, or has rejected the commit", { cause });
   }
@@ -116,7 +117,11 @@ export class Fence<C> {
   readonly #transactions: Transactions<C>;
   #isMySql: boolean | undefined;
 
-  constructor(transactions: Transactions<C>) {
+  /** @param isPool the transactions are known to report a failed commit */
+  constructor(
+    transactions: Transactions<C>,
+    readonly isPool: boolean,
+  ) {
     this.#transactions = transactions;
   }
 

@@ -1,4 +1,5 @@
 export * from "./client.js";
+export type { Database } from "./databases.js";
 export type { Done, Occasion, Transactions, Work } from "./fence.js";
 export { ExactDecimal } from "./json.js";
 export * from "./participant.js";

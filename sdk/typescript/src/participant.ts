@@ -1,10 +1,10 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 
 import { Client } from "./client.js";
-import { failureCode, Fence, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
-import type { Session, Transactions } from "./fence.js";
+import { type Database, Databases } from "./databases.js";
+import { failureCode, lend, TemporaryFailure, TransactionEnded } from "./fence.js";
+import type { Session } from "./fence.js";
 import { parse, stringify } from "./json.js";
-import { type MySqlPool, type PostgresPool, transactionsOf } from "./pools.js";
 import { type Header, keyOf, signatureFault } from "./signature.js";
 
 // Above the largest call, whose payload has at most 256 KiB.
@@ -18,6 +18,8 @@ export interface Key {
   xid: string;
   branch_id: string;
   operation: "try" | "confirm" | "cancel" | "deliver";
+  /** With several databases, the name of the branch's database. */
+  database?: string;
 }
 
 /** A call of the coordinator, with a payload of type P. */
@@ -87,6 +89,11 @@ export class NotPending extends Error {
 }
 
 export interface ParticipantOptions {
+  /**
+   * With a Map of databases, returns the name for a new branch, or throws a Refuse. The coordinator
+   * stores the name, so that all operations of the branch reach the same database.
+   */
+  database?: (call: Omit<Call<any>, "tryResult">) => Name | PromiseLike<Name>;
   /** The signing secret; by default TRYPACT_SIGNING_SECRET. Without it, calls are rejected. */
   secret?: string;
   /** Reports completed operations. */
@@ -95,26 +102,27 @@ export interface ParticipantOptions {
   log?: (message: string, cause: unknown) => void;
 }
 
+type Name = string | null | undefined;
+type Route<C> = Action<C, any, "handle">;
 type Reply = [status: number, headers: Record<string, string>, body: string];
 type Chunks = AsyncIterable<Uint8Array> | Uint8Array[];
 
 /** Serves the calls of the coordinator. C is the type of a connection or an ORM's transaction. */
 export class Participant<C> {
-  readonly #fence: Fence<C>;
-  readonly #isPool: boolean;
+  readonly #databases: Databases<C>;
+  readonly #database: ParticipantOptions["database"];
   readonly #key: Buffer;
   readonly #client: Client;
   readonly #log: (message: string, cause: unknown) => void;
-  readonly #handlers = new Map<string, Handler<C, unknown>>();
+  readonly #handlers = new Map<string, Route<C>>();
 
-  /** The database must have the routines of the fence. */
+  /** Takes one database, or a Map by name that may change while the service runs. */
   constructor(
-    database: Transactions<C> | PostgresPool<C> | MySqlPool<C>,
+    databases: Database<C> | ReadonlyMap<string, Database<C>>,
     options: ParticipantOptions = {},
   ) {
-    const transactions = transactionsOf(database);
-    this.#fence = new Fence(transactions);
-    this.#isPool = transactions !== database;
+    this.#databases = new Databases(databases, Boolean(options.database));
+    this.#database = options.database;
     this.#key = keyOf(options.secret ?? process.env.TRYPACT_SIGNING_SECRET);
     this.#client = options.client ?? new Client();
     this.#log = options.log ?? ((message, cause) => console.error("%s:", message, cause));
@@ -167,6 +175,10 @@ export class Participant<C> {
    */
   async complete(key: Key, result: unknown, effect?: (db: C) => Promise<unknown>): Promise<void> {
     const { xid, branch_id, operation } = key;
+    if (this.#database && !key.database) {
+      throw new TypeError("trypact: the key must have the `database` of its call");
+    }
+    const fence = this.#databases.fence(key.database || undefined);
     if (operation === "try") rejectFalse(result, "pass");
     let answer: object = { ok: result ?? null };
     if (result instanceof Refuse) answer = { refused: result.reason, failed: result.failed };
@@ -176,12 +188,12 @@ export class Participant<C> {
     }
     const finish = (session: Session<C>) =>
       session.call("trypact_complete", xid, branch_id, operation, stringify(answer));
-    await this.#fence.transact(key, async (session) => {
+    await fence.transact(key, async (session) => {
       const status = await finish(session);
       if (status !== null) throw new NotPending(status);
       if (effect) await lend(session.transaction, effect);
     });
-    if (!this.#isPool) await this.#fence.checkCommit(key, finish);
+    if (!fence.isPool) await fence.checkCommit(key, finish);
     await this.#client
       .report(key, answer, { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS) })
       .catch((error) => this.#log(`trypact: a report for ${xid} has failed`, error));
@@ -193,17 +205,8 @@ export class Participant<C> {
       if (this.#handlers.has(route) || typeof action[operation] !== "function") {
         throw new TypeError(`trypact: ${route} needs exactly one handler`);
       }
-      this.#handlers.set(route, async (db, call) => {
-        let payload = call.payload as P;
-        try {
-          if (action.parse) payload = await action.parse(payload);
-        } catch (error) {
-          if (error instanceof Refuse) throw error;
-          // A repetition would have the same payload, so this is a refusal.
-          throw new Refuse(`invalid payload: ${(error as Error)?.message ?? error}`, true);
-        }
-        return action[operation](db, { ...call, payload });
-      });
+      const handle = action[operation].bind(action);
+      this.#handlers.set(route, { handle, parse: action.parse?.bind(action) });
     }
   }
 
@@ -236,6 +239,9 @@ export class Participant<C> {
     const handler = this.#handlers.get(route) ?? this.#inspection(call);
     try {
       if (!handler) throw new Error("no handler serves this action, kind and operation");
+      if (this.#database && !call.database) {
+        return replyWith(stringify(await this.#choose(handler, call)));
+      }
       return replyWith(await this.#answer(handler, call, body, closed));
     } catch (error) {
       if (error instanceof RetryLater) {
@@ -247,22 +253,37 @@ export class Participant<C> {
   }
 
   /** Accepts an inspection of a served participant, which trypact_enter answers. */
-  #inspection(call: { operation: string; participant?: string }): Handler<C, unknown> | undefined {
+  #inspection(call: { operation: string; participant?: string }): Route<C> | undefined {
     const isServed = [...this.#handlers.keys()].some((at) => at.startsWith(`${call.participant}.`));
     if (call.operation !== "inspect" || !isServed) return undefined;
-    return () => Promise.reject(new Error("trypact_enter has not answered an inspection"));
+    return {
+      handle: () => Promise.reject(new Error("trypact_enter has not answered an inspection")),
+    };
   }
 
-  async #answer(
-    handler: Handler<C, unknown>,
-    call: Call<unknown>,
-    body: string,
-    closed: AbortSignal,
-  ) {
+  /** Answers a request that names no database yet, and opens no transaction. */
+  async #choose(route: Route<C>, call: Call<unknown> & { tried?: boolean }): Promise<object> {
+    if ((call.operation as string) === "inspect") return { databases: this.#databases.names() };
+    try {
+      const name = (await this.#database!(await parsed(route, call))) ?? "";
+      if (this.#databases.has(name)) return { database: name };
+      throw new Refuse(`UNKNOWN_DATABASE: no database is named ${stringify(name).slice(0, 80)}`);
+    } catch (error) {
+      if (!(error instanceof Refuse)) throw error;
+      // A Try runs only after the coordinator has stored a name.
+      if (call.operation === "cancel" && !call.tried) return { ok: null };
+      return { refused: error.reason, failed: true };
+    }
+  }
+
+  async #answer(route: Route<C>, call: Call<unknown>, body: string, closed: AbortSignal) {
+    const fence = this.#databases.fence(call.database || undefined);
     let handling: Promise<unknown> | undefined;
     const run = async (session: Session<C>) => {
       const tryResult = async () => parse(`${await session.call("trypact_try_result", body)}`);
-      handling = lend(session.transaction, (db) => handler(db, { ...call, tryResult }));
+      handling = lend(session.transaction, async (db) =>
+        route.handle(db, await parsed(route, { ...call, tryResult })),
+      );
       const result = await handling;
       // A Refuse that is returned instead of thrown must not become a success.
       if (result instanceof Error) throw result;
@@ -276,12 +297,12 @@ export class Participant<C> {
     };
     const enter = (session: Session<C>) => session.call("trypact_enter", body);
     try {
-      const answer = await this.#fence.transact(
+      const answer = await fence.transact(
         call,
         async (session) => (await enter(session)) ?? run(session),
         closed,
       );
-      return handling && !this.#isPool ? await this.#fence.checkCommit(call, enter) : answer;
+      return handling && !fence.isPool ? await fence.checkCommit(call, enter) : answer;
     } catch (error) {
       if (handling && error instanceof TransactionEnded && error.mayBeDeadlock) {
         const hasThrown = await handling.then(
@@ -292,12 +313,23 @@ export class Participant<C> {
         if (hasThrown) throw new TemporaryFailure("the transaction has ended", { cause: error });
         // The handler has continued in autocommit mode, so a repetition could write twice. A
         // committed trypact_enter blocks the branch; it fails if the handler has committed it.
-        await this.#fence.transact(call, enter).catch(() => {});
+        await fence.transact(call, enter).catch(() => {});
       }
       if (!(error instanceof Refuse)) throw error;
       const routine = error.failed ? "trypact_fail" : "trypact_refuse";
-      return this.#fence.transact(call, (session) => session.call(routine, body, error.reason));
+      return fence.transact(call, (session) => session.call(routine, body, error.reason));
     }
+  }
+}
+
+/** Returns the call with the payload that the action's `parse` returns. */
+async function parsed<C>(route: Route<C>, call: Call<unknown>): Promise<Call<unknown>> {
+  try {
+    return route.parse ? { ...call, payload: await route.parse(call.payload) } : call;
+  } catch (error) {
+    if (error instanceof Refuse) throw error;
+    // A repetition would have the same payload, so this is a refusal.
+    throw new Refuse(`invalid payload: ${(error as Error)?.message ?? error}`, true);
   }
 }
 

@@ -122,11 +122,16 @@ async def test_typescript_example_passes_all_conformance_cases(postgres_url: str
     [
         (
             GO_LIBRARY,
-            [GO_EXAMPLE / "main.go", GO_LIBRARY / "example_test.go", GO_RECIPES / "main.go"],
+            [
+                GO_EXAMPLE / "main.go",
+                GO_LIBRARY / "example_test.go",
+                GO_LIBRARY / "integration" / "databases_test.go",
+                GO_RECIPES / "main.go",
+            ],
         ),
         (
             TS_LIBRARY,
-            [TS_EXAMPLE / "seats.ts", TS_LIBRARY / "test" / "example.ts", *TS_RECIPES.glob("*.ts")],
+            [TS_EXAMPLE / "seats.ts", *TS_LIBRARY.glob("test/*.ts"), *TS_RECIPES.glob("*.ts")],
         ),
     ],
     ids=["go", "typescript"],

@@ -1,0 +1,52 @@
+// The fence of a participant's single database, or those of its tenants or shards.
+
+import { DatabaseUnavailable, Fence, type Transactions } from "./fence.js";
+import { type MySqlPool, type PostgresPool, transactionsOf } from "./pools.js";
+
+/** A database that has the routines of the fence. */
+export type Database<C> = Transactions<C> | PostgresPool<C> | MySqlPool<C>;
+
+const NAME = /^[A-Za-z0-9_.-]{1,64}$/;
+const isName = (name: unknown) => typeof name === "string" && NAME.test(name);
+
+/** Reads the application's map for each call, so that it can change while the service runs. */
+export class Databases<C> {
+  // The single database of a participant has no name.
+  readonly #byName: ReadonlyMap<string | undefined, Database<C>>;
+  readonly #fences = new WeakMap<Database<C>, Fence<C>>();
+
+  constructor(source: Database<C> | ReadonlyMap<string, Database<C>>, canChoose: boolean) {
+    if (source instanceof Map !== canChoose) {
+      throw new TypeError("trypact: several databases need both a Map and the option `database`");
+    }
+    this.#byName = source instanceof Map ? source : new Map([[undefined, source]]);
+    // A wrong entry fails at the start.
+    for (const name of this.#byName.keys()) this.fence(name);
+  }
+
+  /** Omits malformed names, which no branch can have. */
+  names() {
+    return [...this.#byName.keys()].filter(isName).sort();
+  }
+
+  /** Throws if the map has the name, but the coordinator could not store it. */
+  has(name: string | undefined): boolean {
+    const isKnown = this.#byName.has(name);
+    if (isKnown && name !== undefined && !isName(name)) {
+      throw new TypeError(`trypact: the database name ${name} is no string that matches ${NAME}`);
+    }
+    return isKnown;
+  }
+
+  fence(name: string | undefined): Fence<C> {
+    if (!this.has(name)) {
+      throw new DatabaseUnavailable(`this instance has no database named "${name}"`);
+    }
+    const database = this.#byName.get(name)!;
+    if (!this.#fences.has(database)) {
+      const transactions = transactionsOf(database);
+      this.#fences.set(database, new Fence(transactions, transactions !== database));
+    }
+    return this.#fences.get(database)!;
+  }
+}
